@@ -5,6 +5,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
 
+use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::process::Command as Process;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
@@ -23,6 +24,8 @@ const DEADLINE: Duration = Duration::from_secs(30);
 const PORT: u16 = 8300;
 /// The longest election timeout of [`Profile::Lan`].
 const ELECTION: Duration = Duration::from_millis(300);
+/// After such a silence a member says that it has no quorum.
+const OUT_OF_TOUCH: Duration = Duration::from_secs(1);
 /// How long a link stays as it is while the leader has to stay: enough for many elections.
 const LONG: Duration = Duration::from_millis(20 * 300);
 
@@ -283,6 +286,15 @@ impl Group {
         wait("everybody to have caught up", || {
             let caught_up = |member: &Member| member.has(&key) && member.leadership().has_quorum;
             self.members.iter().all(caught_up)
+        });
+        // Heartbeats have a connection of their own, which may come back a second after the log's. Until then a follower hears its
+        // leader only while that writes; were the other one cut off meanwhile, the two would be right to elect.
+        let heard_since = Cell::new(Instant::now());
+        wait("heartbeats alone to keep everybody in touch", || {
+            if !self.members.iter().all(|member| member.leadership().has_quorum) {
+                heard_since.set(Instant::now());
+            }
+            heard_since.get().elapsed() > OUT_OF_TOUCH + ELECTION
         });
         self.undisturbed(when);
     }
