@@ -1,6 +1,8 @@
 //! A removed node whose folder has come into other hands.
 
+use std::os::unix::process::CommandExt;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,6 +19,8 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::watch;
 
 const LONG: Duration = Duration::from_secs(60);
+/// The system's account for nobody.
+pub const NOBODY: u32 = 65534;
 /// Raft, gossip, the database's relay, files.
 const PEER_PORTS: [u16; 4] = [8300, 8301, 15432, 22000];
 
@@ -46,6 +50,31 @@ pub async fn is_refused(identity: &NodeIdentity, node: u64, address: &str, port:
     said.is_ok_and(|said| said.is_err_and(|error| error.to_string().contains("UnknownCA")))
 }
 
+/// Not even on a member's machine, as a script there would try them.
+fn passwords_of_the_database_are_of_no_use(removed: &NodeIdentity, host: &str) {
+    if !nix::unistd::Uid::effective().is_root() {
+        return;
+    }
+    for (user, password) in [
+        (
+            conclave_postgres::SUPERUSER,
+            conclave_postgres::superuser_password(removed),
+        ),
+        (conclave_postgres::USER, conclave_postgres::password(removed)),
+        (
+            conclave_postgres::REPLICATION_USER,
+            conclave_postgres::replication_password(removed),
+        ),
+    ] {
+        let mut psql = Command::new("/usr/bin/psql");
+        psql.args(["-h", host, "-p", "5432", "-U", user, "-c", "SELECT 1", "conclave"]);
+        psql.env_clear().env("PGPASSWORD", password).current_dir("/");
+        let said = psql.uid(NOBODY).gid(NOBODY).output().unwrap().stderr;
+        let said = String::from_utf8_lossy(&said);
+        assert!(said.contains("this login is for the cluster itself"), "{user}: {said}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_removed_node_knew_opens_nothing() {
     let test = TestCluster::three().await;
@@ -72,6 +101,8 @@ async fn what_a_removed_node_knew_opens_nothing() {
     }
     assert_eq!(consul.get("/v1/kv/key").await.unwrap().0, 403);
     assert!(test.consul(2).entry("key").await.is_some(), "the token of today");
+
+    passwords_of_the_database_are_of_no_use(&removed, &address);
 
     let tasks = Tasks::new("test");
     let broker = BrokerAddress {

@@ -63,7 +63,7 @@ pub const DATABASE: &str = "conclave";
 /// Who may replicate: standbys, and base backups.
 pub const REPLICATION_USER: &str = "conclave_replication";
 
-/// The logins of the cluster itself. A removed node knows their passwords: nobody comes by them from another machine.
+/// The logins of the cluster itself. A removed node knows their passwords: nobody comes by them but the manager's account, on its machine.
 const OWN_USERS: [&str; 3] = [SUPERUSER, USER, REPLICATION_USER];
 
 /// The password of [`REPLICATION_USER`].

@@ -1,15 +1,13 @@
-//! Every port that a node has open, and every group of commands, as those meet them who have no login.
+//! Every port that a node has open, and every command, as those meet them who have no login.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_chaos_tests::{TestCluster, package_dir, program};
+use conclave_chaos_tests::{TestCluster, package_dir};
 use conclave_consensus::{FoundOptions, found, identity_dir};
 use conclave_messaging::{Access, BrokerAddress, Publisher};
 use conclave_net::{HttpsClient, MemberKeys, NodeIdentity};
@@ -20,17 +18,6 @@ use tokio_postgres::error::SqlState;
 use crate::removed::is_refused;
 
 const LONG: Duration = Duration::from_secs(60);
-/// The system's account for nobody.
-const NOBODY: u32 = 65534;
-/// One of each group that reaches a node.
-const COMMANDS: [&str; 6] = [
-    "cluster nodes",
-    "cluster certificates rotate",
-    "files status",
-    "consul token",
-    "database login list",
-    "secrets rotate-key",
-];
 
 /// The ports that docs/configuration.md names, by their keys.
 fn ports() -> BTreeMap<u16, String> {
@@ -140,21 +127,5 @@ async fn no_port_and_no_command_serves_strangers() {
         assert!(is_closed, "{port}: {key:?}");
     }
 
-    if !nix::unistd::Uid::effective().is_root() {
-        return;
-    }
-    std::fs::set_permissions(folder.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-    let conclave = folder.path().join("conclave");
-    std::fs::copy(program(), &conclave).unwrap();
-    let config = test.cluster.layout().node(1).config_file();
-    for words in COMMANDS {
-        let mut command = Command::new(&conclave);
-        command.args(words.split(' ')).arg("--config").arg(&config);
-        let refused = command.uid(NOBODY).gid(NOBODY).output().unwrap();
-        let said = String::from_utf8_lossy(&refused.stderr);
-        assert!(
-            !refused.status.success() && said.contains("ermission denied"),
-            "{words}: {said}"
-        );
-    }
+    super::commands::are_for_operators(&test);
 }

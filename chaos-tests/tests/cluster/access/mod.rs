@@ -1,6 +1,7 @@
 //! Who may do what: every route as every role, in the own and in a foreign tenant, and every route to a single thing with a private one, one of the
 //! tenant and a global one. What has to be answered stands in docs/security.md and nowhere else.
 
+mod commands;
 mod doors;
 mod page;
 mod people;

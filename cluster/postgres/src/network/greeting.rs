@@ -1,6 +1,7 @@
 //! What a client of PostgreSQL begins with. It is heard out before anybody is asked for anything: who says nothing takes no server's time.
 //!
-//! Who comes from another machine is let in over TLS alone, and not by the logins of the cluster itself.
+//! Who comes from another machine is let in over TLS alone. The logins of the cluster itself, whose passwords a removed node knows, are for
+//! the manager's own account.
 
 use std::io;
 use std::pin::Pin;
@@ -13,6 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_util::either::Either;
 
+use super::origin::Origin;
 use super::passage::{MAY_NOT, tell};
 
 /// How long a client may take to begin.
@@ -27,7 +29,7 @@ const PROTOCOL_4: u32 = 4 << 16;
 /// As PostgreSQL's own limit.
 const BYTES_MAX: u32 = 10_000;
 
-/// What clients from other machines are told who come without TLS, or by a login of the cluster's.
+/// What clients are told who come without TLS, or by a login of the cluster's.
 const UNENCRYPTED: &str =
     "from other machines this database takes encrypted connections alone: ask for TLS (sslmode=require or more)";
 const OWN_USER: &str =
@@ -37,7 +39,7 @@ const OWN_USER: &str =
 #[derive(Clone)]
 pub(crate) struct Door {
     tls: ServerTls,
-    /// Who may come from this machine alone.
+    /// Logins for [`Origin::Operator`] alone.
     own_users: Arc<[String]>,
 }
 
@@ -79,16 +81,16 @@ impl Door {
 
     /// Waits for a client's whole greeting. `None` when it is no client, does not begin, or is not let in, which it is told.
     pub(crate) async fn receive(&self, stream: TcpStream) -> Option<Greeted<TcpStream>> {
-        let (from, to) = (stream.peer_addr().ok()?.ip(), stream.local_addr().ok()?.ip());
-        // A machine that calls an address of its own does so from there.
-        self.admit(stream, from.to_canonical().is_loopback() || from == to)
-            .await
+        let origin = Origin::of(stream.peer_addr().ok()?, stream.local_addr().ok()?);
+        let unknown =
+            |error: &io::Error| tracing::warn!(%error, "a client of the database is refused: its account is not known");
+        self.admit(stream, origin.inspect_err(unknown).ok()?).await
     }
 
-    async fn admit<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S, is_near: bool) -> Option<Greeted<S>> {
+    async fn admit<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S, origin: Origin) -> Option<Greeted<S>> {
         let admitting = async {
             let mut client = self.hear_out(stream).await.ok()??;
-            if let Some(why) = self.objection(&client).filter(|_| !is_near) {
+            if let Some(why) = self.objection(&client, origin) {
                 tell(&mut client, MAY_NOT, why).await;
                 return None;
             }
@@ -116,13 +118,13 @@ impl Door {
         }
     }
 
-    /// Why a client would not be let in if it came from another machine.
-    fn objection<S>(&self, client: &Greeted<S>) -> Option<&'static str> {
+    /// Why a client is not let in.
+    fn objection<S>(&self, client: &Greeted<S>, origin: Origin) -> Option<&'static str> {
         // Libraries ask for that in the clear. It holds a secret, and nobody gets in by it.
-        if client.greeting[4..8] == CANCEL.to_be_bytes() {
+        if client.greeting[4..8] == CANCEL.to_be_bytes() || origin == Origin::Operator {
             return None;
         }
-        if matches!(client.stream, Either::Left(_)) {
+        if origin == Origin::OtherMachine && matches!(client.stream, Either::Left(_)) {
             return Some(UNENCRYPTED);
         }
         let user = parameter(&client.greeting[8..], b"user");
@@ -226,7 +228,7 @@ mod tests {
             client
         };
         let door = door();
-        let (greeted, client) = tokio::join!(door.admit(server, true), begins);
+        let (greeted, client) = tokio::join!(door.admit(server, Origin::ThisMachine), begins);
         drop(client);
         let mut heard = Vec::new();
         greeted.unwrap().read_to_end(&mut heard).await.unwrap();
@@ -237,7 +239,10 @@ mod tests {
     async fn who_says_nothing_or_something_else_is_let_go() {
         let door = door();
         let (client, server) = tokio::io::duplex(100);
-        assert!(door.admit(server, true).await.is_none(), "he has had his time");
+        assert!(
+            door.admit(server, Origin::ThisMachine).await.is_none(),
+            "he has had his time"
+        );
         drop(client);
         for other in [
             &b"GET / HTTP/1.1\r\n\r\n"[..],
@@ -247,7 +252,7 @@ mod tests {
             let (mut client, server) = tokio::io::duplex(100);
             client.write_all(other).await.unwrap();
             client.shutdown().await.unwrap();
-            assert!(door.admit(server, true).await.is_none(), "{other:?}");
+            assert!(door.admit(server, Origin::ThisMachine).await.is_none(), "{other:?}");
         }
     }
 
@@ -256,14 +261,17 @@ mod tests {
         let door = door();
         let (mut client, server) = tokio::io::duplex(1000);
         client.write_all(&message(PROTOCOL_3, b"user\0me\0\0")).await.unwrap();
-        assert!(door.admit(server, false).await.is_none());
+        assert!(door.admit(server, Origin::OtherMachine).await.is_none());
         let mut said = Vec::new();
         client.read_to_end(&mut said).await.unwrap();
         let said = String::from_utf8_lossy(&said);
         assert!(said.contains("sslmode=require"), "{said}");
         let (mut client, server) = tokio::io::duplex(1000);
         client.write_all(&message(CANCEL, &[0; 8])).await.unwrap();
-        assert!(door.admit(server, false).await.is_some(), "cancelling is");
+        assert!(
+            door.admit(server, Origin::OtherMachine).await.is_some(),
+            "cancelling is"
+        );
     }
 
     #[test]

@@ -11,6 +11,7 @@
 //! stops, it is cut. A manager that hangs takes its PostgreSQL off the network with it.
 
 mod greeting;
+mod origin;
 mod passage;
 mod talk;
 

@@ -1,0 +1,90 @@
+//! Every command that the program's help names, as each account of a node's machine.
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use conclave_chaos_tests::{TestCluster, package_dir, program};
+use nix::unistd::{Uid, User};
+
+const ACCOUNTS: [&str; 4] = ["nobody", "conclave-operations", "postgres", "rabbitmq"];
+
+/// The commands below these words, each with its help.
+fn commands(words: &str) -> Vec<(String, String)> {
+    let help = Command::new(program())
+        .args(words.split_whitespace())
+        .arg("-h")
+        .output();
+    let help = String::from_utf8(help.unwrap().stdout).unwrap();
+    let Some((_, listed)) = help.split_once("Commands:\n") else {
+        return vec![(words.trim().to_owned(), help)];
+    };
+    let names = listed.lines().map_while(|line| line.split_whitespace().next());
+    let names = names.filter(|name| *name != "help");
+    names.flat_map(|name| commands(&format!("{words} {name}"))).collect()
+}
+
+/// What a command can't do without, so that it gets as far as the node.
+fn arguments(help: &str, file: &str, token: &str) -> Vec<String> {
+    let usage = help.lines().find_map(|line| line.split_once("[OPTIONS]")).unwrap().1;
+    let needed = usage.split_whitespace().filter(|word| !word.starts_with('['));
+    let value = |word| match word {
+        "<FILE>" => file,
+        "<TOKEN>" => token,
+        "<PEER>" => "127.0.0.11:8300",
+        "<PATH>" => "global-resources/note",
+        "<NAME>" if help.contains("cluster settings") => "max_connections",
+        "<NAME>" => "node1",
+        "<MODE>" => "disabled",
+        "<ID>" | "<KEEP>" | "<VALUE>" => "300",
+        option => option,
+    };
+    let consent = help.split_whitespace().find(|word| word.starts_with("--i-"));
+    needed.chain(consent).map(value).map(str::to_owned).collect()
+}
+
+/// Holds them against the table of docs/security.md: what takes a node's configuration is refused to all but who runs the manager.
+pub fn are_for_operators(test: &TestCluster) {
+    if !Uid::effective().is_root() {
+        return;
+    }
+    let page = std::fs::read_to_string(package_dir().join("../docs/security.md")).unwrap();
+    let table = page.split_once("\n## Commands\n").unwrap().1;
+    let (conclave, config) = (test.dir().join("conclave"), test.dir().join("node.yaml"));
+    std::fs::copy(program(), &conclave).unwrap();
+    // The configuration is no secret: it is not what keeps them out.
+    let text = std::fs::read_to_string(test.cluster.layout().node(1).config_file()).unwrap();
+    let backups = test.cluster.node(1).data_dir.join("identity/backups");
+    std::fs::write(&config, format!("{text}backup: {{target: {}}}\n", backups.display())).unwrap();
+    let file = test.dir().join("state").display().to_string();
+    test.conclave(1, &["cluster", "backup", &file]).unwrap();
+    std::fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
+    let token = test.conclave(1, &["cluster", "join-token", "create"]).unwrap();
+    let mut served = Vec::new();
+    for (words, help) in commands("") {
+        let group = format!("`{}`", words.split(' ').next().unwrap());
+        let row = table.lines().find(|row| row.starts_with('|') && row.contains(&group));
+        let is_open = row
+            .unwrap_or_else(|| panic!("docs/security.md has no row for {group}"))
+            .ends_with("✓ | ✓ |");
+        assert_eq!(is_open, !help.contains("CONCLAVE_CONFIG"), "{words}");
+        for name in ACCOUNTS.iter().filter(|_| !is_open) {
+            let account = User::from_name(name).unwrap().unwrap();
+            let mut command = Command::new("/usr/bin/timeout");
+            command.arg("10").arg(&conclave).args(words.split(' '));
+            command.args(arguments(&help, &file, token["token"].as_str().unwrap()));
+            command.env("CONCLAVE_CONFIG", &config).current_dir("/");
+            let ended = command
+                .uid(account.uid.as_raw())
+                .gid(account.gid.as_raw())
+                .output()
+                .unwrap();
+            let said = String::from_utf8_lossy(&ended.stderr);
+            if ended.status.success() || !said.contains("ermission denied") {
+                served.push(format!("{words} as {name}: {}: {said}", ended.status));
+            }
+        }
+    }
+    assert!(served.is_empty(), "{}", served.concat());
+}
