@@ -13,6 +13,7 @@ mod diagnostic;
 mod document;
 mod effort;
 mod fault;
+mod fold;
 mod folder;
 pub mod functions;
 pub mod modification;

@@ -315,18 +315,32 @@ impl Plugin {
 }
 
 impl Plan {
-    /// As the JSON that managers store and clients see.
+    /// As the JSON that clients see.
     pub fn to_json(&self) -> serde_json::Value {
         // Mappings have texts for keys and every number is finite or marked, which is all that could fail.
         serde_json::to_value(self).unwrap_or_default()
     }
 
-    /// Takes what [`Plan::to_json`] gave. Sections that are missing (older managers wrote fewer) are empty.
+    /// Takes what [`Plan::to_json`] or [`Plan::to_stored`] gave. Sections that are missing (older managers wrote fewer) are empty.
     ///
     /// # Errors
     /// When it is no plan.
     pub fn from_json(json: &serde_json::Value) -> Result<Self, serde_json::Error> {
-        Self::deserialize(json)
+        Self::read(json)
+    }
+
+    /// The same from its text, without the memory that a tree of JSON takes.
+    ///
+    /// # Errors
+    /// When it is no plan.
+    pub fn from_text(text: &str) -> Result<Self, serde_json::Error> {
+        Self::read(&mut serde_json::Deserializer::from_str(text))
+    }
+
+    fn read<'de, D: serde::Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
+        let mut plan = Self::deserialize(source)?;
+        plan.unfold();
+        Ok(plan)
     }
 
     /// The node template of that name. Linear; index the nodes where many are asked for.

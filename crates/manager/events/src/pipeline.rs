@@ -16,11 +16,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use crate::identity::ContentIds;
-use crate::outlet::EventOutlet;
 use crate::parking::Parking;
 use crate::recent::Recent;
 use crate::record::{Stopping, insert, known};
-use crate::tracker::Tracker;
 use crate::wire::parse;
 
 /// Records in one transaction.
@@ -75,8 +73,8 @@ pub struct EventPipeline {
 }
 
 impl EventPipeline {
-    /// Starts the tasks. The outlet is told which of its lines are recorded.
-    pub fn start(options: PipelineOptions, outlet: &EventOutlet, tasks: &Tasks) -> Self {
+    /// Starts the tasks.
+    pub fn start(options: PipelineOptions, tasks: &Tasks) -> Self {
         let consuming = ConsumerOptions {
             broker: options.broker,
             access: options.access,
@@ -87,7 +85,6 @@ impl EventPipeline {
         let counts = Arc::<Counts>::default();
         let task = Task {
             store: options.store,
-            tracker: outlet.tracker(),
             counts: Arc::clone(&counts),
             ids: ContentIds::new(),
             known: Recent::new(KNOWN),
@@ -120,7 +117,6 @@ struct Arrived {
 
 struct Task {
     store: Store,
-    tracker: Arc<Tracker>,
     counts: Arc<Counts>,
     ids: ContentIds,
     known: Recent<ExecutionId, ()>,
@@ -216,7 +212,6 @@ impl Task {
     async fn give_up(&self, execution: ExecutionId, unknown: Arrived) {
         self.counts.unknown.fetch_add(1, Ordering::Relaxed);
         tracing::warn!(%execution, text = unknown.record.message, "a message of an execution that does not exist was dropped");
-        self.tracker.done([unknown.record.message_id]);
         unknown.delivery.ack().await;
     }
 
@@ -227,8 +222,6 @@ impl Task {
         let (records, deliveries): (Vec<EventRecord>, Vec<Delivery>) =
             ready.into_iter().map(|item| (item.record, item.delivery)).unzip();
         let refused = insert(&self.store, &records, &self.shutdown).await?;
-        let ids = records.iter().map(|record| record.message_id);
-        self.tracker.recorded(ids, Instant::now());
         let stored = (records.len() - refused.len()) as u64;
         self.counts.recorded.fetch_add(stored, Ordering::Relaxed);
         self.counts.rejected.fetch_add(refused.len() as u64, Ordering::Relaxed);

@@ -1,9 +1,6 @@
 //! Lines that arrive over the REST API: the libraries of plugins post them there, one by one. Pure.
 
-use std::sync::Arc;
-
-use conclave_executor::LogLine;
-use conclave_types::{EventOrigin, ExecutionId, OperationId};
+use conclave_types::{EventRecord, ExecutionId};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -16,8 +13,6 @@ use crate::wire::{Malformed, read};
 pub struct Poster {
     /// The execution that the lines are of, whatever they say themselves.
     pub execution: ExecutionId,
-    /// Its tenant.
-    pub tenant: String,
     /// The manager that runs the operation.
     pub manager: Option<String>,
     /// The agent that runs it.
@@ -33,7 +28,7 @@ pub fn posted(
     kind: &str,
     messages: Vec<Value>,
     arrival: Timestamp,
-) -> Result<Vec<LogLine>, Malformed> {
+) -> Result<Vec<EventRecord>, Malformed> {
     let mut ids = ContentIds::new();
     let line = |mut message: Value| {
         if !message.is_object() {
@@ -47,26 +42,12 @@ pub fn posted(
         message["context"]["execution_id"] = json!(poster.execution.to_string());
         message["type"] = kind.into();
         message["message_id"] = json!(id);
-        let origin = Arc::new(origin(&message["context"], &poster.tenant));
         let mut record = read(message, Uuid::nil, arrival)?;
         record.manager_name.clone_from(&poster.manager);
         record.agent_name.clone_from(&poster.agent);
-        Ok(LogLine { record, origin })
+        Ok(record)
     };
     messages.into_iter().map(line).collect()
-}
-
-fn origin(context: &Value, tenant: &str) -> EventOrigin {
-    let text = |key: &str| context[key].as_str().unwrap_or_default().to_owned();
-    EventOrigin {
-        tenant: tenant.to_owned(),
-        blueprint_id: text("blueprint_id"),
-        deployment_id: text("deployment_id"),
-        workflow_id: text("workflow_id"),
-        task_id: text("task_id").parse().unwrap_or(OperationId(Uuid::nil())),
-        task_name: text("task_name"),
-        plugin: text("plugin"),
-    }
 }
 
 #[cfg(test)]
@@ -78,7 +59,6 @@ mod tests {
     fn poster() -> Poster {
         Poster {
             execution: ExecutionId(Uuid::from_u128(7)),
-            tenant: "t".into(),
             manager: Some("node1".into()),
             agent: None,
         }
@@ -100,11 +80,10 @@ mod tests {
     fn lines_are_of_the_posters_execution() {
         let lines = posted(&poster(), "cloudify_log", vec![log("a")], Timestamp::UNIX_EPOCH).unwrap();
         let line = &lines[0];
-        assert_eq!(line.record.execution_id, poster().execution);
-        assert_eq!((line.record.message.as_str(), line.origin.tenant.as_str()), ("a", "t"));
-        assert_eq!(line.record.manager_name.as_deref(), Some("node1"));
-        assert_eq!(line.origin.task_id, OperationId(Uuid::from_u128(9)));
-        assert!(matches!(&line.record.kind, EventKind::Log { level, .. } if level == "info"));
+        assert_eq!(line.execution_id, poster().execution);
+        assert_eq!(line.message, "a");
+        assert_eq!(line.manager_name.as_deref(), Some("node1"));
+        assert!(matches!(&line.kind, EventKind::Log { level, .. } if level == "info"));
     }
 
     #[test]
@@ -117,7 +96,7 @@ mod tests {
                 Timestamp::UNIX_EPOCH,
             )
             .unwrap();
-            (lines[0].record.message_id, lines[1].record.message_id)
+            (lines[0].message_id, lines[1].message_id)
         };
         assert_eq!(ids(), ids());
         assert_ne!(ids().0, ids().1);

@@ -1,18 +1,14 @@
-//! Cloudify's JSON for logs and events, both ways. Pure.
+//! Reads Cloudify's JSON for logs and events. Pure.
 //!
-//! Beside the fields that every producer since 4.4 sends, ours carry `message_id`, by which repetitions are told, and
+//! Beside the fields that every producer since 4.4 sends, a message may carry `message_id`, by which repetitions are told, and
 //! `reported_timestamp` with microseconds: in the milliseconds of `timestamp` the order of a script's lines would be lost.
 
-use conclave_executor::LogLine;
 use conclave_types::{EventKind, EventRecord, ExecutionId};
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 use uuid::Uuid;
-
-/// The queue and worker of operations that managers run themselves.
-const MANAGEMENT: &str = "cloudify.management";
 
 /// Why a message cannot be recorded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -32,59 +28,6 @@ pub enum Malformed {
     /// An event without a type.
     #[error("it is an event without event_type")]
     EventType,
-}
-
-/// The message of a line.
-pub fn encode(line: &LogLine) -> Value {
-    let (record, origin) = (&line.record, &line.origin);
-    let mut context = Map::new();
-    let mut put = |key: &str, value: Option<&str>| {
-        if let Some(value) = value {
-            context.insert(key.to_owned(), value.into());
-        }
-    };
-    let (execution, task) = (record.execution_id.to_string(), origin.task_id.to_string());
-    put("blueprint_id", Some(&origin.blueprint_id));
-    put("deployment_id", Some(&origin.deployment_id));
-    put("execution_id", Some(&execution));
-    put("workflow_id", Some(&origin.workflow_id));
-    put("task_id", Some(&task));
-    put("task_name", Some(&origin.task_name));
-    put("task_queue", Some(MANAGEMENT));
-    put("task_target", Some(MANAGEMENT));
-    put("operation", record.operation.as_deref());
-    put("plugin", Some(&origin.plugin));
-    put("node_id", record.node_instance_id.as_deref());
-    put("node_name", record.node_name.as_deref());
-    put("source_id", record.source_id.as_deref());
-    put("target_id", record.target_id.as_deref());
-    context.insert("tenant".into(), json!({"name": origin.tenant}));
-    if let Some(causes) = &record.error_causes {
-        context.insert("task_error_causes".into(), causes.clone());
-    }
-    let mut message = json!({
-        "type": "cloudify_log",
-        "timestamp": format!("{:.3}", record.reported_timestamp),
-        "context": context,
-        "message_code": null,
-        "message_id": record.message_id,
-        "reported_timestamp": format!("{:.6}", record.reported_timestamp),
-        "manager_name": record.manager_name,
-        "agent_name": record.agent_name,
-    });
-    match &record.kind {
-        EventKind::Log { logger, level } => {
-            message["logger"] = logger.as_str().into();
-            message["level"] = level.as_str().into();
-            message["message"] = json!({"text": record.message});
-        }
-        EventKind::Event { event_type } => {
-            message["type"] = "cloudify_event".into();
-            message["event_type"] = event_type.as_str().into();
-            message["message"] = json!({"text": record.message, "arguments": null});
-        }
-    }
-    message
 }
 
 /// The record of a message. `id` is for messages that carry none of their own, `arrival` for those without a time.
@@ -193,49 +136,18 @@ fn without_nul(value: &mut Value) {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use conclave_types::{EventOrigin, OperationId};
+    use serde_json::json;
 
     use super::*;
 
-    fn line(kind: EventKind) -> LogLine {
-        let at = "2026-03-04T05:06:07.123456Z".parse().unwrap();
-        let record = EventRecord {
-            message: "hello\n".into(),
-            operation: Some("cloudify.interfaces.lifecycle.create".into()),
-            node_name: Some("vm".into()),
-            node_instance_id: Some("vm_x1".into()),
-            source_id: Some("vm_x1".into()),
-            target_id: Some("net_y2".into()),
-            error_causes: Some(json!([{"type": "E", "message": "m", "traceback": "t"}])),
-            manager_name: Some("node1".into()),
-            ..EventRecord::new(Uuid::now_v7(), ExecutionId(Uuid::new_v4()), kind, at)
-        };
-        let origin = EventOrigin {
-            tenant: "default_tenant".into(),
-            blueprint_id: "bp".into(),
-            deployment_id: "dep".into(),
-            workflow_id: "install".into(),
-            task_id: OperationId(Uuid::new_v4()),
-            task_name: "script_runner.tasks.run".into(),
-            plugin: "script".into(),
-        };
-        LogLine {
-            record,
-            origin: Arc::new(origin),
-        }
-    }
-
-    fn kinds() -> [EventKind; 2] {
-        let log = EventKind::Log {
-            logger: "ctx.1".into(),
-            level: "warning".into(),
-        };
-        let event = EventKind::Event {
-            event_type: "plugin_event".into(),
-        };
-        [log, event]
+    /// As managers of format 1 publish it.
+    fn line() -> Value {
+        json!({
+            "type": "cloudify_log", "logger": "ctx.1", "level": "warning", "message": {"text": "hello"},
+            "timestamp": "2026-03-04T05:06:07.123Z", "reported_timestamp": "2026-03-04T05:06:07.123456Z",
+            "message_id": Uuid::from_u128(1), "manager_name": "node1",
+            "context": {"execution_id": Uuid::from_u128(2), "source_id": "vm_x1", "task_error_causes": [{"type": "E"}]},
+        })
     }
 
     fn parsed(body: &Value) -> Result<EventRecord, Malformed> {
@@ -243,28 +155,20 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_back() {
-        for kind in kinds() {
-            let line = line(kind);
-            assert_eq!(parsed(&encode(&line)).unwrap(), line.record);
-        }
-    }
-
-    #[test]
-    fn a_message_has_the_fields_that_cloudify_sends() {
-        let [log, event] = kinds().map(|kind| encode(&line(kind)));
-        assert_eq!(
-            (&log["type"], &log["timestamp"]),
-            (&json!("cloudify_log"), &json!("2026-03-04T05:06:07.123Z"))
-        );
-        assert_eq!(
-            (&log["level"], &log["message"]),
-            (&json!("warning"), &json!({"text": "hello\n"}))
-        );
-        assert_eq!(log["context"]["node_id"], "vm_x1");
-        assert_eq!(log["context"]["tenant"], json!({"name": "default_tenant"}));
-        assert_eq!(event["event_type"], "plugin_event");
-        assert!(event.get("level").is_none());
+    fn a_managers_line_keeps_its_id_and_its_microseconds() {
+        let kind = EventKind::Log {
+            logger: "ctx.1".into(),
+            level: "warning".into(),
+        };
+        let at = "2026-03-04T05:06:07.123456Z".parse().unwrap();
+        let record = EventRecord {
+            message: "hello".into(),
+            source_id: Some("vm_x1".into()),
+            error_causes: Some(json!([{"type": "E"}])),
+            manager_name: Some("node1".into()),
+            ..EventRecord::new(Uuid::from_u128(1), ExecutionId(Uuid::from_u128(2)), kind, at)
+        };
+        assert_eq!(parsed(&line()).unwrap(), record);
     }
 
     #[test]
@@ -289,7 +193,7 @@ mod tests {
 
     #[test]
     fn old_times_have_no_zone_and_some_messages_have_no_time() {
-        let mut body = encode(&line(kinds()[0].clone()));
+        let mut body = line();
         body["reported_timestamp"] = Value::Null;
         body["timestamp"] = "2018-01-02 03:04:05.678".into();
         assert_eq!(
@@ -302,7 +206,7 @@ mod tests {
 
     #[test]
     fn what_cannot_be_recorded_is_told_apart() {
-        let good = encode(&line(kinds()[0].clone()));
+        let good = line();
         let with = |pointer: &str, value: Value| {
             let mut body = good.clone();
             *body.pointer_mut(pointer).unwrap() = value;

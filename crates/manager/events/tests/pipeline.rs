@@ -2,16 +2,15 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conclave_events::{EventOutlet, EventPipeline, PipelineOptions, PipelineStatus};
-use conclave_executor::{LogLine, LogOutlet};
-use conclave_messaging::{BrokerAddress, Message, Publisher, topology};
+use conclave_executor::LogOutlet;
+use conclave_messaging::{Message, Publisher, topology};
 use conclave_runtime::{Tasks, clock};
 use conclave_store::{ListQuery, NewBlueprint, Resource, Store, TenantScope, Visibility};
-use conclave_testkit::{TestBroker, TestPostgres, free_port};
-use conclave_types::{EventKind, EventOrigin, EventRecord, ExecutionId, OperationId};
+use conclave_testkit::{TestBroker, TestPostgres};
+use conclave_types::{EventKind, EventRecord, ExecutionId};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -59,14 +58,14 @@ impl Place {
         Publisher::start(self.broker.access(), brokers, tasks)
     }
 
-    fn pipeline(&self, outlet: &EventOutlet, tasks: &Tasks) -> EventPipeline {
+    fn pipeline(&self, tasks: &Tasks) -> EventPipeline {
         let options = PipelineOptions {
             broker: self.broker.address(),
             access: self.broker.access(),
             store: self.store.clone(),
             ready: watch::channel(true).1,
         };
-        EventPipeline::start(options, outlet, tasks)
+        EventPipeline::start(options, tasks)
     }
 
     /// The texts that are recorded for an execution, in the order of clients.
@@ -96,26 +95,14 @@ impl Place {
     }
 }
 
-fn line(execution: ExecutionId, text: &str) -> LogLine {
+fn line(execution: ExecutionId, text: &str) -> EventRecord {
     let kind = EventKind::Log {
         logger: "ctx.1".into(),
         level: "info".into(),
     };
-    let origin = EventOrigin {
-        tenant: TENANT.into(),
-        blueprint_id: "bp".into(),
-        deployment_id: "dep".into(),
-        workflow_id: "install".into(),
-        task_id: OperationId(Uuid::new_v4()),
-        task_name: "script_runner.tasks.run".into(),
-        plugin: "script".into(),
-    };
-    LogLine {
-        record: EventRecord {
-            message: text.into(),
-            ..EventRecord::new(Uuid::now_v7(), execution, kind, clock::now())
-        },
-        origin: Arc::new(origin),
+    EventRecord {
+        message: text.into(),
+        ..EventRecord::new(Uuid::now_v7(), execution, kind, clock::now())
     }
 }
 
@@ -136,10 +123,10 @@ fn foreign(execution: ExecutionId, text: &str) -> Message {
     }
 }
 
-async fn connected(outlet: &EventOutlet, pipeline: &EventPipeline) {
+async fn connected(pipeline: &EventPipeline) {
     let end = Instant::now() + DEADLINE;
-    while !(outlet.status().connected && pipeline.status().consuming) {
-        assert!(Instant::now() < end, "outlet and pipeline connect");
+    while !pipeline.status().consuming {
+        assert!(Instant::now() < end, "the pipeline connects");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -149,9 +136,10 @@ async fn lines_reach_the_record_once_and_in_order() {
     let place = Place::new().await;
     let tasks = Tasks::new("test");
     let publisher = place.publisher(&tasks);
-    let outlet = EventOutlet::start("node1".into(), place.store.clone(), publisher.clone(), &tasks);
-    let pipeline = place.pipeline(&outlet, &tasks);
-    connected(&outlet, &pipeline).await;
+    let outlet = EventOutlet::start(place.store.clone(), &tasks);
+    let pipeline = place.pipeline(&tasks);
+    connected(&pipeline).await;
+    tokio::time::timeout(DEADLINE, publisher.connected()).await.unwrap();
     let execution = place.execution(ExecutionId(Uuid::new_v4())).await;
 
     // One line after the other: how soon each is visible.
@@ -169,23 +157,17 @@ async fn lines_reach_the_record_once_and_in_order() {
     for number in 20..5020 {
         outlet.send(line(execution, &format!("line {number:05}"))).await;
     }
-    outlet.flush(execution).await;
+    outlet.flush().await;
     eprintln!("5000 lines recorded in {:?}", begun.elapsed());
     let expected: Vec<String> = (0..5020).map(|number| format!("line {number:05}")).collect();
     assert_eq!(place.texts(execution).await, expected);
-    let status = (outlet.status(), pipeline.status());
-    // How many went to the record directly depends on how long the broker kept them waiting.
-    assert_eq!((status.0.under_way, status.1.rejected), (0, 0), "{status:?}");
-    assert_eq!((status.0.published, status.1.recorded), (5020, 5020), "{status:?}");
+    assert_eq!((outlet.status().under_way, outlet.status().recorded), (0, 5020));
 
-    // Foreign messages: two equal ones are two; one of ours that comes twice is one.
+    // Foreign messages: two equal ones are two; one with an id that comes twice is one.
     let other = place.execution(ExecutionId(Uuid::new_v4())).await;
-    let twice = line(other, "twice");
     let repeated = Message {
-        exchange: topology::LOGS,
-        routing_key: "",
-        id: twice.record.message_id.to_string(),
-        body: conclave_events::encode(&twice).to_string().into_bytes(),
+        id: Uuid::now_v7().to_string(),
+        ..foreign(other, "twice")
     };
     let malformed = Message {
         body: b"{\"type\": \"cloudify_log\"}".to_vec(),
@@ -224,81 +206,24 @@ async fn lines_reach_the_record_once_and_in_order() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 
-    // The broker dies in mid-stream: everything is there, once.
+    // The broker dies in mid-stream: what it has confirmed is there, once, and the manager's own lines don't wait for it.
     let third = place.execution(ExecutionId(Uuid::new_v4())).await;
-    let sender = outlet.clone();
-    let sending = tasks.spawn("sender", async move {
-        for number in 0..6000 {
-            sender.send(line(third, &format!("line {number:05}"))).await;
-            if number % 100 == 0 {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        }
-    });
-    place.wait_texts(third, 1000).await;
-    place.broker.crash().await;
-    sending.join().await.unwrap();
-    outlet.flush(third).await;
-    let expected: Vec<String> = (0..6000).map(|number| format!("line {number:05}")).collect();
-    assert_eq!(place.texts(third).await, expected);
-    let direct = outlet.status().direct;
-    eprintln!("{direct} of 6000 lines went straight to the record while the broker was away");
-    connected(&outlet, &pipeline).await;
-
-    // What comes again from the broker's disk is not stored again.
-    outlet.send(line(third, "line last")).await;
-    outlet.flush(third).await;
-    assert_eq!(place.texts(third).await.len(), 6001);
-
-    tasks.stop(DEADLINE).await;
-    place.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn nothing_waits_for_a_broker() {
-    let place = Place::new().await;
-    let execution = place.execution(ExecutionId(Uuid::new_v4())).await;
-
-    // No broker answers.
-    let tasks = Tasks::new("test");
-    let nobody = BrokerAddress {
-        name: "node1".into(),
-        host: "127.0.0.1".into(),
-        port: free_port(),
-    };
-    let publisher = Publisher::start(place.broker.access(), watch::channel(vec![nobody]).1, &tasks);
-    let outlet = EventOutlet::start("node1".into(), place.store.clone(), publisher, &tasks);
-    let recorded = async {
-        outlet.send(line(execution, "direct")).await;
-        outlet.flush(execution).await;
-    };
-    tokio::time::timeout(DEADLINE, recorded).await.unwrap();
-    assert_eq!(place.texts(execution).await, ["direct"]);
-    assert_eq!(outlet.status().direct, 1);
-
-    // Another node's broker takes a line, and that node's pipeline does not store it: whoever waits gets it recorded.
-    let publisher = place.publisher(&tasks);
-    tokio::time::timeout(DEADLINE, publisher.connected()).await.unwrap();
-    let away = EventOutlet::start("node2".into(), place.store.clone(), publisher, &tasks);
-    away.send(line(execution, "away")).await;
-    tokio::time::timeout(DEADLINE, away.flush(execution)).await.unwrap();
-    assert_eq!(place.texts(execution).await, ["direct", "away"]);
-    assert_eq!((away.status().published, away.status().direct), (1, 1));
-
-    // When that pipeline comes back, the line is stored already.
-    let pipeline = place.pipeline(&away, &tasks);
-    let end = Instant::now() + DEADLINE;
-    while pipeline.status().recorded < 1 {
-        assert!(Instant::now() < end, "the pipeline takes the line");
-        tokio::time::sleep(Duration::from_millis(5)).await;
+    let expected: Vec<String> = (0..3000).map(|number| format!("line {number:05}")).collect();
+    for texts in expected.chunks(500) {
+        let batch: Vec<Message> = texts.iter().map(|text| foreign(third, text)).collect();
+        assert!(publisher.publish(&batch).await.iter().all(Option::is_some));
     }
-    assert_eq!(place.texts(execution).await.len(), 2);
+    place.broker.crash().await;
+    outlet.send(line(execution, "meanwhile")).await;
+    outlet.flush().await;
+    assert_eq!(place.texts(execution).await.len(), 5021);
+    assert_eq!(place.wait_texts(third, expected.len()).await, expected);
 
     // What is under way at the stop is stored.
     for number in 0..100 {
         outlet.send(line(execution, &format!("last {number}"))).await;
     }
     tasks.stop(DEADLINE).await;
-    assert_eq!(place.texts(execution).await.len(), 102);
+    assert_eq!(place.texts(execution).await.len(), 5121);
     place.stop().await;
 }

@@ -114,9 +114,6 @@ impl Executor {
             });
         }
         let declared = parameters::declared(workflow, &rows);
-        if parameters::needs_nodes(&declared) {
-            rows = self.store().deployment_rows_get(tenant, deployment).await?;
-        }
         let (given, allow_custom) = (request.parameters.clone(), request.allow_custom_parameters);
         let written = parameters::choose(workflow, &declared, given, allow_custom)?;
         let reader = Reader {
@@ -124,6 +121,9 @@ impl Executor {
             user: request.username.clone(),
         };
         let chosen = self.evaluate(reader, deployment, written).await?;
+        if parameters::needs_nodes(&declared, &chosen) {
+            rows = self.store().deployment_rows_get(tenant, deployment).await?;
+        }
         let data_types = if parameters::needs_data_types(&declared) {
             self.store().deployment_data_types(tenant, deployment).await?
         } else {

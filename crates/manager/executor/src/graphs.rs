@@ -1,6 +1,7 @@
 //! The graphs of a run, between the engine and the record.
 
-use conclave_store::{Finding, InstanceChange, Progress, StoredOperation, Transition};
+use conclave_runtime::compute;
+use conclave_store::{Finding, InstanceChange, JsonText, Progress, StoredOperation, Transition};
 use conclave_types::GraphId;
 use conclave_workflow::{Graph, Phase, Program, Step, Task, Topology};
 use uuid::Uuid;
@@ -11,10 +12,13 @@ use crate::run::{RandomIds, Run, Stop};
 impl Run {
     /// The deployment as it is now.
     pub(crate) async fn topology(&self) -> Result<Topology, Stop> {
-        let claim = &self.claim;
-        let rows = self.patiently(|| self.store().deployment_rows_get(&claim.tenant, &claim.deployment));
-        let rows = rows.await?;
-        Ok(Topology::new(rows.nodes, rows.instances))
+        let [nodes, instances] = self.patiently(|| self.store().topology_get(&self.claim)).await?;
+        let read = |texts: Vec<JsonText>| {
+            let values = texts.into_iter().map(|JsonText(text)| serde_json::from_str(&text));
+            let values: Result<Vec<_>, _> = values.collect();
+            values.map_err(|error| Stop::Impossible(format!("its deployment cannot be read: {error}")))
+        };
+        compute(move || Ok(Topology::new(read(nodes)?, read(instances)?))).await?
     }
 
     /// The stored graph, with why it has failed if it has; or a new one.
@@ -33,14 +37,16 @@ impl Run {
         let turns_back = program.turns_back(past);
         let (program, past) = (program.clone(), past.to_vec());
         // The larger the deployment, the longer it takes: not on a thread that others wait for.
-        let planning = conclave_runtime::compute(move || program.graph(&past, &topology, &mut RandomIds));
-        let planned = planning.await.map_err(|error| Stop::Impossible(error.to_string()))?;
-        let (graph, failure) = match planned {
-            Ok(graph) => (graph, None),
-            Err(error) if turns_back => (Graph::default(), Some(error.to_string())),
-            Err(error) => return Err(Stop::Impossible(error.to_string())),
-        };
-        let tasks = graph.tasks.iter().map(store).collect::<Result<Vec<_>, _>>()?;
+        let planning = compute(move || {
+            let (graph, failure) = match program.graph(&past, &topology, &mut RandomIds) {
+                Ok(graph) => (graph, None),
+                Err(error) if turns_back => (Graph::default(), Some(error.to_string())),
+                Err(error) => return Err(Stop::Impossible(error.to_string())),
+            };
+            let tasks = graph.tasks.iter().map(store).collect::<Result<Vec<_>, _>>()?;
+            Ok((graph, tasks, failure))
+        });
+        let (graph, tasks, failure) = planning.await??;
         let id = GraphId(Uuid::now_v7());
         self.patiently(|| self.store().graph_create(claim, id, name, &tasks, failure.as_deref()))
             .await?;

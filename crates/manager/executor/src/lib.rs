@@ -34,5 +34,5 @@ pub use groups::GroupOrder;
 pub use leftovers::clear_leftovers;
 pub use plugin_workflow::{OperationUpdate, RecordError, WorkflowRecord};
 pub use rows::{KnownSecrets, RandomSuffix, new_dependencies, new_instances, new_node};
-pub use supervisor::{Executor, ExecutorOptions, LogLine, LogOutlet, Resources};
+pub use supervisor::{Executor, ExecutorOptions, LogOutlet, Resources};
 pub use update::{Outlook, UpdateError, UpdateOrder};

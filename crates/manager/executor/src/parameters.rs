@@ -54,10 +54,12 @@ pub(crate) fn needs_data_types(declared: &Map<String, Value>) -> bool {
 }
 
 /// Whether a parameter names a node, an instance or something of theirs: there may be many, and most workflows ask for none.
-pub(crate) fn needs_nodes(declared: &Map<String, Value>) -> bool {
+pub(crate) fn needs_nodes(declared: &Map<String, Value>, chosen: &[(String, Chosen)]) -> bool {
     const TYPES: [&str; 4] = ["node_id", "node_type", "operation_name", "node_instance"];
     let is_one = |schema: &Value, key: &str| schema[key].as_str().is_some_and(|name| TYPES.contains(&name));
-    let mut schemas = declared.values();
+    let is_empty = |value: &Value| value.is_null() || value.as_array().is_some_and(Vec::is_empty);
+    let given = chosen.iter().filter(|(_, chosen)| !is_empty(&chosen.evaluated.value));
+    let mut schemas = given.filter_map(|(name, _)| declared.get(name));
     schemas.any(|schema| is_one(schema, "type") || is_one(schema, "item_type"))
 }
 

@@ -83,24 +83,23 @@ pub fn new_node(node: &Node) -> NewNode {
         let number = node.scalable().get(key).and_then(PlanValue::as_i64);
         number.and_then(|number| i32::try_from(number).ok()).unwrap_or(default)
     };
-    let json = serde_json::to_value(node).unwrap_or_default();
-    let mut relationships = json["relationships"].clone();
-    for relationship in relationships.as_array_mut().into_iter().flatten() {
-        if let Some(relationship) = relationship.as_object_mut() {
-            relationship.shift_remove("source_interfaces");
-            relationship.shift_remove("target_interfaces");
-        }
-    }
+    let relationships = node.relationships.iter().map(|relationship| {
+        json!({
+            "type": relationship.type_name, "target_id": relationship.target_id, "type_hierarchy": relationship.type_hierarchy,
+            "properties": relationship.properties, "source_operations": relationship.source_operations,
+            "target_operations": relationship.target_operations,
+        })
+    });
     NewNode {
         id: node.name.to_string(),
         type_name: node.type_name.to_string(),
-        type_hierarchy: json["type_hierarchy"].clone(),
+        type_hierarchy: json!(node.type_hierarchy),
         host_id: node.host_id.as_deref().map(str::to_owned),
-        properties: json["properties"].clone(),
-        operations: json["operations"].clone(),
-        relationships,
-        plugins: json["plugins"].clone(),
-        plugins_to_install: json["plugins_to_install"].clone(),
+        properties: json!(node.properties),
+        operations: json!(node.operations),
+        relationships: relationships.collect(),
+        plugins: json!(node.plugins),
+        plugins_to_install: json!(node.plugins_to_install),
         numbers: [
             number("current_instances", 1),
             number("planned_instances", 1),

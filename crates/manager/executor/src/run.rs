@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_operations::{ErrorKind, OperationError, Outcome};
-use conclave_runtime::{Backoff, Shutdown, ShutdownTrigger, Tasks, clock};
+use conclave_runtime::{Backoff, Shutdown, ShutdownTrigger, TaskFailed, Tasks, clock};
 use conclave_store::{ClaimedExecution, Store, StoreError};
 use conclave_types::{EventRecord, ExecutionStatus, GraphId, OperationId};
 use conclave_workflow::{
@@ -24,6 +24,9 @@ use crate::update;
 pub(crate) const STATUS_POLL: Duration = Duration::from_secs(5);
 /// Ends of operations that wait to be recorded.
 const ENDS: usize = 256;
+/// While more operations than this are under way, one that has ended waits so long for others: a step costs the record as much as ten of them.
+const MANY: usize = 16;
+const LINGER: Duration = Duration::from_millis(20);
 /// Operations that are told to end get 5 s, and some more to say what came of them.
 const OPERATIONS_END: Duration = Duration::from_secs(10);
 
@@ -61,6 +64,12 @@ impl From<StoreError> for Stop {
             StoreError::Fenced(_) | StoreError::NotFound(_) => Self::Fenced,
             other => Self::Impossible(other.to_string()),
         }
+    }
+}
+
+impl From<TaskFailed> for Stop {
+    fn from(error: TaskFailed) -> Self {
+        Self::Impossible(error.to_string())
     }
 }
 
@@ -320,9 +329,7 @@ impl Run {
         if why.is_forced() {
             return;
         }
-        while let Ok((id, outcome)) = self.ends.1.try_recv() {
-            take_end(&mut engine, id, outcome);
-        }
+        self.take_ends(&mut engine).await;
         let step = engine.stop(now_ms(), &mut RandomIds);
         if step.is_empty() || matches!(why, Stop::Fenced) {
             return;
@@ -349,10 +356,11 @@ impl Run {
             () = self.news.notified() => {}
             Some((id, outcome)) = self.ends.1.recv() => {
                 take_end(engine, id, outcome);
-                // Others that have ended meanwhile are recorded together with it.
-                while let Ok((id, outcome)) = self.ends.1.try_recv() {
-                    take_end(engine, id, outcome);
+                // Each operation that is under way holds a sender.
+                if self.ends.0.strong_count() > MANY {
+                    self.stop.sleep(LINGER).await;
                 }
+                self.take_ends(engine).await;
                 return Ok(());
             }
             () = tokio::time::sleep(pause) => {
@@ -362,6 +370,15 @@ impl Run {
             }
         }
         self.heed(only_force).await
+    }
+
+    /// Takes the operations that have ended, to be recorded together, and after their lines: whoever follows the execution page by page finds none
+    /// of these inserted before what he has read.
+    async fn take_ends(&mut self, engine: &mut Engine) {
+        while let Ok((id, outcome)) = self.ends.1.try_recv() {
+            take_end(engine, id, outcome);
+        }
+        self.executor.inner.options.logs.flush().await;
     }
 
     /// Looks whether somebody wants the end. A cancel without force is only noted when `only_force` ends it.
@@ -394,17 +411,24 @@ impl Run {
             task,
             is_resumed: engine.is_interrupted(id),
         };
-        let (executor, execution, sender) = (self.executor.clone(), self.claim.id, self.ends.0.clone());
+        let sender = self.ends.0.clone();
         let stop = self.operations.signal();
         self.tasks.spawn("operation", async move {
-            let Some(permit) = stop.run_until(executor.inner.admission.enter(execution)).await else {
+            let Some(permit) = stop
+                .run_until(
+                    attempt
+                        .executor
+                        .inner
+                        .admission
+                        .enter(&attempt.claim.tenant, attempt.claim.id),
+                )
+                .await
+            else {
                 return;
             };
-            let outcome = attempt.run(stop).await;
+            // Thousands may wait for their turn: they are small until then.
+            let outcome = Box::pin(attempt.run(stop)).await;
             drop(permit);
-            // The event of the operation's end is recorded after its lines: whoever follows the execution page by page
-            // finds none of them inserted before what he has read.
-            executor.inner.options.logs.flush(execution).await;
             // The run may have ended meanwhile; then nobody records it, and the next owner runs it again.
             let _ended = sender.send((id, outcome)).await;
         });
@@ -422,7 +446,7 @@ impl Run {
         };
         let text = format!("'{workflow}' workflow execution {how}{}", self.dry());
         // Whoever sees the end and then reads the events finds all of them.
-        let flush = self.executor.inner.options.logs.flush(self.claim.id);
+        let flush = self.executor.inner.options.logs.flush();
         if self.stop.run_until(flush).await.is_none() {
             return Err(Stop::Stopping);
         }

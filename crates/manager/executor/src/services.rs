@@ -7,14 +7,14 @@ use bytes::Bytes;
 use conclave_operations::{End, OperationServices, Origin, ServiceError};
 use conclave_runtime::{Backoff, clock};
 use conclave_store::{ClaimedExecution, InstancePatch, Store, StoreError, StoredBlueprint};
-use conclave_types::{EventKind, EventOrigin, EventRecord, OperationId};
+use conclave_types::{EventKind, EventRecord, OperationId};
 use conclave_workflow::OperationTask;
 use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
 use crate::data::{DataError, DeploymentData};
-use crate::supervisor::{Executor, LogLine, LogOutlet, Resources};
+use crate::supervisor::{Executor, LogOutlet, Resources};
 
 pub(crate) struct Services {
     store: Store,
@@ -26,20 +26,6 @@ pub(crate) struct Services {
     id: OperationId,
     task: OperationTask,
     manager: String,
-    origin: Arc<EventOrigin>,
-}
-
-/// What the lines of an operation say of where they come from.
-fn origin(claim: &ClaimedExecution, id: OperationId, task: &OperationTask) -> EventOrigin {
-    EventOrigin {
-        tenant: claim.tenant.clone(),
-        blueprint_id: claim.blueprint.clone(),
-        deployment_id: claim.deployment.clone(),
-        workflow_id: claim.workflow.clone(),
-        task_id: id,
-        task_name: task.function.clone(),
-        plugin: task.plugin.clone(),
-    }
 }
 
 /// An empty name is none: the code of a workflow runs for no instance.
@@ -57,7 +43,6 @@ impl Services {
     ) -> Self {
         let options = &executor.inner.options;
         Self {
-            origin: Arc::new(origin(claim, id, task)),
             store: options.store.clone(),
             logs: Arc::clone(&options.logs),
             resources: Arc::clone(&options.resources),
@@ -80,9 +65,9 @@ impl Services {
         Ok(None)
     }
 
-    fn line(&self, kind: EventKind, text: &str) -> LogLine {
+    fn line(&self, kind: EventKind, text: &str) -> EventRecord {
         let ends = self.task.relationship.as_ref();
-        let record = EventRecord {
+        EventRecord {
             message: text.to_owned(),
             operation: name(&self.task.operation),
             node_name: name(&self.task.node),
@@ -91,10 +76,6 @@ impl Services {
             target_id: ends.map(|ends| ends.target.clone()),
             manager_name: Some(self.manager.clone()),
             ..EventRecord::new(Uuid::now_v7(), self.claim.id, kind, clock::now())
-        };
-        LogLine {
-            record,
-            origin: Arc::clone(&self.origin),
         }
     }
 }

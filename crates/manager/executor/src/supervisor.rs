@@ -10,7 +10,7 @@ use conclave_operations::{Dispatcher, ServiceError};
 use conclave_runtime::{Backoff, Shutdown, Tasks};
 use conclave_secrets::Secrets;
 use conclave_store::{Store, StoreError};
-use conclave_types::{EventOrigin, EventRecord, ExecutionId};
+use conclave_types::{EventRecord, ExecutionId};
 use conclave_workflow::Settings;
 use futures::StreamExt;
 use tokio::sync::{Notify, watch};
@@ -24,24 +24,15 @@ use crate::run::Run;
 /// Catches what a lost announcement would leave lying.
 pub(crate) const POLL: Duration = Duration::from_secs(2);
 
-/// A log line or plugin event of an operation.
-#[derive(Debug, Clone, PartialEq)]
-pub struct LogLine {
-    /// What is recorded.
-    pub record: EventRecord,
-    /// Where it comes from; shared by the operation's lines.
-    pub origin: Arc<EventOrigin>,
-}
-
 /// Takes log lines and plugin events on their way to the record.
 #[async_trait::async_trait]
 pub trait LogOutlet: Send + Sync {
     /// Takes one. It waits while too many are under way, and the script that writes them with it.
-    async fn send(&self, line: LogLine);
+    async fn send(&self, line: EventRecord);
 
-    /// Waits until the lines of an execution that were sent before are recorded. It gives up after some seconds: a workflow's
+    /// Waits until the lines that were sent before are recorded. It gives up after some seconds: a workflow's
     /// end must not hang on its logs. What is not recorded by then still will be.
-    async fn flush(&self, execution: ExecutionId);
+    async fn flush(&self);
 }
 
 /// Reads files of the resource tree.

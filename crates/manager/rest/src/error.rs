@@ -1,12 +1,13 @@
 //! Errors as clients know them (spec/rest-api.md, section 3): the one place that maps them.
 
 use axum::Json;
-use axum::http::{StatusCode, Uri};
+use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use conclave_auth::AuthError;
 use conclave_blueprint::{Class, Fault};
 use conclave_executor::{DataError, RecordError, StartError, UpdateError};
 use conclave_filesync::{FileSyncError, ReceiveError};
+use conclave_runtime::TaskFailed;
 use conclave_secrets::SecretError;
 use conclave_snapshots::SnapshotError;
 use conclave_store::StoreError;
@@ -122,10 +123,19 @@ impl IntoResponse for ApiError {
             body[name] = value;
         }
         let mut response = (self.status, Json(body)).into_response();
+        if self.status == StatusCode::SERVICE_UNAVAILABLE {
+            response.headers_mut().insert(header::RETRY_AFTER, 1.into());
+        }
         if self.is_interrupted {
             response.extensions_mut().insert(Interrupted);
         }
         response
+    }
+}
+
+impl From<TaskFailed> for ApiError {
+    fn from(error: TaskFailed) -> Self {
+        Self::internal(error.to_string())
     }
 }
 

@@ -10,7 +10,7 @@ use regex::bytes::Regex;
 
 // Within a text of JSON the quotes would be escaped.
 #[expect(clippy::unwrap_used, reason = "the pattern stands here")]
-static MARKED: LazyLock<Regex> = LazyLock::new(|| Regex::new(r#"\{"\$int":"(-?[1-9][0-9]*)"\}"#).unwrap());
+static MARKED: LazyLock<Regex> = LazyLock::new(|| Regex::new(r#"\{"\$int": ?"(-?[1-9][0-9]*)"\}"#).unwrap());
 
 /// Writes the numbers of a JSON answer out. Answers of other kinds, and those that are streamed, pass untouched.
 pub(crate) async fn write_out(response: Response) -> Response {

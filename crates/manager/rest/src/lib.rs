@@ -3,6 +3,7 @@
 //! Thin: it reads requests, asks who they come from, and calls the record, the executor and the files. Who may use a route stands beside it,
 //! in the table of routes.
 
+mod admission;
 mod again;
 mod audit;
 mod body;
@@ -24,6 +25,7 @@ mod state;
 mod table;
 mod visibility;
 
+pub use admission::Admission;
 pub use state::{BrokerView, ClusterError, ClusterView, Invitation, LogLine, NodeChecks, NodeView, RestState};
 pub use table::{Access, Route};
 

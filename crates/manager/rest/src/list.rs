@@ -1,7 +1,9 @@
 //! List parameters and envelopes (spec/rest-api.md, section 4).
 
 use axum::Json;
-use conclave_store::{ListQuery, Operator, Part, Resource, Store, TenantScope};
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use conclave_store::{JsonText, ListQuery, Operator, Part, Resource, Store, TenantScope};
 use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value, json};
 use unicode_normalization::UnicodeNormalization;
@@ -177,6 +179,18 @@ impl Asked {
         self.answer_as(store, resource, |item| item).await
     }
 
+    /// The same for who adds nothing to it: whole objects go out as the record has written them.
+    pub(crate) async fn respond(&self, store: &Store, resource: Resource) -> Result<Response, ApiError> {
+        if self.include.is_some() {
+            return Ok(self.answer(store, resource).await?.into_response());
+        }
+        let page = store.list_texts(resource, &self.narrowed(store).await?).await?;
+        let Json(empty) = self.enveloped(Vec::new(), page.total, page.filtered);
+        let items: Vec<String> = page.items.into_iter().map(|JsonText(text)| text).collect();
+        let text = format!(r#"{{"items":[{}],"metadata":{}}}"#, items.join(","), empty["metadata"]);
+        Ok(([(CONTENT_TYPE, "application/json")], text).into_response())
+    }
+
     /// The page and its envelope, each object in the form that clients are shown.
     pub(crate) async fn answer_as(
         &self,
@@ -262,7 +276,10 @@ pub(crate) async fn shown(
 
 pub(crate) fn envelope(items: Vec<Value>, total: i64, size: i64, offset: i64) -> Json<Value> {
     let pagination = json!({"total": total, "size": size, "offset": offset});
-    Json(json!({"items": items, "metadata": {"pagination": pagination, "filtered": null}}))
+    let mut answer = json!({"items": null, "metadata": {"pagination": pagination, "filtered": null}});
+    // The macro would copy them.
+    answer["items"] = items.into();
+    Json(answer)
 }
 
 /// A whole list that is not paged.

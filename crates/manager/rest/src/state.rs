@@ -118,6 +118,8 @@ pub struct RestState {
     pub store: Store,
     /// Who is who.
     pub authenticator: Authenticator,
+    /// Whose turn it is.
+    pub admission: crate::Admission,
     /// Seals and opens secrets.
     pub secrets: Secrets,
     /// Runs executions.

@@ -4,10 +4,12 @@ use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::handler::Handler;
 use axum::http::Method;
-use axum::response::IntoResponse;
+use axum::response::Response;
 use axum::routing::{MethodFilter, on};
+use futures::future::BoxFuture;
 
 use crate::audit::Pending;
+use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::state::RestState;
 
@@ -72,26 +74,9 @@ impl Routes {
         access: Access,
         handler: impl Handler<T, RestState>,
     ) -> Self {
-        let guarded = move |State(state): State<RestState>, request: Request| async move {
-            let (mut parts, body) = request.into_parts();
-            let mut record = None;
-            // Whoever changes something is known before, also where the handler asks what he may.
-            let handler_asks = matches!(access, Access::Handler(..)) && parts.method.is_safe();
-            if access != Access::Open && !handler_asks {
-                match Caller::admit(&parts, &state, access).await {
-                    Ok(caller) => {
-                        record = Pending::of(&parts, path, access, &caller);
-                        parts.extensions.insert(caller);
-                    }
-                    Err(refused) => return refused.into_response(),
-                }
-            }
-            let store = state.store.clone();
-            let response = handler.call(Request::from_parts(parts, body), state).await;
-            match record {
-                Some(record) => record.keep(&store, response).await,
-                None => response,
-            }
+        let guarded = move |State(state): State<RestState>, request: Request| {
+            let handle: Handle = Box::new(|request, state| Box::pin(handler.call(request, state)));
+            serve(path, access, handle, state, request)
         };
         self.router = self.router.route(path, on(filter, guarded));
         self.table.push(Route { method, path, access });
@@ -121,4 +106,37 @@ impl Routes {
     pub(crate) fn into_table(self) -> Vec<Route> {
         self.table
     }
+}
+
+/// A route's handler, whatever it takes.
+type Handle = Box<dyn FnOnce(Request, RestState) -> BoxFuture<'static, Response> + Send>;
+
+/// What every request goes through.
+async fn serve(
+    path: &'static str,
+    access: Access,
+    handle: Handle,
+    state: RestState,
+    request: Request,
+) -> Result<Response, ApiError> {
+    // Whoever changes something is known before, also where the handler asks what he may.
+    let handler_asks = matches!(access, Access::Handler(..)) && request.method().is_safe();
+    if access == Access::Open || handler_asks {
+        return Ok(handle(request, state).await);
+    }
+    let (mut parts, body) = request.into_parts();
+    let caller = Caller::admit(&parts, &state, access).await?;
+    let turn = state
+        .admission
+        .enter(caller.principal.user.id, &parts.method, path)
+        .await?;
+    let record = Pending::of(&parts, path, access, &caller);
+    parts.extensions.insert(caller);
+    let store = state.store.clone();
+    let response = handle(Request::from_parts(parts, body), state).await;
+    drop(turn);
+    Ok(match record {
+        Some(record) => record.keep(&store, response).await,
+        None => response,
+    })
 }

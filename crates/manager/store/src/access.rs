@@ -5,8 +5,8 @@
 //! nodes and executions, is seen by those who see the deployment; what was done with it is not for other tenants.
 
 use serde_json::Value;
-use tokio_postgres::Transaction;
 
+use crate::connection::Transaction;
 use crate::list::{ListQuery, conditions};
 use crate::{Reader, Resource, Store, StoreError};
 

@@ -2,10 +2,11 @@
 
 use conclave_types::ExecutionId;
 use serde_json::Value;
+use tokio_postgres::types::FromSqlOwned;
 
 use crate::access::{claim, seen_row, widen};
 use crate::events::insert_system_execution;
-use crate::{Own, Reader, Resource, Store, StoreError, Visibility};
+use crate::{JsonText, Own, Reader, Resource, Store, StoreError, Visibility};
 
 /// A blueprint whose files are in place and whose plan is known.
 #[derive(Debug, Clone)]
@@ -164,11 +165,23 @@ impl Store {
         transaction.commit().await.map_err(StoreError::writing)
     }
 
-    /// The plan of a blueprint.
+    /// The plan of a blueprint, as it is stored.
     ///
     /// # Errors
     /// [`StoreError::NotFound`] when there is no such blueprint.
     pub async fn blueprint_plan_get(&self, tenant: &str, id: &str) -> Result<Value, StoreError> {
+        self.plan(tenant, id).await
+    }
+
+    /// The same as a text, for who reads it elsewhere than on this thread.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`] when there is no such blueprint.
+    pub async fn blueprint_plan_text(&self, tenant: &str, id: &str) -> Result<String, StoreError> {
+        self.plan(tenant, id).await.map(|JsonText(text)| text)
+    }
+
+    async fn plan<T: FromSqlOwned>(&self, tenant: &str, id: &str) -> Result<T, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT plan FROM blueprints WHERE id = $2 AND (tenant_name = $1 OR visibility = 'global')
             ORDER BY tenant_name <> $1 LIMIT 1";
@@ -176,7 +189,7 @@ impl Store {
             .query_opt(sql, &[&tenant, &id])
             .await
             .map_err(StoreError::reading)?;
-        let plan: Option<Value> = row.and_then(|row| row.get(0));
+        let plan: Option<T> = row.and_then(|row| row.get(0));
         plan.ok_or_else(|| StoreError::unknown("Blueprint", id))
     }
 

@@ -1,8 +1,8 @@
 //! Deployments that belong to others, which their label `csys-obj-parent` names.
 
 use serde_json::Value;
-use tokio_postgres::Transaction;
 
+use crate::connection::Transaction;
 use crate::journal::ClaimedExecution;
 use crate::{Store, StoreError};
 

@@ -1,9 +1,9 @@
 //! Which deployment uses which, and what that forbids.
 
 use serde_json::Value;
-use tokio_postgres::Transaction;
 use uuid::Uuid;
 
+use crate::connection::Transaction;
 use crate::{Store, StoreError};
 
 /// That a deployment uses another one.

@@ -1,10 +1,10 @@
 //! Groups of deployments.
 
 use serde_json::Value;
-use tokio_postgres::Transaction;
 
 use crate::access::{claim, seen_row};
 use crate::children::refuse_ring;
+use crate::connection::Transaction;
 use crate::deployments::insert_deployment;
 use crate::{NewDeployment, Own, Reader, Resource, Store, StoreError, Visibility};
 

@@ -2,10 +2,10 @@
 
 use conclave_types::ExecutionId;
 use serde_json::Value;
-use tokio_postgres::Transaction;
 
 use crate::access::{claim, fit, seen_row};
 use crate::children::refuse_ring;
+use crate::connection::Transaction;
 use crate::dependencies::{NewDependency, insert_dependencies, refuse_while_used};
 use crate::events::insert_system_execution;
 use crate::schedules::{ScheduleTerms, insert_schedule};

@@ -185,17 +185,13 @@ impl Store {
         deployment: &DeploymentFacts,
         ids: &[String],
     ) -> Result<Vec<InstanceRow>, StoreError> {
+        // By their ids alone: PostgreSQL takes a new deployment for one of a single instance, and would go through all of them.
         let sql = format!(
-            "{INSTANCE} WHERE i.tenant_name = $1 AND i.deployment_row_id = $3 AND i.id = ANY($2)
-            UNION ALL {INSTANCE} JOIN (SELECT DISTINCT host_id FROM node_instances WHERE tenant_name = $1 AND id = ANY($2)) hosted
-                ON i.id = hosted.host_id WHERE i.tenant_name = $1 AND i.deployment_row_id = $3 AND i.id <> ALL($2)"
+            "{INSTANCE} WHERE i.deployment_row_id + 0 = $1 AND i.id = ANY($2::text[] || ARRAY(
+                SELECT host_id FROM node_instances WHERE deployment_row_id + 0 = $1 AND id = ANY($2)))"
         );
         let client = self.client().await?;
-        // Every operation asks this: it is prepared once a connection.
-        let statement = client.prepare_cached(&sql).await.map_err(StoreError::reading)?;
-        let rows = client
-            .query(&statement, &[&deployment.tenant, &ids, &deployment.row_id])
-            .await;
+        let rows = client.query(&sql, &[&deployment.row_id, &ids]).await;
         let rows = rows.map_err(StoreError::reading)?;
         Ok(rows.into_iter().map(instance).collect())
     }

@@ -2,9 +2,9 @@
 
 use conclave_types::{EventKind, EventRecord, ExecutionId};
 use serde_json::Value;
-use tokio_postgres::Transaction;
 use uuid::Uuid;
 
+use crate::connection::Transaction;
 use crate::{Store, StoreError};
 
 /// A record whose execution is unknown is left out, one that is stored already too. While records are written, their execution stays.

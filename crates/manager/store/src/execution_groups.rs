@@ -2,9 +2,9 @@
 
 use conclave_runtime::clock;
 use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus};
-use tokio_postgres::Transaction;
 use uuid::Uuid;
 
+use crate::connection::Transaction;
 use crate::events::insert_events;
 use crate::executions::{insert_execution, notify};
 use crate::queue::promote;

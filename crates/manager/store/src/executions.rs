@@ -3,9 +3,9 @@
 use conclave_runtime::clock;
 use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus};
 use serde_json::Value;
-use tokio_postgres::Transaction;
 use uuid::Uuid;
 
+use crate::connection::Transaction;
 use crate::dependencies::refuse_while_used;
 use crate::deployments::lock_deployment;
 use crate::events::insert_events;

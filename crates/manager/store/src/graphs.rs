@@ -5,9 +5,9 @@ use std::hash::Hash;
 
 use conclave_types::{EventRecord, ExecutionId, GraphId, OperationId, OperationState};
 use serde_json::Value;
-use tokio_postgres::Transaction as Sql;
 use uuid::Uuid;
 
+use crate::connection::Transaction;
 use crate::events::insert_events;
 use crate::journal::{ClaimedExecution, fence};
 use crate::{Store, StoreError};
@@ -224,7 +224,7 @@ fn last_of_each<T, K: Eq + Hash>(items: &[T], key: impl Fn(&T) -> K) -> Vec<&T> 
 }
 
 async fn update_operations(
-    transaction: &Sql<'_>,
+    transaction: &Transaction<'_>,
     claim: &ClaimedExecution,
     transitions: &[Transition],
 ) -> Result<(), StoreError> {
@@ -259,7 +259,7 @@ async fn update_operations(
 
 /// An instance that has started is as it should be: what checks have found before holds no longer.
 async fn update_instances(
-    transaction: &Sql<'_>,
+    transaction: &Transaction<'_>,
     claim: &ClaimedExecution,
     instances: &[InstanceChange],
 ) -> Result<(), StoreError> {
@@ -282,7 +282,11 @@ async fn update_instances(
 }
 
 /// The status before the last one is kept too.
-async fn keep_finding(transaction: &Sql<'_>, claim: &ClaimedExecution, finding: &Finding) -> Result<(), StoreError> {
+async fn keep_finding(
+    transaction: &Transaction<'_>,
+    claim: &ClaimedExecution,
+    finding: &Finding,
+) -> Result<(), StoreError> {
     let [property, key @ ..] = finding.path.as_slice() else {
         return Ok(());
     };
@@ -302,7 +306,11 @@ async fn keep_finding(transaction: &Sql<'_>, claim: &ClaimedExecution, finding: 
 }
 
 /// Adds to the operations that an execution has to do.
-async fn count_operations(transaction: &Sql<'_>, claim: &ClaimedExecution, more: i64) -> Result<(), StoreError> {
+async fn count_operations(
+    transaction: &Transaction<'_>,
+    claim: &ClaimedExecution,
+    more: i64,
+) -> Result<(), StoreError> {
     let sql = "UPDATE executions SET total_operations = total_operations + $2::bigint WHERE id = $1 AND $2::bigint > 0";
     let counted = transaction.execute(sql, &[&claim.id.0, &more]).await;
     counted.map(drop).map_err(StoreError::writing)
@@ -310,7 +318,7 @@ async fn count_operations(transaction: &Sql<'_>, claim: &ClaimedExecution, more:
 
 /// The execution must be locked: see [`fence`]. An operation that is there already stays as it is. Answers how many operations there are more; another attempt of one is none.
 pub(crate) async fn insert_operations(
-    transaction: &Sql<'_>,
+    transaction: &Transaction<'_>,
     graph: GraphId,
     first_position: i32,
     tasks: &[StoredOperation],

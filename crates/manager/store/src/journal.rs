@@ -6,13 +6,14 @@
 use conclave_types::{EventRecord, ExecutionId, ExecutionStatus};
 use futures::Stream;
 use serde_json::Value;
-use tokio_postgres::{AsyncMessage, NoTls, Transaction as Sql};
+use tokio_postgres::{AsyncMessage, NoTls};
 
+use crate::connection::Transaction;
 use crate::events::insert_events;
 use crate::execution_groups::{hold_group, sort_deployment};
 use crate::executions::{CHANNEL, status};
 use crate::schedules::stop_schedule;
-use crate::{Store, StoreError};
+use crate::{JsonText, Store, StoreError};
 
 /// An execution that this manager owns from now on.
 #[derive(Debug, Clone, PartialEq)]
@@ -60,7 +61,7 @@ pub struct DeclaredWorkflow {
     pub deployment: Value,
 }
 
-/// What a workflow is planned from.
+/// A deployment, whole.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DeploymentRows {
     /// The nodes, as the API shows them.
@@ -271,6 +272,28 @@ impl Store {
         })
     }
 
+    /// What workflows are planned from: the nodes of an execution's deployment, with their operations folded, and its instances.
+    ///
+    /// # Errors
+    /// When the database cannot be read.
+    pub async fn topology_get(&self, claim: &ClaimedExecution) -> Result<[Vec<JsonText>; 2], StoreError> {
+        let nodes = "SELECT to_json(n) FROM (SELECT id, type_hierarchy, host_id, operations, relationships, number_of_instances,
+            min_number_of_instances, max_number_of_instances FROM nodes WHERE deployment_row_id = $1) n";
+        let instances = "SELECT to_json(i) FROM (SELECT id, node_id, state, host_id, relationships, system_properties
+            FROM node_instances WHERE deployment_row_id = $1 ORDER BY node_id, index) i";
+        let client = self.client().await?;
+        let mut lists = [Vec::new(), Vec::new()];
+        for (list, sql) in lists.iter_mut().zip([nodes, instances]) {
+            let rows = client.query(sql, &[&claim.deployment_number]).await;
+            list.extend(
+                rows.map_err(StoreError::reading)?
+                    .into_iter()
+                    .map(|row| row.get::<_, JsonText>(0)),
+            );
+        }
+        Ok(lists)
+    }
+
     /// Marks a claimed execution started, with its first events.
     ///
     /// # Errors
@@ -365,7 +388,7 @@ impl Store {
 }
 
 /// Locks the execution for this transaction, if the claim still holds.
-pub(crate) async fn fence(transaction: &Sql<'_>, claim: &ClaimedExecution) -> Result<(), StoreError> {
+pub(crate) async fn fence(transaction: &Transaction<'_>, claim: &ClaimedExecution) -> Result<(), StoreError> {
     // Not FOR UPDATE: that would hold up all who write events of the execution.
     let sql = "SELECT 1 FROM executions WHERE id = $1 AND owner_epoch = $2 FOR NO KEY UPDATE";
     let row = transaction

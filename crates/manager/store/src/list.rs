@@ -7,16 +7,21 @@ mod rules;
 mod summary;
 #[cfg(test)]
 mod tests;
+mod totals;
 
-use tokio_postgres::types::ToSql;
+use tokio_postgres::types::{FromSqlOwned, ToSql};
 use uuid::Uuid;
 
 use crate::access::Guard;
-use crate::{Store, StoreError, TenantScope};
+use crate::{JsonText, Store, StoreError, TenantScope};
 
 pub use parts::Part;
 pub use resource::Resource;
 pub use rules::{LabelOperator, Operator, Rule};
+pub(crate) use totals::Totals;
+
+/// From this offset on it pays to know where a list ends.
+const FAR: i64 = 1000;
 
 /// What a list is asked for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,10 +75,10 @@ impl ListQuery {
 
 /// A page of a list.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Page {
+pub struct Page<T = serde_json::Value> {
     /// The objects, whole.
-    pub items: Vec<serde_json::Value>,
-    /// How many there are without paging.
+    pub items: Vec<T>,
+    /// How many there are without paging. Of thousands, far from their end, it may be a second old.
     pub total: i64,
     /// How many more there would be without rules, if there are rules.
     pub filtered: Option<i64>,
@@ -210,47 +215,44 @@ pub(crate) fn conditions(resource: Resource, query: &ListQuery) -> Result<Condit
     Ok(conditions)
 }
 
-fn order(resource: Resource, sort: &[(String, bool)]) -> Result<String, StoreError> {
-    let wanted = sort
-        .iter()
-        .map(|(field, down)| {
-            Ok(format!(
-                "{}{}",
-                resource.column(field)?,
-                if *down { " DESC" } else { "" }
-            ))
-        })
-        .collect::<Result<Vec<_>, StoreError>>()?;
-    let ties = resource
-        .order()
-        .split(", ")
-        .filter(|column| !sort.iter().any(|(field, _)| field == column));
+/// The ORDER BY clause of a list, or of the list turned round.
+fn order(resource: Resource, sort: &[(String, bool)], is_turned: bool) -> Result<String, StoreError> {
+    let wanted = sort.iter().map(|(field, down)| Ok((resource.column(field)?, *down)));
+    let mut keys = wanted.collect::<Result<Vec<_>, StoreError>>()?;
     // Ties are broken in the direction of the first key, so that a list turned round is the same list.
     let downwards = sort.first().is_some_and(|(_, down)| *down);
-    let ties = ties.map(|column| {
-        if downwards {
-            format!("{column} DESC")
-        } else {
-            column.to_owned()
-        }
-    });
-    Ok(wanted.into_iter().chain(ties).collect::<Vec<_>>().join(", "))
+    let ties = resource.order().split(", ");
+    let ties = ties.filter(|column| !sort.iter().any(|(field, _)| field == column));
+    keys.extend(ties.map(|column| (column, downwards)));
+    let key = |(column, down): (&str, bool)| format!("{column}{}", if down == is_turned { "" } else { " DESC" });
+    Ok(keys.into_iter().map(key).collect::<Vec<_>>().join(", "))
 }
 
-/// The statement that gives a page of objects.
-fn page(resource: Resource, query: &ListQuery, conditions: &Conditions) -> Result<String, StoreError> {
-    let (view, order) = (resource.view(), order(resource, &query.sort)?);
-    let limit = query.size.map_or_else(String::new, |size| format!(" LIMIT {size}"));
-    let chosen = format!(
-        "FROM {view}{} ORDER BY {order}{limit} OFFSET {}",
+/// The statement that gives a page of objects, and its parameters. With the exact `total` it counts from the nearer end.
+fn page(resource: Resource, query: &ListQuery, total: Option<i64>) -> Result<(String, Conditions), StoreError> {
+    let mut conditions = conditions(resource, query)?;
+    let left = total.map(|total| (total - query.offset).max(0));
+    let (size, offset, is_turned) = match query.size.zip(left) {
+        Some((size, left)) if left < query.offset => (Some(size.min(left)), (left - size).max(0), true),
+        _ => (query.size, query.offset, false),
+    };
+    let view = resource.view();
+    let mut chosen = format!(
+        "FROM {view}{} ORDER BY {}",
         conditions.text(),
-        query.offset
+        order(resource, &query.sort, is_turned)?
     );
-    Ok(if resource.is_large() && query.size.is_some() {
+    chosen.extend(size.map(|size| format!(" LIMIT {size}")));
+    if offset > 0 {
+        chosen += &format!(" OFFSET ${}", conditions.bind(offset));
+    }
+    let sql = if resource.is_large() && size.is_some() {
+        let order = order(resource, &query.sort, false)?;
         format!("SELECT object FROM {view} WHERE place = ANY(ARRAY(SELECT place {chosen})) ORDER BY {order}")
     } else {
         format!("SELECT object {chosen}")
-    })
+    };
+    Ok((sql, conditions))
 }
 
 impl Store {
@@ -259,17 +261,33 @@ impl Store {
     /// # Errors
     /// [`StoreError::BadQuery`] when a field is not offered.
     pub async fn list(&self, resource: Resource, query: &ListQuery) -> Result<Page, StoreError> {
-        let conditions = conditions(resource, query)?;
-        let (select, parameters) = (page(resource, query, &conditions)?, conditions.parameters());
+        self.list_as(resource, query).await
+    }
+
+    /// The same, for who hands the objects on without a look.
+    ///
+    /// # Errors
+    /// [`StoreError::BadQuery`] when a field is not offered.
+    pub async fn list_texts(&self, resource: Resource, query: &ListQuery) -> Result<Page<JsonText>, StoreError> {
+        self.list_as(resource, query).await
+    }
+
+    async fn list_as<T: FromSqlOwned>(&self, resource: Resource, query: &ListQuery) -> Result<Page<T>, StoreError> {
+        if query.offset >= FAR && totals::is_kept(resource, query) {
+            return self.far_page(resource, query).await;
+        }
+        let (select, conditions) = page(resource, query, None)?;
         let client = self.client().await?;
-        let rows = client.query(&select, &parameters).await.map_err(bad_value)?;
-        let items: Vec<serde_json::Value> = rows.into_iter().map(|row| row.get(0)).collect();
-        let found = items.len() as i64;
+        let rows = client
+            .query(&select, &conditions.parameters())
+            .await
+            .map_err(bad_value)?;
+        let found = rows.len() as i64;
         let is_last = query.size.is_none_or(|size| found < size) && (found > 0 || query.offset == 0);
         let total = if is_last {
             query.offset + found
         } else {
-            count(&client, resource, &conditions).await?
+            self.totals.of(&client, resource, query, found).await?
         };
         let mut filtered = None;
         if !query.rules.is_empty() {
@@ -277,20 +295,34 @@ impl Store {
                 rules: Vec::new(),
                 ..query.clone()
             };
-            filtered = Some(count(&client, resource, &self::conditions(resource, &unfiltered)?).await? - total);
+            filtered = Some((self.totals.of(&client, resource, &unfiltered, found).await? - total).max(0));
         }
+        let items = rows.into_iter().map(|row| row.get(0)).collect();
         Ok(Page { items, total, filtered })
     }
-}
 
-async fn count(
-    client: &tokio_postgres::Client,
-    resource: Resource,
-    conditions: &Conditions,
-) -> Result<i64, StoreError> {
-    let sql = format!("SELECT count(*) FROM {}{}", resource.view(), conditions.text());
-    let row = client.query_one(&sql, &conditions.parameters()).await;
-    Ok(row.map_err(bad_value)?.get(0))
+    /// Who follows an execution asks for the end of its events again and again: those before it are not read.
+    async fn far_page<T: FromSqlOwned>(&self, resource: Resource, query: &ListQuery) -> Result<Page<T>, StoreError> {
+        let mut client = self.client().await?;
+        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        // Total and page are of one moment. An execution that PostgreSQL has no figures of yet is not small enough to be sorted.
+        let begin = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SET LOCAL enable_bitmapscan = off";
+        transaction.batch_execute(begin).await.map_err(StoreError::reading)?;
+        let (count, conditions) = totals::statement(resource, query)?;
+        let counted = transaction.query_one(&count, &conditions.parameters()).await;
+        let total = counted.map_err(bad_value)?.get(0);
+        let (select, conditions) = page(resource, query, Some(total))?;
+        let rows = transaction
+            .query(&select, &conditions.parameters())
+            .await
+            .map_err(bad_value)?;
+        transaction.commit().await.map_err(StoreError::reading)?;
+        Ok(Page {
+            items: rows.into_iter().map(|row| row.get(0)).collect(),
+            total,
+            filtered: None,
+        })
+    }
 }
 
 /// A value that the column's type cannot read is the client's mistake.

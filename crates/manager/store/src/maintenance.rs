@@ -24,8 +24,7 @@ impl Store {
         let client = self.client().await?;
         let sql = "SELECT $1::text IS NULL OR EXISTS (SELECT FROM tenants WHERE name = $1),
             (SELECT activated_at IS NOT NULL FROM maintenance), EXISTS (SELECT FROM restoration)";
-        let statement = client.prepare_cached(sql).await.map_err(StoreError::reading)?;
-        let row = client.query_one(&statement, &[&tenant]).await;
+        let row = client.query_one(sql, &[&tenant]).await;
         let row = row.map_err(StoreError::reading)?;
         Ok(Door {
             knows_tenant: row.get(0),

@@ -1,10 +1,10 @@
 //! Changes of a deployment's instances: started, then finished or rolled back, by the execution that owns the deployment or by a client.
 
 use serde_json::Value;
-use tokio_postgres::Transaction as Sql;
 use uuid::Uuid;
 
 use crate::access::Own;
+use crate::connection::Transaction;
 
 use crate::deployments::{insert_instances, lock_deployment};
 use crate::journal::{ClaimedExecution, fence};
@@ -120,7 +120,7 @@ impl Store {
 
 /// Stores a new modification with what it adds. One of this id changes nothing.
 async fn start(
-    transaction: &Sql<'_>,
+    transaction: &Transaction<'_>,
     id: Uuid,
     tenant: &str,
     deployment: i64,
@@ -168,7 +168,7 @@ async fn start(
 }
 
 /// Whether there was such a modification that had not ended.
-async fn end(transaction: &Sql<'_>, id: Uuid, deployment: i64, is_finished: bool) -> Result<bool, StoreError> {
+async fn end(transaction: &Transaction<'_>, id: Uuid, deployment: i64, is_finished: bool) -> Result<bool, StoreError> {
     let status = if is_finished { "finished" } else { "rolledback" };
     let end = "UPDATE deployment_modifications SET status = $3, ended_at = now()
         WHERE id = $1 AND deployment_row_id = $2 AND status = 'started' RETURNING node_instances";
@@ -202,7 +202,7 @@ async fn end(transaction: &Sql<'_>, id: Uuid, deployment: i64, is_finished: bool
 
 /// What was planned is so now; or what is, is what is planned.
 pub(crate) async fn settle_numbers(
-    transaction: &Sql<'_>,
+    transaction: &Transaction<'_>,
     deployment: i64,
     is_finished: bool,
 ) -> Result<(), StoreError> {
@@ -237,7 +237,7 @@ pub(crate) async fn settle_numbers(
     Ok(())
 }
 
-async fn deployment_row(transaction: &Sql<'_>, claim: &ClaimedExecution) -> Result<i64, StoreError> {
+async fn deployment_row(transaction: &Transaction<'_>, claim: &ClaimedExecution) -> Result<i64, StoreError> {
     let sql = "SELECT deployment_row_id FROM executions WHERE id = $1";
     let row = transaction
         .query_one(sql, &[&claim.id.0])

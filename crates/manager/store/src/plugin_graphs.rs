@@ -51,9 +51,8 @@ impl Store {
             FROM operations o JOIN tasks_graphs g ON g.id = o.tasks_graph_id
             LEFT JOIN node_instances i ON i.tenant_name = $3 AND i.id = o.parameters #>> '{task_kwargs,node_instance_id}'
             WHERE o.id = $1 AND g.execution_id = $2";
-        let statement = client.prepare_cached(sql).await.map_err(StoreError::reading)?;
         let row = client
-            .query_opt(&statement, &[&id.0, &claim.id.0, &claim.tenant])
+            .query_opt(sql, &[&id.0, &claim.id.0, &claim.tenant])
             .await
             .map_err(StoreError::reading)?;
         row.map(|row| {

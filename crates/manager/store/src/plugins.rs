@@ -2,11 +2,12 @@
 
 use jiff::Timestamp;
 use serde_json::Value;
+use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
-use tokio_postgres::{Row, Transaction};
 use uuid::Uuid;
 
 use crate::access::seen_row;
+use crate::connection::Transaction;
 use crate::{Own, Reader, Store, StoreError, Visibility};
 
 /// An uploaded plugin.

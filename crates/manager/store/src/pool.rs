@@ -1,14 +1,18 @@
 //! Connections.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_runtime::Backoff;
-use deadpool_postgres::{Manager, ManagerConfig, Object, Pool, RecyclingMethod, Runtime};
+use deadpool::managed::QueueMode;
+use deadpool_postgres::{Manager, Pool, Runtime};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_postgres::{Config, NoTls};
 
 use crate::StoreError;
+use crate::connection::{self, Connection};
+use crate::list::Totals;
 
 mod embedded {
     refinery::embed_migrations!("migrations");
@@ -47,6 +51,7 @@ pub struct Store {
     config: Config,
     patience: Duration,
     hold: watch::Receiver<bool>,
+    pub(crate) totals: Arc<Totals>,
 }
 
 impl Store {
@@ -65,20 +70,15 @@ impl Store {
             .application_name("conclave manager")
             .connect_timeout(CONNECT_TIMEOUT)
             .keepalives_idle(Duration::from_secs(5));
-        // A connection to a primary that was deposed is cut by the proxy; it must not be handed out once more.
-        let manager = Manager::from_config(
-            config.clone(),
-            NoTls,
-            ManagerConfig {
-                recycling_method: RecyclingMethod::Verified,
-            },
-        );
-        let pool = Pool::builder(manager)
+        let pool = Pool::builder(Manager::new(config.clone(), NoTls))
+            // The one that was used last has the plans.
+            .queue_mode(QueueMode::Lifo)
+            .post_create(connection::set_up())
+            .pre_recycle(connection::check())
             .max_size(options.connections)
             .runtime(Runtime::Tokio1)
             .wait_timeout(Some(options.patience))
             .create_timeout(Some(CONNECT_TIMEOUT))
-            .recycle_timeout(Some(Duration::from_secs(2)))
             .build()
             .map_err(|error| StoreError::Internal(error.to_string()))?;
         Ok(Self {
@@ -86,11 +86,12 @@ impl Store {
             config,
             patience: options.patience,
             hold: options.hold.clone(),
+            totals: Arc::default(),
         })
     }
 
     /// A connection; waits through a failover until the patience is over.
-    pub(crate) async fn client(&self) -> Result<Object, StoreError> {
+    pub(crate) async fn client(&self) -> Result<Connection, StoreError> {
         let end = Instant::now() + self.patience;
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
         loop {
@@ -100,7 +101,7 @@ impl Store {
                 return Err(StoreError::Unavailable("the primary is being changed".into()));
             }
             let error = match tokio::time::timeout_at(end, self.pool.get()).await {
-                Ok(Ok(client)) => return Ok(client),
+                Ok(Ok(client)) => return Ok(Connection(client)),
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => return Err(StoreError::Unavailable("no connection in time".into())),
             };
@@ -153,7 +154,7 @@ impl Store {
             .execute("SELECT pg_advisory_lock($1)", &[&MIGRATION_LOCK])
             .await
             .map_err(StoreError::reading)?;
-        let outcome = embedded::migrations::runner().run_async(&mut **client.as_mut()).await;
+        let outcome = embedded::migrations::runner().run_async(&mut **client.0).await;
         client
             .execute("SELECT pg_advisory_unlock($1)", &[&MIGRATION_LOCK])
             .await

@@ -1,8 +1,8 @@
 //! Executions that wait: for a time, for another one of their deployment, or for their turn in a group.
 
-use tokio_postgres::Transaction;
 use uuid::Uuid;
 
+use crate::connection::Transaction;
 use crate::executions::CHANNEL;
 use crate::{Store, StoreError};
 

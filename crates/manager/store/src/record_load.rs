@@ -7,9 +7,9 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{SinkExt, StreamExt};
 use serde_json::Value;
-use tokio_postgres::Transaction;
 use tokio_postgres::error::SqlState;
 
+use crate::connection::Transaction;
 use crate::record_read::{TableShape, schema_version, tables};
 use crate::{SnapshotJob, Store, StoreError};
 

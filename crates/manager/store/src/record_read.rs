@@ -6,9 +6,10 @@ use futures::{Stream, TryStreamExt};
 
 use crate::{Store, StoreError};
 
-/// What belongs to this cluster, not to what its users have made: no copy has it, and none replaces it.
-const OF_THE_CLUSTER: [&str; 9] = [
+/// What belongs to this cluster, not to what its users have made: no copy has it, and none replaces it. Events count themselves.
+const OF_THE_CLUSTER: [&str; 10] = [
     "audit_log",
+    "event_counts",
     "installation",
     "login_attempts",
     "maintenance",
@@ -118,7 +119,7 @@ impl Store {
     /// When the database cannot be read.
     pub async fn record_read(&self) -> Result<RecordReader, StoreError> {
         // It leaves the pool: nobody else must get a connection with an open transaction.
-        let client = Object::take(self.client().await?);
+        let client = Object::take(self.client().await?.0);
         let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
         client.batch_execute(begin).await.map_err(StoreError::reading)?;
         // The first query chooses the moment.

@@ -3,8 +3,9 @@
 use conclave_types::{ExecutionId, ExecutionStatus};
 use jiff::Timestamp;
 use serde_json::Value;
-use tokio_postgres::{Row, Transaction};
+use tokio_postgres::Row;
 
+use crate::connection::Transaction;
 use crate::deployments::lock_deployment;
 use crate::evaluation::Reader;
 use crate::executions::{insert_execution, status};

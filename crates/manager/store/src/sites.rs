@@ -1,8 +1,7 @@
 //! Sites: places where deployments are.
 
-use tokio_postgres::Transaction;
-
 use crate::access::{claim, fit, seen_row, widen};
+use crate::connection::Transaction;
 use crate::{Own, Resource, Store, StoreError, Visibility};
 
 /// Degrees: latitude, then longitude.

@@ -2,8 +2,8 @@
 
 use conclave_types::{EventRecord, ExecutionId, ExecutionStatus};
 use serde_json::Value;
-use tokio_postgres::Transaction;
 
+use crate::connection::Transaction;
 use crate::events::insert_events;
 use crate::executions::status;
 use crate::{Own, Store, StoreError, Visibility};

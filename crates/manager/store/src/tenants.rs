@@ -38,8 +38,7 @@ impl Store {
     pub async fn tenant_exists(&self, name: &str) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT EXISTS (SELECT FROM tenants WHERE name = $1)";
-        let statement = client.prepare_cached(sql).await.map_err(StoreError::reading)?;
-        let found = client.query_one(&statement, &[&name]).await;
+        let found = client.query_one(sql, &[&name]).await;
         Ok(found.map_err(StoreError::reading)?.get(0))
     }
 

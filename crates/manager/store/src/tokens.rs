@@ -43,11 +43,7 @@ impl Store {
             "SELECT {USER}, t.secret_hash, coalesce(t.expires_at < now(), false)
              FROM tokens t JOIN users u ON u.id = t.user_id WHERE t.id = $1"
         );
-        let statement = client.prepare_cached(&sql).await.map_err(StoreError::reading)?;
-        let row = client
-            .query_opt(&statement, &[&id])
-            .await
-            .map_err(StoreError::reading)?;
+        let row = client.query_opt(&sql, &[&id]).await.map_err(StoreError::reading)?;
         Ok(row.map(|row| TokenRow {
             user: user(&row),
             secret_hash: row.get(7),
@@ -124,8 +120,7 @@ impl Store {
             "SELECT {USER}, e.id, e.tenant_name FROM executions e JOIN users u ON u.id = e.created_by
              WHERE e.token_hash = $1 AND e.status NOT IN ('terminated', 'failed', 'cancelled')"
         );
-        let statement = client.prepare_cached(&sql).await.map_err(StoreError::reading)?;
-        let row = client.query_opt(&statement, &[&hash]).await;
+        let row = client.query_opt(&sql, &[&hash]).await;
         let row = row.map_err(StoreError::reading)?;
         Ok(row.map(|row| (user(&row), ExecutionId(row.get(7)), row.get(8))))
     }

@@ -1,9 +1,9 @@
 //! Updates of deployments: from the wish to the end, or to what was before.
 
 use serde_json::Value;
-use tokio_postgres::Transaction as Sql;
 use uuid::Uuid;
 
+use crate::connection::Transaction;
 use crate::dependencies::{NewDependency, insert_dependencies};
 use crate::deployments::{insert_instances, lock_deployment, put_nodes};
 use crate::executions::{NewExecution, insert_execution};
@@ -298,12 +298,12 @@ impl Store {
 
 type Parameters<'p> = &'p [&'p (dyn tokio_postgres::types::ToSql + Sync)];
 
-async fn execute(transaction: &Sql<'_>, sql: &str, parameters: Parameters<'_>) -> Result<u64, StoreError> {
+async fn execute(transaction: &Transaction<'_>, sql: &str, parameters: Parameters<'_>) -> Result<u64, StoreError> {
     transaction.execute(sql, parameters).await.map_err(StoreError::writing)
 }
 
 async fn set_sections(
-    transaction: &Sql<'_>,
+    transaction: &Transaction<'_>,
     claim: &ClaimedExecution,
     deployment: i64,
     (blueprint, labels): (String, Value),
@@ -328,13 +328,13 @@ async fn set_sections(
 }
 
 /// Sets the relationships of instances, by id.
-async fn relate(transaction: &Sql<'_>, deployment: i64, relationships: &Value) -> Result<(), StoreError> {
+async fn relate(transaction: &Transaction<'_>, deployment: i64, relationships: &Value) -> Result<(), StoreError> {
     let sql = "UPDATE node_instances i SET relationships = r.value, version = version + 1 FROM jsonb_each($2) r
         WHERE i.deployment_row_id = $1 AND i.id = r.key AND i.relationships <> r.value";
     execute(transaction, sql, &[&deployment, relationships]).await.map(drop)
 }
 
-async fn finish(transaction: &Sql<'_>, deployment: i64, after: &Value) -> Result<(), StoreError> {
+async fn finish(transaction: &Transaction<'_>, deployment: i64, after: &Value) -> Result<(), StoreError> {
     let instances = "DELETE FROM node_instances WHERE deployment_row_id = $1 AND $2::jsonb -> 'removed_instances' ? id";
     let nodes = "DELETE FROM nodes WHERE deployment_row_id = $1 AND $2::jsonb -> 'removed_nodes' ? id";
     let kept = "UPDATE nodes n SET relationships = r.value FROM jsonb_each($2::jsonb -> 'nodes') r
@@ -348,7 +348,7 @@ async fn finish(transaction: &Sql<'_>, deployment: i64, after: &Value) -> Result
     execute(transaction, updated, &[&deployment]).await.map(drop)
 }
 
-async fn restore(transaction: &Sql<'_>, deployment: i64, before: &Value) -> Result<(), StoreError> {
+async fn restore(transaction: &Transaction<'_>, deployment: i64, before: &Value) -> Result<(), StoreError> {
     let sections = "UPDATE deployments d SET blueprint_row_id = b.blueprint_row_id, description = b.description, inputs = b.inputs,
             outputs = b.outputs, capabilities = b.capabilities, workflows = b.workflows, groups = b.groups,
             scaling_groups = b.scaling_groups, runtime_only_evaluation = b.runtime_only_evaluation, labels = b.labels,
@@ -382,7 +382,7 @@ async fn restore(transaction: &Sql<'_>, deployment: i64, before: &Value) -> Resu
 }
 
 /// The deployments that use one, also by way of others, as clients are shown them.
-async fn dependents(transaction: &Sql<'_>, deployment: i64) -> Result<Value, StoreError> {
+async fn dependents(transaction: &Transaction<'_>, deployment: i64) -> Result<Value, StoreError> {
     let sql = "WITH RECURSIVE users_of (row_id, id, tenant_name, creator) AS (
             SELECT s.row_id, s.id, s.tenant_name, i.dependency_creator FROM deployments t
                 JOIN inter_deployment_dependencies i ON i.target_id = t.id AND i.tenant_name = t.tenant_name

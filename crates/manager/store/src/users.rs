@@ -1,7 +1,4 @@
 //! Users.
-//!
-//! What every request asks, who it comes from and whether its tenant is there, is prepared once for each connection: parsing and
-//! planning it takes the server longer than answering, and takes a round trip more.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -65,8 +62,7 @@ impl Store {
     pub async fn user_find(&self, username: &str) -> Result<Option<UserRow>, StoreError> {
         let client = self.client().await?;
         let sql = format!("SELECT {USER} FROM users u WHERE lower(u.username) = lower($1)");
-        let statement = client.prepare_cached(&sql).await.map_err(StoreError::reading)?;
-        let row = client.query_opt(&statement, &[&username]).await;
+        let row = client.query_opt(&sql, &[&username]).await;
         let row = row.map_err(StoreError::reading)?;
         Ok(row.as_ref().map(user))
     }

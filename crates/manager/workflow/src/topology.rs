@@ -11,7 +11,7 @@ use crate::graph::{OperationTask, Placement, RelationshipSide};
 const COMPUTE: &str = "cloudify.nodes.Compute";
 const CONTAINED_IN: &str = "cloudify.relationships.contained_in";
 
-/// Nodes and instances as the API shows them (spec/rest-api.md, section 9).
+/// Nodes and instances, with those fields of the API that are read here. Operations that do nothing may be missing.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Topology {
     nodes: Arc<HashMap<String, Value>>,

@@ -317,7 +317,7 @@ async fn start_node(
     let schema = bootstrap::start(store.clone(), consensus.clone(), database.own().cloned(), services);
     let secrets = Secrets::new(store.clone(), Arc::new(consensus.clone()), identity.cluster_key.clone());
     services.spawn("secrets", secrets.clone().keep(consensus.clone(), services.shutdown()));
-    let messages = Messages::start(config, &identity, &consensus, &store, &schema, stores, services);
+    let messages = Messages::start(config, &identity, &store, &schema, stores, services);
     let live = live_managers(&consensus, services);
     let executor = start_executor(
         config, &identity, program, &store, &secrets, &files, &live, &messages, services,
@@ -360,6 +360,7 @@ async fn start_node(
     });
     let rest = conclave_rest::router(RestState {
         authenticator,
+        admission: conclave_rest::Admission::default(),
         store: store.clone(),
         secrets,
         executor,

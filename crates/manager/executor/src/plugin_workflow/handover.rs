@@ -83,7 +83,10 @@ impl Handover {
         if let Some(reply) = stored.as_ref().and_then(known_reply) {
             return Ok(Some(reply));
         }
-        let Some(permit) = stop.run_until(self.executor.inner.admission.enter(self.claim.id)).await else {
+        let Some(permit) = stop
+            .run_until(self.executor.inner.admission.enter(&self.claim.tenant, self.claim.id))
+            .await
+        else {
             return Ok(None);
         };
         self.begin(id, &task, stored.as_ref(), stop).await?;
@@ -104,7 +107,7 @@ impl Handover {
             return Ok(None);
         }
         // The event of its end comes after its lines.
-        self.executor.inner.options.logs.flush(self.claim.id).await;
+        self.executor.inner.options.logs.flush().await;
         let last_words = Shutdown::never();
         let ending = self.end(id, &task, stored.as_ref(), &outcome, &last_words);
         let out_of_time = async {

@@ -188,7 +188,7 @@ impl WorkflowRecord {
         }
         if to.is_end() {
             self.operations.stop(OPERATIONS_END).await;
-            self.logs.flush(self.claim.id).await;
+            self.logs.flush().await;
             self.store.execution_finish(&self.claim, to, error, &[]).await?;
             tracing::info!(execution = %self.claim.id, status = %to, "execution ended");
         } else {

@@ -8,11 +8,12 @@ use axum::extract::{FromRequest, Multipart, Path, RawQuery, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use conclave_archive::{ArchiveError, ArchiveKind, Limits, single_folder, unpack};
-use conclave_blueprint::{Resolver, parse};
+use conclave_blueprint::{Plan, Resolver, parse};
 use conclave_filesync::{Expected, FileSync, FileSyncError, RememberedTree};
 use conclave_runtime::{aside, clock, compute};
 use conclave_store::{BlueprintChange, NewBlueprint, Resource, StoreError};
 use conclave_types::ExecutionId;
+use serde::Serialize;
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
@@ -67,11 +68,34 @@ async fn get(
     caller: Caller,
     Path(id): Path<String>,
     RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
-    let Json(mut object) = shown(&state, &caller, Resource::BLUEPRINTS, &id, None).await?;
-    object["plan"] = state.store.blueprint_plan_get(tenant_of(&object), &id).await?;
+) -> Result<Response, ApiError> {
+    #[derive(Serialize)]
+    struct WithPlan {
+        #[serde(flatten)]
+        object: Object,
+        plan: Plan,
+    }
+
     let asked = Asked::read(Resource::BLUEPRINTS, caller.scope(), query.as_deref())?;
-    Ok(Json(asked.shape(object)?))
+    let Json(mut object) = shown(&state, &caller, Resource::BLUEPRINTS, &id, None).await?;
+    if !asked.includes("plan") {
+        return Ok(Json(asked.shape(object)?).into_response());
+    }
+    let plan = plan_of(&state, tenant_of(&object), &id).await?;
+    // It is a field that may be asked for, and is written without becoming a tree of JSON.
+    object["plan"] = Value::Null;
+    let mut object = asked.shape(object)?;
+    if let Some(fields) = object.as_object_mut() {
+        fields.shift_remove("plan");
+    }
+    Ok(compute(move || Json(WithPlan { object, plan }).into_response()).await?)
+}
+
+/// The plan of a blueprint that the caller has seen.
+pub(super) async fn plan_of(state: &RestState, tenant: &str, id: &str) -> Result<Plan, ApiError> {
+    let text = state.store.blueprint_plan_text(tenant, id).await?;
+    let plan = compute(move || Plan::from_text(&text)).await?;
+    plan.map_err(|error| ApiError::internal(format!("the plan of blueprint {id} cannot be read: {error}")))
 }
 
 /// The tenant of something that is shown: a global one may be another's than the caller's.
@@ -150,7 +174,7 @@ async fn upload(
     let plugins = state.store.plugins_importable(&reader).await?;
     let resolver = move |root: &FilePath| ManagerResolver::new(root, tree, held, &of).with_plugins(plugins);
     let taken = compute(move || take_apart(&archive, &folder, &name, resolver)).await;
-    let (kind, root, plan) = taken.map_err(|error| ApiError::internal(error.to_string()))??;
+    let (kind, root, plan) = taken??;
     let labels = labels.with_declared(&plan["blueprint_labels"])?;
     let files = format!("blueprints/{tenant}/{id}");
     let archived = format!("uploaded-blueprints/{tenant}/{id}");
@@ -172,7 +196,7 @@ async fn upload(
     };
     let store = state.store.clone();
     let storing = aside(async move { store.blueprint_create(&new).await }).await;
-    if let Err(error) = storing.map_err(|error| ApiError::internal(error.to_string()))? {
+    if let Err(error) = storing? {
         // An unknown outcome may have stored it: its files must stay then.
         if !matches!(error, StoreError::UnknownOutcome) {
             place.give_back(&state).await;
@@ -268,7 +292,7 @@ fn take_apart<R: Resolver>(
     let resolver = resolver(&root);
     let plan = parse(main, &resolver)
         .map_err(|found| invalid(found.to_string()).with("faults", faults(&found.0, &resolver)))?;
-    Ok((kind, root, plan.to_json()))
+    Ok((kind, root, plan.to_stored()))
 }
 
 fn invalid(why: String) -> ApiError {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use unicode_normalization::UnicodeNormalization;
 use uuid::Uuid;
 
-use super::blueprints::tenant_of;
+use super::blueprints::{plan_of, tenant_of};
 use super::identity::check_id;
 use super::schedules;
 use crate::body::truth;
@@ -44,8 +44,7 @@ pub(super) struct Mould {
 impl Mould {
     pub(super) async fn find(state: &RestState, reader: &Reader, blueprint: &str) -> Result<Self, ApiError> {
         let shown = state.store.one(Resource::BLUEPRINTS, &reader.into(), blueprint).await?;
-        let stored = state.store.blueprint_plan_get(tenant_of(&shown), blueprint).await?;
-        let plan = Plan::from_json(&stored).map_err(|error| ApiError::internal(error.to_string()))?;
+        let plan = plan_of(state, tenant_of(&shown), blueprint).await?;
         let blueprint = blueprint.to_owned();
         Ok(Self { blueprint, plan })
     }
@@ -150,7 +149,7 @@ impl Mould {
             resource_tags: facts.resource_tags,
             runtime_only_evaluation: request.runtime_only,
             create_execution: ExecutionId(Uuid::new_v4()),
-            nodes: made.plan.nodes.iter().map(new_node).collect(),
+            nodes: made.plan.folded_nodes().iter().map(new_node).collect(),
             instances: new_instances(&made.instances, &PlanMap::new()),
             dependencies: new_dependencies(&made.dependencies),
         })

@@ -80,7 +80,10 @@ async fn whole(state: &RestState, caller: &Caller, id: &str) -> Result<Object, A
 /// Clients read a deployment's workflows as a list of objects, in lists of deployments too: the 7.0.5 client cannot read the
 /// stored mapping, whatever older managers answered there (spec/rest-api.md, trap 6).
 pub(super) fn with_workflow_list(mut object: Value) -> Value {
-    let workflows = object["workflows"].as_object().cloned().unwrap_or_default();
+    let workflows = object["workflows"]
+        .as_object_mut()
+        .map(std::mem::take)
+        .unwrap_or_default();
     let shown = workflows.into_iter().map(|(name, mut workflow)| {
         workflow["name"] = name.into();
         workflow_object(&workflow)
@@ -119,7 +122,7 @@ async fn create(
         state.store.deployment_create(&new).await?;
         Ok((StatusCode::CREATED, Json(whole(&state, &caller, &id).await?)))
     });
-    making.await.map_err(|error| ApiError::internal(error.to_string()))?
+    making.await?
 }
 
 /// Changes what people may of a deployment that is there: its labels, all at once, its name and its owner. An update changes the rest.

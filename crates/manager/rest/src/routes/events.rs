@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::{RawQuery, State};
 use axum::http::StatusCode;
+use axum::response::Response;
 use conclave_events::{Poster, posted};
 use conclave_runtime::clock;
 use conclave_store::Resource;
@@ -26,11 +27,7 @@ pub(super) fn routes() -> Routes {
         .bodies_up_to(POST_BYTES_MAX)
 }
 
-async fn list(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     let mut asked = Asked::read(Resource::EVENTS, caller.scope(), query.as_deref())?;
     // A level means logs, an event type means events.
     let has = |asked: &Asked, field: &str| asked.query.equal.iter().any(|(name, _)| name == field);
@@ -39,7 +36,7 @@ async fn list(
             asked.query.equal.push(("type".into(), vec![kind.into()]));
         }
     }
-    asked.answer(&state.store, Resource::EVENTS).await
+    asked.respond(&state.store, Resource::EVENTS).await
 }
 
 /// Deletes events, and logs where they are asked for too, of the deployment that the request names.
@@ -70,11 +67,10 @@ async fn create(
     caller: Caller,
     Json(mut body): Json<Value>,
 ) -> Result<StatusCode, ApiError> {
-    let tenant = caller.tenant()?.to_owned();
+    caller.tenant()?;
     let text = |key: &str| body[key].as_str().map(str::to_owned);
     let poster = Poster {
         execution: execution(&state, &caller, &body).await?,
-        tenant,
         manager: text("manager_name"),
         agent: text("agent_name"),
     };

@@ -2,13 +2,14 @@
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
+use axum::response::{IntoResponse, Response};
 use conclave_store::{InstancePatch, Resource};
 use serde_json::Value;
 
 use super::evaluated::Evaluation;
 use crate::error::ApiError;
 use crate::guard::Caller;
-use crate::list::{flag, listed, shown};
+use crate::list::{Asked, flag, shown};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 
@@ -24,18 +25,39 @@ async fn nodes(
     State(state): State<RestState>,
     caller: Caller,
     RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
-    let answer = listed(&state, &caller, Resource::NODES, query.as_deref()).await?;
-    with_values(&state, &caller, "properties", query.as_deref(), answer).await
+) -> Result<Response, ApiError> {
+    list(&state, &caller, Resource::NODES, "properties", query.as_deref()).await
 }
 
 async fn node_instances(
     State(state): State<RestState>,
     caller: Caller,
     RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
-    let answer = listed(&state, &caller, Resource::NODE_INSTANCES, query.as_deref()).await?;
-    with_values(&state, &caller, "runtime_properties", query.as_deref(), answer).await
+) -> Result<Response, ApiError> {
+    list(
+        &state,
+        &caller,
+        Resource::NODE_INSTANCES,
+        "runtime_properties",
+        query.as_deref(),
+    )
+    .await
+}
+
+/// A list whose items may have functions in `field`.
+async fn list(
+    state: &RestState,
+    caller: &Caller,
+    resource: Resource,
+    field: &str,
+    query: Option<&str>,
+) -> Result<Response, ApiError> {
+    let asked = Asked::read(resource, caller.scope(), query)?;
+    if !flag(query, "_evaluate_functions") {
+        return asked.respond(&state.store, resource).await;
+    }
+    let answer = asked.answer(&state.store, resource).await?;
+    Ok(with_values(state, caller, field, query, answer).await?.into_response())
 }
 
 /// A list with the functions in one field of its items evaluated, if the request asks for it.

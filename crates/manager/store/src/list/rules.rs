@@ -113,7 +113,7 @@ impl Conditions {
         self.field_rule("o.name", operator, values);
         let condition = self.clauses.pop().unwrap_or_default();
         self.clauses.push(format!(
-            "{negation}EXISTS (SELECT FROM nodes t, jsonb_object_keys(t.operations) o (name) WHERE t.ctid = api_nodes.place AND {condition})"
+            "{negation}EXISTS (SELECT FROM nodes t, jsonb_object_keys(unfold_operations(t.operations)) o (name) WHERE t.ctid = api_nodes.place AND {condition})"
         ));
     }
 

@@ -31,8 +31,8 @@ async fn filled(server: &TestPostgres) -> Store {
 
 /// What a page costs: the pages that were read, and the plan.
 async fn cost(store: &Store, resource: Resource, query: &ListQuery) -> (i64, String) {
-    let conditions = conditions(resource, query).unwrap();
-    let sql = page(resource, query, &conditions).unwrap();
+    let total = store.list(resource, query).await.unwrap().total;
+    let (sql, conditions) = page(resource, query, totals::is_kept(resource, query).then_some(total)).unwrap();
     let client = store.client().await.unwrap();
     let explain = format!("EXPLAIN (ANALYZE, BUFFERS, TIMING OFF, FORMAT JSON) {sql}");
     let row = client.query_one(&explain, &conditions.parameters()).await.unwrap();
@@ -118,4 +118,41 @@ async fn no_list_reads_all_there_is() {
         }
     }
     assert!(dear.is_empty(), "{}", dear.join("\n"));
+    far_pages_of_events_are_right_and_cheap(&store).await;
+    who_reaches_the_end_is_told_the_true_total(&store).await;
+}
+
+fn ten_from(offset: i64) -> ListQuery {
+    ListQuery {
+        size: Some(10),
+        offset,
+        ..ListQuery::all(TenantScope::All)
+    }
+}
+
+async fn far_pages_of_events_are_right_and_cheap(store: &Store) {
+    let changes = "DELETE FROM events WHERE message = 'line 7'; DELETE FROM deployments WHERE row_id = 3";
+    store.client().await.unwrap().batch_execute(changes).await.unwrap();
+    let total = 900 * 99;
+    for offset in [FAR, total / 2 + 1, total - 10, total - 3, total, total + 5] {
+        for is_down in [false, true] {
+            let mut query = ten_from(offset);
+            query.sort.push(("reported_timestamp".into(), is_down));
+            let kept = store.list(Resource::EVENTS, &query).await.unwrap();
+            // The same events, by a condition that makes them be read and counted.
+            query.search = Some("line".into());
+            assert_eq!(kept, store.list(Resource::EVENTS, &query).await.unwrap(), "{offset}");
+            assert_eq!(kept.total, total);
+        }
+    }
+    let (pages, plan) = cost(store, Resource::EVENTS, &ten_from(total - 10)).await;
+    assert!(pages <= PAGES_MAX, "{plan}");
+}
+
+async fn who_reaches_the_end_is_told_the_true_total(store: &Store) {
+    let before = store.list(Resource::BLUEPRINTS, &ten_from(0)).await.unwrap().total;
+    let more = "INSERT INTO blueprints (tenant_name, id, created_by, state) VALUES ('other', 'last', 7, 'uploaded')";
+    store.client().await.unwrap().batch_execute(more).await.unwrap();
+    let page = store.list(Resource::BLUEPRINTS, &ten_from(before - 10)).await.unwrap();
+    assert_eq!(page.total, before + 1);
 }

@@ -26,14 +26,16 @@ INSERT INTO executions (id, tenant_name, deployment_row_id, workflow_id, status,
 SELECT md5('e' || d.row_id || '.' || n)::uuid, d.tenant_name, d.row_id, 'install', 'terminated', 7, d.created_at + n * interval '1 second'
 FROM deployments d, generate_series(1, 100) n WHERE d.row_id <= 1000;
 
-INSERT INTO events (message_id, execution_id, tenant_name, type, reported_timestamp, message)
-SELECT gen_random_uuid(), e.id, e.tenant_name, 'cloudify_log', e.created_at + n * interval '1 ms', 'line ' || n
-FROM executions e, generate_series(1, 100) n WHERE e.deployment_row_id <= 10;
-
 INSERT INTO tasks_graphs (id, execution_id, name, created_at) SELECT md5('g' || id)::uuid, id, 'install', created_at FROM executions;
 
 INSERT INTO operations (id, tasks_graph_id, position, name, type, state)
 SELECT gen_random_uuid(), id, 0, 'create', 'RemoteWorkflowTask', 'succeeded' FROM tasks_graphs;
 
 RESET session_replication_role;
+
+-- These have to be counted.
+INSERT INTO events (message_id, execution_id, tenant_name, type, reported_timestamp, message)
+SELECT gen_random_uuid(), e.id, e.tenant_name, 'cloudify_log', e.created_at + n * interval '1 ms', 'line ' || n
+FROM executions e, generate_series(1, 100) n WHERE e.deployment_row_id <= 10;
+
 ANALYZE;
