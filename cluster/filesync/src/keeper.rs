@@ -1,5 +1,7 @@
 //! The one task that works on the tree: it makes the tree look like the manifest, and takes up what persons change in it.
 
+mod edits;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,6 +13,7 @@ use conclave_runtime::{Backoff, Shutdown, Tasks};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
+use self::edits::{edits, renamed};
 use crate::FileSyncError;
 use crate::core::brake::Brake;
 use crate::core::origin::is_edit;
@@ -296,13 +299,6 @@ impl Keeper {
             .iter()
             .next()
             .map(|(path, why)| format!("{path} is not taken up: {why}"));
-        let held = (!tree.held.is_empty()).then(|| {
-            format!(
-                "{} files vanished from disk at once and were not taken for deleted: `conclave files scrub` brings them back, \
-                 `conclave files rm` removes them everywhere",
-                tree.held.len()
-            )
-        });
         self.publish_status(tree, |status| {
             status.seen = wanted.version();
             let first = pass.waiting.first();
@@ -311,7 +307,7 @@ impl Keeper {
                 .max(status.applied);
             status.missing = pass.missing;
             status.waiting = pass.waiting.iter().take(1000).copied().collect();
-            status.error = failure.or(held).or(refused);
+            status.error = failure.or(held(tree)).or(refused);
         });
         self.fetching.want(pass.wants).await;
         let Some(mut hands) = tree.hands.take() else {
@@ -545,9 +541,10 @@ impl Keeper {
             tree.settling.again(now, path);
         }
         leave_for_later(tree, &mut edits, now);
-        let files = |edit: &&Edit| matches!(edit, Edit::Gone(_, Some(_)));
-        let vanished = edits.iter().filter(files).count();
-        if vanished > 0 && !tree.brake.lets_go(now, vanished, editable_files(&tree.shown)) {
+        let files = edits.iter().filter(|edit| matches!(edit, Edit::Gone(_, Some(_))));
+        let files: Vec<FilePath> = files.map(|edit| edit.path().clone()).collect();
+        let vanished = files.len();
+        if vanished > 0 && !may_go(tree, files, now).await? {
             tracing::warn!(
                 vanished,
                 "so many files vanished from disk at once that they are not taken for deleted"
@@ -556,6 +553,7 @@ impl Keeper {
             tree.held
                 .extend(edits.iter().filter(|edit| gone(edit)).map(|edit| edit.path().clone()));
             edits.retain(|edit| !gone(edit));
+            self.publish_status(tree, |status| status.error = held(tree));
         }
         if !edits.is_empty() {
             tree.capturing.extend(edits.iter().map(|edit| edit.path().clone()));
@@ -569,6 +567,29 @@ impl Keeper {
         self.publish_status(tree, |_| {});
         Ok(())
     }
+}
+
+/// Whether files that are not where they were may be taken for deleted there.
+async fn may_go(tree: &mut Tree, gone: Vec<FilePath>, now: Duration) -> Result<bool, FileSyncError> {
+    let (count, all) = (gone.len(), editable_files(&tree.shown));
+    if tree.brake.lets_go(now, count, all) {
+        return Ok(true);
+    }
+    let hands = tree.hands.take().ok_or(FileSyncError::CutOff)?;
+    let (renamed, hands) = blocking(move || Ok((renamed(&hands, &gone), hands))).await?;
+    tree.hands = Some(hands);
+    Ok(tree.brake.lets_go(now, count - renamed?, all))
+}
+
+/// What the status says of deletions that are held back.
+fn held(tree: &Tree) -> Option<String> {
+    (!tree.held.is_empty()).then(|| {
+        format!(
+            "{} files vanished from disk at once and were not taken for deleted: `conclave files scrub` brings them back, \
+             `conclave files rm` removes them everywhere",
+            tree.held.len()
+        )
+    })
 }
 
 /// How many files persons may change. It looks at all there are.
@@ -594,64 +615,6 @@ fn leave_for_later(tree: &mut Tree, edits: &mut Vec<Edit>, now: Duration) {
     });
 }
 
-/// What is different on disk at these places, and below those that are folders. What below them has not settled itself comes later.
-fn edits(hands: &Hands, shown: &Shown, settled: Vec<FilePath>) -> Result<(Vec<Edit>, Vec<FilePath>), FileSyncError> {
-    let (mut edits, mut later) = (BTreeMap::new(), Vec::new());
-    let all: BTreeSet<FilePath> = settled.iter().cloned().collect();
-    for path in settled {
-        if !is_editable(&path) || edits.contains_key(&path) {
-            continue;
-        }
-        let disk = &hands.disk;
-        let look_at = |path: &FilePath| disk.stamp(path).map_err(disk.system("look at", path));
-        let is_area = EDITABLE.contains(&path.as_bytes());
-        match look_at(&path)? {
-            None if is_area => {}
-            None => note_gone(hands, shown, &path, &mut edits),
-            Some(stamp) => {
-                note(hands, &path, stamp, &mut edits);
-                if stamp.kind == Kind::Directory {
-                    let found = scan(disk, Some(&path), &hands.stamps)?;
-                    for below in found.changed {
-                        let Some(stamp) = look_at(&below)? else { continue };
-                        if stamp.kind == Kind::Directory {
-                            note(hands, &below, stamp, &mut edits);
-                        } else if !all.contains(&below) {
-                            // Somebody may be writing it.
-                            later.push(below);
-                        }
-                    }
-                    for below in found.vanished {
-                        note_gone(hands, shown, &below, &mut edits);
-                    }
-                }
-            }
-        }
-    }
-    Ok((edits.into_values().collect(), later))
-}
-
-fn note(hands: &Hands, path: &FilePath, stamp: Stamp, edits: &mut BTreeMap<FilePath, Edit>) {
-    let known = hands.stamps.get(path);
-    if !known.is_some_and(|known| known.same_bytes(&stamp) && known.mode == stamp.mode) {
-        edits.insert(path.clone(), Edit::Put(path.clone(), stamp));
-    }
-}
-
-fn note_gone(hands: &Hands, shown: &Shown, path: &FilePath, edits: &mut BTreeMap<FilePath, Edit>) {
-    // What this node never had cannot have been deleted here.
-    if !hands.stamps.contains_key(path) {
-        return;
-    }
-    let (from, to) = path.below();
-    let below = shown.range(from..to).map(|(path, live)| (path.clone(), live.clone()));
-    let own = shown.get(path).map(|live| (path.clone(), live.clone()));
-    for (path, live) in own.into_iter().chain(below) {
-        let version = (!live.entry.is_directory()).then_some(live.version);
-        edits.insert(path.clone(), Edit::Gone(path, version));
-    }
-}
-
 fn one_pass(
     mut hands: Hands,
     mut shown: Shown,
@@ -669,7 +632,8 @@ fn one_pass(
             shown.insert(path, live);
         }
         for unit in plan.units {
-            let lacking = lacking(&hands.store, &unit, wants.len());
+            let files = unit.jobs.iter().flat_map(Job::needs);
+            let lacking = lacking(files.map(|file| Hands::lacking(&hands.store, file)), wants.len());
             let bytes: u64 = unit.jobs.iter().flat_map(Job::needs).map(|file| file.size).sum();
             let to_fetch = lacking.iter().map(|(_, bytes)| *bytes).sum();
             let space = match bytes {
@@ -734,11 +698,11 @@ fn touches(job: &Job, capturing: &BTreeSet<FilePath>) -> bool {
 }
 
 /// Chunks that a unit needs and that are not here: none of them when enough are asked for already, but not an empty answer.
-fn lacking(store: &ChunkStore, unit: &Unit, asked: usize) -> Vec<(ContentHash, u64)> {
+fn lacking<H>(of_files: impl Iterator<Item = impl IntoIterator<Item = (H, u64)>>, asked: usize) -> Vec<(H, u64)> {
     let mut lacking = Vec::new();
-    for file in unit.jobs.iter().flat_map(Job::needs) {
-        lacking.extend(Hands::lacking(store, file));
-        if asked + lacking.len() > WANTED_AT_ONCE {
+    for of_file in of_files {
+        lacking.extend(of_file);
+        if !lacking.is_empty() && asked + lacking.len() > WANTED_AT_ONCE {
             break;
         }
     }
@@ -771,4 +735,15 @@ fn carry_out(hands: &mut Hands, shown: &mut Shown, wanted: &Manifest, unit: &Uni
         }
     }
     Ok(left)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_set_lacks_something_however_much_is_wanted_already() {
+        let of_files = [vec![], vec![('a', 1)], vec![('b', 1)]];
+        assert_eq!(lacking(of_files.into_iter(), WANTED_AT_ONCE + 1), [('a', 1)]);
+    }
 }

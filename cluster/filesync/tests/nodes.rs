@@ -379,10 +379,27 @@ fn a_lost_store_is_filled_and_a_lost_tree_is_not_a_deletion() {
     // So much at once is no deletion; a person has to say so.
     fs::remove_dir_all(cluster.nodes[1].at("tenant-resources/t")).unwrap();
     wait("the brake", || cluster.nodes[1].status().held_deletions > 0);
+    assert!(cluster.nodes[1].status().error.unwrap().contains("vanished"));
     assert!(cluster.nodes[0].at("tenant-resources/t/7").exists());
     cluster.nodes[1].block_on(cluster.nodes[1].files().scrub()).unwrap();
     cluster.wait_equal();
     assert!(cluster.nodes[1].at("tenant-resources/t/7").exists());
+}
+
+#[test]
+fn a_renamed_folder_has_not_vanished() {
+    let cluster = Cluster::of(3);
+    for number in 0..40 {
+        cluster.nodes[0].put(&format!("tenant-resources/photos/{number}"), number.to_string());
+    }
+    cluster.wait_equal();
+    let at = |node: usize, name: &str| cluster.nodes[node].at(format!("tenant-resources/{name}"));
+    fs::rename(at(1, "photos"), at(1, "pictures")).unwrap();
+    wait("the other name alone", || {
+        at(0, "pictures/7").exists() && !at(0, "photos").exists()
+    });
+    cluster.wait_equal();
+    assert_eq!(cluster.nodes[1].status().held_deletions, 0);
 }
 
 #[test]
