@@ -15,7 +15,9 @@ import tempfile
 import time
 import urllib.parse
 
-SIZES = (100, 1000)
+SIZES = (100, 300, 1000)
+# Below /tmp operations are not kept apart, which takes its time.
+PLACE = '/var/lib' if os.geteuid() == 0 else None
 SCRIPT = '#!/bin/sh\ntrue\n'
 HEAD = '''tosca_definitions_version: cloudify_dsl_1_3
 imports: [cloudify/types/types.yaml]
@@ -41,13 +43,16 @@ class Manager:
         self.headers = {'Authorization': f'Basic {secret}', 'Tenant': 'default_tenant', 'Content-Type': 'application/json'}
 
     def call(self, method, path, body=None):
+        return json.loads(self.send(method, path, body))
+
+    def send(self, method: str, path: str, body: object = None) -> bytes:
         data = body if isinstance(body, bytes) or body is None else json.dumps(body)
         self.connection.request(method, f'/api/v3.1{path}', data, self.headers)
         answer = self.connection.getresponse()
         text = answer.read()
         if answer.status >= 400:
             sys.exit(f'{method} {path}: {text.decode()}')
-        return json.loads(text)
+        return text
 
     def upload(self, name, size):
         nodes = ''.join(f'  n{number}: {{type: scripted}}\n' for number in range(size))
@@ -70,8 +75,9 @@ class Manager:
         began = time.perf_counter()
         execution = self.call('POST', '/executions', {'deployment_id': deployment, 'workflow_id': workflow})
         while not execution.get('ended_at'):
-            time.sleep(0.02)
-            execution = self.call('GET', f'/executions/{execution["id"]}')
+            # It adds 5 ms or a fortieth at most, and long runs are not disturbed.
+            time.sleep(max(0.005, (time.perf_counter() - began) / 40))
+            execution = self.call('GET', f'/executions/{execution["id"]}?_include=id,status,error,ended_at')
         taken = time.perf_counter() - began
         if execution['status'] != 'terminated':
             sys.exit(f'{deployment}: {execution["status"]}: {execution["error"]}')
@@ -105,7 +111,7 @@ def start_alone(script, size):
 
 def main():
     local, rounds = sys.argv[1], int(sys.argv[2]) if len(sys.argv) > 2 else 5
-    with tempfile.TemporaryDirectory() as folder, cluster(local, folder) as facts:
+    with tempfile.TemporaryDirectory(dir=PLACE) as folder, cluster(local, folder) as facts:
         script = pathlib.Path(folder, 'true.sh')
         script.write_text(SCRIPT)
         script.chmod(0o755)
@@ -127,8 +133,8 @@ def measure(manager, script, rounds):
         alone, installed = median['alone', size], median['installed', size]
         rate = alone / installed
         print(f'{size:5} scripts: alone {alone:6.3f}  installed {installed:6.3f}  {rate:4.2f} of the rate of the machine (goal 0.50)')
-    growth = median['installed', SIZES[1]] / median['installed', SIZES[0]]
-    print(f'{SIZES[1]} scripts take {growth:.1f} times as long as {SIZES[0]} (goal 10)')
+    growth = median['installed', SIZES[-1]] / median['installed', SIZES[0]]
+    print(f'{SIZES[-1]} scripts take {growth:.1f} times as long as {SIZES[0]} (goal 10)')
 
 
 if __name__ == '__main__':
