@@ -124,12 +124,33 @@ need_console_tools() {
     printf '%s' "$packages" > "$dir/complete"
 }
 
-# Fuzzing needs a nightly compiler for its instrumentation.
+# The program as it was released, built from this repository's history.
+need_release_1() {
+    local dir="$cache/release-1"
+    [ -x "$dir/conclave" ] && return
+    say "building release 1"
+    mkdir -p "$dir/source"
+    git -C "$repository" archive 3c1813c | tar -x -C "$dir/source"
+    CARGO_TARGET_DIR="$dir/target" cargo build --quiet --manifest-path "$dir/source/Cargo.toml" --workspace --bin conclave
+    mv "$dir/target/debug/conclave" "$dir/conclave"
+    rm -rf "$dir/source" "$dir/target"
+}
+
+# Prints the folder of a newer PostgreSQL than Debian's, where its account can run it; nothing where none can be had.
+find_newer_postgres() {
+    local dir=/var/cache/conclave/postgresql-17
+    if [ ! -x "$dir/bin/pg_upgrade" ] && [ "$(id -u)" -eq 0 ] && command -v micromamba >/dev/null 2>&1; then
+        micromamba create --quiet --yes --prefix "$dir" --channel conda-forge postgresql=17 >&2
+    fi
+    [ ! -x "$dir/bin/pg_upgrade" ] || printf '%s' "$dir/bin"
+}
+
 need_cargo_deny() {
     export PATH="$cache/tools/bin:$PATH"
     command -v cargo-deny >/dev/null 2>&1 || cargo install --quiet --locked --root "$cache/tools" cargo-deny
 }
 
+# Fuzzing needs a nightly compiler for its instrumentation.
 need_cargo_fuzz() {
     rustup toolchain list 2>/dev/null | grep -q '^nightly' || rustup toolchain install nightly --profile minimal >&2
     export PATH="$cache/tools/bin:$PATH"

@@ -139,7 +139,15 @@ impl TestCluster {
     /// # Panics
     /// When they do not come up.
     pub async fn three_with(config: Map<String, Value>) -> Self {
-        Self::start(3, FIRST_ADDRESS, &[], None, config).await
+        Self::start(&program(), 3, FIRST_ADDRESS, &[], None, config).await
+    }
+
+    /// Three nodes of another program than this build's.
+    ///
+    /// # Panics
+    /// When they do not come up.
+    pub async fn three_of(program: &Path) -> Self {
+        Self::start(program, 3, FIRST_ADDRESS, &[], None, Map::new()).await
     }
 
     /// A node by itself.
@@ -155,7 +163,7 @@ impl TestCluster {
     /// # Panics
     /// When it does not come up.
     pub async fn one_with(config: Map<String, Value>) -> Self {
-        Self::start(1, FIRST_ADDRESS, &[], None, config).await
+        Self::start(&program(), 1, FIRST_ADDRESS, &[], None, config).await
     }
 
     /// So many nodes.
@@ -163,7 +171,7 @@ impl TestCluster {
     /// # Panics
     /// When they do not come up.
     pub async fn many(nodes: u8) -> Self {
-        Self::start(nodes, FIRST_ADDRESS, &[], None, Map::new()).await
+        Self::start(&program(), nodes, FIRST_ADDRESS, &[], None, Map::new()).await
     }
 
     /// The same on machines of their own, each with a disk of so many mebibytes.
@@ -172,10 +180,19 @@ impl TestCluster {
     /// When they do not come up.
     pub async fn on(hosts: &Hosts, disk: u32) -> Self {
         let namespaces = hosts.namespaces();
-        Self::start(hosts.count(), FIRST_HOST, &namespaces, Some(disk), Map::new()).await
+        Self::start(
+            &program(),
+            hosts.count(),
+            FIRST_HOST,
+            &namespaces,
+            Some(disk),
+            Map::new(),
+        )
+        .await
     }
 
     async fn start(
+        program: &Path,
         nodes: u8,
         first_address: Ipv4Addr,
         namespaces: &[PathBuf],
@@ -186,11 +203,11 @@ impl TestCluster {
         conclave_net::install_crypto_provider();
         let dir = open_folder();
         // Nodes on machines of their own have clocks of their own.
-        let own_clocks = (!namespaces.is_empty()).then(|| clocks::starter(&program(), dir.path()));
+        let own_clocks = (!namespaces.is_empty()).then(|| clocks::starter(program, dir.path()));
         let spec = Spec {
             nodes,
             dir: dir.path().join("cluster"),
-            program: own_clocks.flatten().unwrap_or_else(program),
+            program: own_clocks.flatten().unwrap_or_else(|| program.to_owned()),
             config,
         };
         let layout = Layout::at(&spec.dir, first_address);
@@ -370,6 +387,16 @@ impl TestCluster {
 impl Drop for TestCluster {
     fn drop(&mut self) {
         let cluster = self.cluster.clone();
+        // A broker takes seconds to put in order what is about to be wiped.
+        for number in (1..).take(cluster.nodes().len()) {
+            for process in [cluster.manager(number), cluster.broker(number)].into_iter().flatten() {
+                process.signal(Signal::SIGKILL);
+            }
+            cluster
+                .postmaster(number)
+                .iter()
+                .for_each(|server| server.signal(Signal::SIGQUIT));
+        }
         // The test's runtime may be going down: the clean-up has one of its own.
         let cleanup = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use conclave_config::S3Section;
-use conclave_net::HttpsClient;
+use conclave_net::{HttpsClient, NetError};
 use futures::Stream;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Body, Frame};
@@ -79,8 +79,16 @@ impl HttpService for Connector {
         let body = body.collect().await?.to_bytes();
         let request = http::Request::from_parts(parts, Full::new(body));
         let answer = self.0.open(request, ANSWER_TIMEOUT).await;
-        let answer = answer.map_err(|error| HttpError::new(HttpErrorKind::Connect, error))?;
+        let answer = answer.map_err(failure)?;
         Ok(answer.map(|incoming| HttpResponseBody::new(StreamBody::new(Box::pin(pieces(incoming))))))
+    }
+}
+
+/// What was not sent is always repeated; what may have arrived, only where that does no harm.
+fn failure(error: NetError) -> HttpError {
+    match error {
+        NetError::Unanswered { .. } => HttpError::new(HttpErrorKind::Timeout, error),
+        _ => HttpError::new(HttpErrorKind::Connect, error),
     }
 }
 
@@ -100,3 +108,23 @@ where
 
 /// Shared by all who keep backups.
 pub(crate) type Store = Arc<dyn object_store::ObjectStore>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_time_out_is_not_taken_for_not_sent() {
+        conclave_net::install_crypto_provider();
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}/", silent.local_addr().unwrap());
+        let kind = async |limit| {
+            let request = http::Request::put(&url).body(Full::default()).unwrap();
+            let client = HttpsClient::for_outside(None, true).unwrap();
+            failure(client.open(request, limit).await.unwrap_err()).kind()
+        };
+        assert_eq!(kind(Duration::from_millis(50)).await, HttpErrorKind::Timeout);
+        drop(silent);
+        assert_eq!(kind(ANSWER_TIMEOUT).await, HttpErrorKind::Connect);
+    }
+}

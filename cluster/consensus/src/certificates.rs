@@ -36,6 +36,8 @@ pub(crate) struct Renewal {
     pub(crate) consensus: Consensus,
     /// Since when this node has trusted more authorities than it has to.
     pub(crate) surplus_since: Option<Instant>,
+    /// The further names that this process has signed for.
+    pub(crate) names: Option<serde_json::Value>,
 }
 
 impl Renewal {
@@ -79,8 +81,10 @@ impl Renewal {
         let authorities = generations::authorities(&self.identity.cluster_key, &state)?;
         let (is_trusted, has_surplus) = self.identity.authorities.begin_with(&authorities);
         let is_ordered = state.certificate_generation() > self.identity.generation;
-        if due.is_zero() || is_ordered || is_behind || !is_trusted {
+        let names = state.settings().get(generations::FURTHER_NAMES_SETTING);
+        if due.is_zero() || is_ordered || is_behind || !is_trusted || names != self.names.as_ref() {
             self.renew(Arc::clone(&state)).await?;
+            self.names = names.cloned();
         }
         if is_behind {
             self.say_generation(me).await?;

@@ -27,12 +27,12 @@ pub enum ConsensusError {
         /// Why it failed.
         reason: String,
     },
-    /// The log or the state on disk is not what was written, or a newer program wrote it.
+    /// The log or the state on disk is not what was written.
     #[error(
-        "the cluster's state on this node cannot be used: {0}. It must not go on with what is left of it. If other nodes run, take this \
-         one out (`conclave cluster remove` on one of them), wipe its data_dir and let it join anew: they hold everything. If it was the \
-         only one, wipe its data_dir and bring it back from backups: `conclave cluster restore`, then `conclave backup restore`. If a newer \
-         conclave ran here, start that one again"
+        "the cluster's state on this node cannot be used: {0}. It must not go on with what is left of it. Start it again while all other \
+         nodes run, and it fetches the state from them; or take it out (`conclave cluster remove` on one of them), wipe its data_dir and let \
+         it join anew. If it was the only one, wipe its data_dir and bring it back from backups: `conclave cluster restore`, then `conclave \
+         backup restore`"
     )]
     Damaged(String),
     /// A planned move did not come to its end; what moved stays where it is now.

@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::ConsensusError;
 
+/// The setting with the list of names that all nodes' certificates for users carry besides their own.
+pub const FURTHER_NAMES_SETTING: &str = "certificates.further_names";
+
 /// What is sealed.
 #[derive(Serialize, Deserialize)]
 struct Agreed {
@@ -47,8 +50,17 @@ impl Signed {
             authority.sign(request_pem, &facts.cluster_id, node.0, &record.name, &record.address)
         };
         let (generations, members) = present(cluster_key, state)?;
+        // The command has checked them; one that is no name must not keep a certificate from being renewed.
+        let further = state
+            .settings()
+            .get(FURTHER_NAMES_SETTING)
+            .and_then(|names| names.as_array());
+        let further = further
+            .into_iter()
+            .flatten()
+            .filter_map(|name| name.as_str()?.parse().ok());
         Ok(Self {
-            served: sign(&users_authority(cluster_key, state)?)?,
+            served: sign(&users_authority(cluster_key, state)?.naming(further))?,
             member: sign(&members)?,
             generations,
             authorities: authorities(cluster_key, state)?,

@@ -20,7 +20,7 @@ use crate::peers::Remote;
 use crate::server::{Service, router};
 use crate::snapshot::SnapshotStore;
 use crate::timings::Timings;
-use crate::{Consensus, ConsensusError, founding};
+use crate::{Consensus, ConsensusError, founding, healing};
 
 /// Answers with this node's report of its own health, from memory.
 pub type ReportSource = Arc<dyn Fn() -> serde_json::Value + Send + Sync>;
@@ -55,12 +55,16 @@ pub struct StartOptions {
 /// When the files cannot be read or Raft does not start.
 pub async fn start(options: StartOptions, tasks: &Tasks) -> Result<(Consensus, Routes), ConsensusError> {
     let channels = Channels::new(PeerConnector::new(&options.identity)?);
-    let storage = open_storage(options.data_dir.join("raft")).await?;
+    let storage = open_or_heal(&options).await?;
     let timings = Timings::default();
     let member = member::start(
         Parts {
             node_id: options.identity.node_id,
-            config: config(options.profile, &options.identity.cluster_id)?,
+            config: Config {
+                // A member that comes back with less than it had, from an image of its machine or healed, is sent the rest again.
+                allow_log_reversion: Some(true),
+                ..config(options.profile, &options.identity.cluster_id)?
+            },
             network: Links {
                 channels: channels.clone(),
                 log: storage.log.clone(),
@@ -83,7 +87,10 @@ pub async fn start(options: StartOptions, tasks: &Tasks) -> Result<(Consensus, R
         dir: founding::identity_dir(&options.data_dir),
         consensus: member.consensus.clone(),
         surplus_since: None,
+        names: None,
     };
+    let noting = healing::note_members(member.consensus.clone(), options.data_dir.clone(), tasks.shutdown());
+    tasks.spawn("note of the members", noting);
     tasks.spawn("certificate renewal", renewal.run(tasks.shutdown()));
     let rule = MembersOnly::new(&options.identity.cluster_id, member.consensus.state());
     let consensus = member.consensus.clone();
@@ -101,6 +108,18 @@ pub async fn start(options: StartOptions, tasks: &Tasks) -> Result<(Consensus, R
             rule,
         },
     ))
+}
+
+async fn open_or_heal(options: &StartOptions) -> Result<Storage, ConsensusError> {
+    let dir = options.data_dir.join("raft");
+    let damage = match open_storage(dir.clone()).await {
+        Err(ConsensusError::Damaged(damage)) => damage,
+        opened => return opened,
+    };
+    let aside = healing::begin_anew(&options.data_dir, &options.identity).await;
+    let aside = aside.map_err(|why| ConsensusError::Damaged(format!("{damage}; it was not healed ({why})")))?;
+    tracing::warn!(damage, aside = %aside.display(), "the cluster's state on this node is damaged: it is fetched anew from the others");
+    open_storage(dir).await
 }
 
 /// Reads what is on disk, and starts the log's writer.

@@ -405,7 +405,18 @@ impl AdminClient {
     /// # Errors
     /// When the identity cannot be used.
     pub fn new(identity: NodeIdentity, address: &str, port: u16) -> Result<Self, ConsensusError> {
-        let channel = PeerConnector::new(&identity)?.channel(identity.node_id, address, port)?;
+        let own = NodeId(identity.node_id);
+        Self::of_member(identity, own, address, port)
+    }
+
+    /// The same for any member.
+    pub(crate) fn of_member(
+        identity: NodeIdentity,
+        node: NodeId,
+        address: &str,
+        port: u16,
+    ) -> Result<Self, ConsensusError> {
+        let channel = PeerConnector::new(&identity)?.channel(node.0, address, port)?;
         let lane = ProposeLane::new(channel.clone(), &Tasks::new("admin client"));
         Ok(Self {
             channel,

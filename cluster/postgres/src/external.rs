@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tokio_postgres::{Client, NoTls};
 
 use crate::DatabaseError;
-use crate::network::{Clients, Door, STOPPING, Talk, farewell, serve, tell_refused};
+use crate::network::{Clients, Door, STOPPING, begin_unbound, farewell, serve, tell_refused};
 
 const LOOK_PERIOD: Duration = Duration::from_secs(1);
 const LOOK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -24,7 +24,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const WAIT: Duration = Duration::from_secs(15);
 const RETRY: Duration = Duration::from_millis(200);
 /// The oldest that the manager's schema works with.
-const VERSION_MIN: i32 = 130_000;
+const VERSION_MIN: i32 = 140_000;
 /// "SSLRequest" of PostgreSQL's protocol with the length before it, and what grants it.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 const YES: u8 = b'S';
@@ -83,7 +83,8 @@ impl ExternalDatabase {
         proxy: TcpListener,
         tasks: &Tasks,
     ) -> Result<Self, DatabaseError> {
-        let door = Door::new(identity, [options.user.clone()])?;
+        let mut door = Door::new(identity, [options.user.clone()])?;
+        door.encrypts_nearby = options.ca_file.is_none();
         let tls = match &options.ca_file {
             Some(file) => Some(OutsideConnector::trusting_file(file)?),
             None => None,
@@ -200,7 +201,14 @@ async fn lead((door, way): (&Door, &Way), client: TcpStream, clients: &Clients, 
         match way.reach().await {
             Ok(mut server) => {
                 let never = std::future::pending();
-                let talk = (&mut client, Talk::default());
+                let begun = tokio::time::timeout(WAIT, begin_unbound(&mut client, &mut server)).await;
+                let talk = match begun {
+                    Ok(Ok(talk)) => talk,
+                    // One side has left, as the server does after a request to cancel: the other one sees the same.
+                    Ok(Err(_)) => return,
+                    Err(_) => return tell_refused(&mut client, "the database did not answer the greeting").await,
+                };
+                let talk = (&mut client, talk);
                 let leaves = serve(talk, &mut server, clients, None, never, shutdown).await;
                 drop(server);
                 if let Some(why) = leaves {
@@ -243,7 +251,7 @@ impl Watcher {
                     status.cause = if !writable {
                         Some("it takes no writes: the address leads to a standby, or it is read-only".into())
                     } else if number < VERSION_MIN {
-                        Some(format!("version {version} is older than 13, the oldest that works"))
+                        Some(format!("version {version} is older than 14, the oldest that works"))
                     } else {
                         None
                     };

@@ -42,12 +42,12 @@ use network::{Clients, Door, Network};
 use service::Drivers;
 use shell::Shell;
 
-pub use driver::programs_dir;
+pub use driver::{Lag, Outlook, programs_dir};
 pub use error::DatabaseError;
 pub use external::{ExternalDatabase, ExternalOptions, ExternalStatus};
 pub use local::LocalServer;
 pub use logins::{Login, Logins};
-pub use offline::StoppedDatabase;
+pub use offline::{StoppedDatabase, Upgraded};
 
 const CONFIRM_RETRY: Duration = Duration::from_millis(20);
 /// How long clients may finish their transactions when the manager stops.
@@ -134,6 +134,11 @@ pub struct DatabaseStatus {
     pub process: Option<i32>,
     /// The operator's parameters, and what of them the server runs with.
     pub parameters: serde_json::Value,
+    /// Clients of this node's proxy.
+    pub connections: usize,
+    /// Lags and versions.
+    #[serde(flatten)]
+    pub outlook: Outlook,
     /// What the driver sees.
     #[serde(flatten)]
     pub observation: Observation,
@@ -298,6 +303,8 @@ impl Database {
             healthy: cause.is_none(),
             cause,
             wanted,
+            connections: self.clients.count(),
+            outlook: self.driver.outlook(),
             process: self.driver.process(),
             parameters: serde_json::to_value(self.driver.parameters()).unwrap_or_default(),
             observation,

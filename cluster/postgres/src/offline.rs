@@ -5,11 +5,22 @@ use std::path::{Path, PathBuf};
 use conclave_runtime::account::Account;
 
 use crate::DatabaseError;
-use crate::driver::{Layout, Programs};
+use crate::driver::{Installed, Layout, Programs, version_of};
 
 /// The place of a stopped node's database.
 pub struct StoppedDatabase {
     programs: Programs,
+}
+
+/// A database of a newer version that lies beside the present one. Its timeline is 1.
+#[derive(Debug)]
+pub struct Upgraded {
+    /// Its data directory.
+    pub data: PathBuf,
+    /// Its major version.
+    pub version: u32,
+    /// What tells it from every other database, the present one too.
+    pub system_id: String,
 }
 
 impl StoppedDatabase {
@@ -42,7 +53,7 @@ impl StoppedDatabase {
 
     /// PostgreSQL's programs.
     pub fn bin(&self) -> &Path {
-        &self.programs.layout.bin
+        self.programs.layout.bin()
     }
 
     /// A folder for a socket, which only the server's account may enter.
@@ -53,6 +64,46 @@ impl StoppedDatabase {
     /// A folder on the same file system, for what is to take the database's place.
     pub fn work_dir(&self) -> PathBuf {
         self.programs.layout.base.join("restore")
+    }
+
+    /// Copies the database into one of the version in `bin`, or of the newest installed one. `password` is the superuser's.
+    ///
+    /// # Errors
+    /// When that version is not newer, or `pg_upgrade` refuses. The present database holds what it held.
+    pub async fn upgrade(&self, bin: Option<&Path>, password: String) -> Result<Upgraded, DatabaseError> {
+        let old = &self.programs;
+        let base = old.side_directory("upgrade")?;
+        std::fs::create_dir(&base).map_err(DatabaseError::file("create", &base))?;
+        old.account.own(&base)?;
+        let new = Programs {
+            layout: Layout {
+                data: base.join("data"),
+                base,
+                socket_dir: old.layout.socket_dir.clone(),
+                installed: Installed::find(bin)?,
+            },
+            account: old.account.clone(),
+            segment_age: None,
+            password,
+            replication_password: String::new(),
+        };
+        new.initdb().await?;
+        let newer = version_of(&new.layout.data).filter(|version| Some(*version) > version_of(&old.layout.data));
+        let version = newer.ok_or_else(|| {
+            let bin = new.layout.bin().display();
+            DatabaseError::Unexpected(format!(
+                "the PostgreSQL in {bin} is not newer than the database: install a newer one"
+            ))
+        })?;
+        new.upgrade_from(old).await?;
+        let system_id = new.control_data("Database system identifier").await?;
+        let system_id =
+            system_id.ok_or_else(|| DatabaseError::Unexpected("the upgraded database has no identifier".into()))?;
+        Ok(Upgraded {
+            data: new.layout.data,
+            version,
+            system_id,
+        })
     }
 
     /// Writes down that the database is being replaced: until [`Self::replace`] has done it, the node refuses to start.

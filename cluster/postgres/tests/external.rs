@@ -14,7 +14,6 @@ use conclave_postgres::{ExternalDatabase, ExternalOptions, ExternalStatus};
 use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
 use conclave_testkit::{TestPostgres, wait_until};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_postgres::{Client, NoTls};
 
 /// Has the server speak TLS with a certificate of its own authority; the authority's file.
@@ -117,10 +116,20 @@ async fn another_ones_database_is_led_to_and_watched() {
         row.get::<_, bool>(0),
         "the way there is encrypted, although the client is not"
     );
-    // libpq asks for TLS first.
-    let mut raw = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-    raw.write_all(&[0, 0, 0, 8, 4, 210, 22, 47]).await.unwrap();
-    assert_eq!(raw.read_u8().await.unwrap(), b'S');
+    // libpq asks for TLS first, and would bind its login to it.
+    let mut psql = tokio::process::Command::new("psql");
+    psql.args([
+        "-h",
+        "127.0.0.1",
+        "-p",
+        &port.to_string(),
+        "-Atc",
+        sql,
+        TestPostgres::DATABASE,
+        TestPostgres::USER,
+    ]);
+    let asked = psql.env("PGPASSWORD", TestPostgres::PASSWORD).output().await.unwrap();
+    assert_eq!(asked.stdout, b"t\n", "{asked:?}");
 
     // One that is read-only is of no use, and is noticed.
     let set = "ALTER SYSTEM SET default_transaction_read_only = on";

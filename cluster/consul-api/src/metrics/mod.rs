@@ -15,7 +15,7 @@ use conclave_runtime::{Lane, LongTurns};
 use serde_json::Value;
 
 use self::page::{Page, label};
-use crate::{NodeReport, Part};
+use crate::NodeReport;
 
 /// Upper bounds of the histogram's buckets, in milliseconds.
 const BUCKETS_MS: [u64; 12] = [1, 2, 3, 5, 10, 15, 25, 50, 100, 250, 1000, 5000];
@@ -303,16 +303,15 @@ fn parts(page: &mut Page, report: &NodeReport) {
     }
     page.kind("conclave_part_detail", "gauge", "Figures among a part's details.");
     for (name, part) in &report.parts {
-        details(page, name, part);
+        details(page, name, "", &part.details);
     }
 }
 
-fn details(page: &mut Page, name: &str, part: &Part) {
-    let Some(details) = part.details.as_object() else {
-        return;
-    };
-    for (detail, value) in details {
-        let labels = format!("{},{}", label("part", name), label("detail", detail));
+/// Details within details have a dot between their names; times are Unix times.
+fn details(page: &mut Page, name: &str, above: &str, within: &Value) {
+    for (detail, value) in within.as_object().into_iter().flatten() {
+        let detail = format!("{above}{detail}");
+        let labels = format!("{},{}", label("part", name), label("detail", &detail));
         match value {
             Value::Number(number) => page.line("conclave_part_detail", &labels, number),
             Value::Bool(flag) => page.line("conclave_part_detail", &labels, u8::from(*flag)),
@@ -320,6 +319,12 @@ fn details(page: &mut Page, name: &str, part: &Part) {
                 let labels = format!("{labels},{}", label("value", text));
                 page.line("conclave_part_detail", &labels, 1);
             }
+            Value::String(text) => {
+                if let Ok(time) = text.parse::<jiff::Timestamp>() {
+                    page.line("conclave_part_detail", &labels, time.as_second());
+                }
+            }
+            Value::Object(_) => details(page, name, &format!("{detail}."), value),
             _ => {}
         }
     }

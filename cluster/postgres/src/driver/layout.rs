@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use conclave_runtime::account::Account;
 use conclave_runtime::process::Process;
 
+use super::installed::Installed;
 use crate::DatabaseError;
 
 /// Unix socket paths are limited to 107 bytes; the longest name in the folder takes 22.
@@ -24,7 +25,7 @@ pub(crate) struct Layout {
     pub(crate) base: PathBuf,
     pub(crate) data: PathBuf,
     pub(crate) socket_dir: PathBuf,
-    pub(crate) bin: PathBuf,
+    pub(crate) installed: Installed,
 }
 
 impl Layout {
@@ -49,13 +50,17 @@ impl Layout {
                 .map_err(DatabaseError::file("protect", dir))?;
             account.own(dir)?;
         }
-        let bin = programs_dir(bin)?;
         Ok(Self {
             data: base.join("data"),
             base,
             socket_dir,
-            bin,
+            installed: Installed::find(bin)?,
         })
+    }
+
+    /// PostgreSQL's programs.
+    pub(crate) fn bin(&self) -> &Path {
+        self.installed.fitting(&self.data)
     }
 
     /// The running postmaster of this data directory.
@@ -109,29 +114,4 @@ impl Layout {
     pub(crate) fn has_data(&self) -> bool {
         self.data.join("PG_VERSION").exists()
     }
-}
-
-/// The folder of PostgreSQL's programs: the configured one, or that of the newest installed version.
-///
-/// # Errors
-/// When none is configured and none is installed.
-pub fn programs_dir(configured: Option<&Path>) -> Result<PathBuf, DatabaseError> {
-    match configured {
-        Some(bin) => Ok(bin.to_owned()),
-        None => newest_bin(Path::new("/usr/lib/postgresql")),
-    }
-}
-
-/// The programs of the newest installed version.
-fn newest_bin(root: &Path) -> Result<PathBuf, DatabaseError> {
-    let not_found = || DatabaseError::NotInstalled(root.to_owned());
-    let versions = std::fs::read_dir(root).map_err(|_| not_found())?;
-    let newest = versions
-        .flatten()
-        .filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok())
-        .filter(|version| root.join(version.to_string()).join("bin/postgres").exists())
-        .max();
-    newest
-        .map(|version| root.join(version.to_string()).join("bin"))
-        .ok_or_else(not_found)
 }

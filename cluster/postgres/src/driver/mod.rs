@@ -6,6 +6,7 @@
 
 mod admission;
 pub(crate) mod decide;
+mod installed;
 mod layout;
 mod outlook;
 pub(crate) mod pledge;
@@ -33,8 +34,10 @@ use admission::Admission;
 pub(crate) use admission::Admitted;
 pub(crate) use decide::Gates;
 use decide::Memory;
-pub use layout::programs_dir;
+pub use installed::programs_dir;
+pub(crate) use installed::{Installed, version_of};
 pub(crate) use layout::{LOCAL_PORT, Layout};
+pub use outlook::{Lag, Outlook};
 use pledge::{Goal, Pledge, PledgeFile};
 pub(crate) use programs::Programs;
 pub(crate) use session::Session;
@@ -75,6 +78,7 @@ struct Shared {
     trouble: watch::Sender<Option<String>>,
     /// What will go wrong if it goes on like this, for the status.
     concern: watch::Sender<Option<String>>,
+    outlook: watch::Sender<Outlook>,
     /// How often the local server has asked for log at the upstream socket.
     asked: watch::Sender<u64>,
     /// The latest planned change for which this node's users were told to hold back.
@@ -113,6 +117,7 @@ impl Driver {
             gates: watch::channel(Gates::default()).0,
             trouble: watch::channel(None).0,
             concern: watch::channel(None).0,
+            outlook: watch::Sender::default(),
             confirmed: watch::channel(false).0,
             asked: watch::channel(0).0,
             held: watch::channel(0).0,
@@ -275,6 +280,10 @@ impl Driver {
 
     pub(crate) fn concern(&self) -> Option<String> {
         self.shared.concern.borrow().clone()
+    }
+
+    pub(crate) fn outlook(&self) -> Outlook {
+        self.shared.outlook.borrow().clone()
     }
 
     pub(crate) fn trouble(&self) -> watch::Receiver<Option<String>> {

@@ -1,15 +1,39 @@
 //! What works still and will not for long: shown in the status, so that somebody can do something before another node has to take
 //! over, or none can.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
+use serde::Serialize;
+
 use super::task::Task;
+use super::version_of;
 use crate::DatabaseError;
 
 /// Four segments of the log. A server that finds no room for the next one stops.
 const ROOM_MIN_BYTES: u64 = 64 << 20;
 /// A standby that is further behind would keep the cluster waiting if it had to take over.
 const LAG_MAX_BYTES: i64 = 64 << 20;
+
+/// Figures for who looks ahead.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+pub struct Outlook {
+    /// On the primary: how far each standby is behind, by name.
+    pub lag: BTreeMap<String, Lag>,
+    /// The major version of the data.
+    pub version: Option<u32>,
+    /// A newer one that is installed, and not used before `conclave database upgrade`.
+    pub newer_version: Option<u32>,
+}
+
+/// How far a standby is behind.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
+pub struct Lag {
+    /// Of log that it has not flushed.
+    pub bytes: i64,
+    /// That it lately took to apply what the primary had flushed; 0 at rest.
+    pub seconds: f64,
+}
 
 impl Task {
     /// Looks at the disk, and as primary at how far the standbys are.
@@ -23,6 +47,12 @@ impl Task {
             state.nodes().values().map(|node| node.name.clone()).collect()
         };
         let concern = concern(room(&self.programs.layout.data), &lags, &members);
+        let layout = &self.programs.layout;
+        self.shared.outlook.send_replace(Outlook {
+            lag: lags.into_iter().filter(|(name, _)| members.contains(name)).collect(),
+            version: version_of(&layout.data),
+            newer_version: layout.installed.newer(&layout.data).map(|(version, _)| *version),
+        });
         self.shared.concern.send_if_modified(|old| {
             let changed = *old != concern;
             *old = concern;
@@ -38,7 +68,7 @@ fn room(folder: &Path) -> Option<u64> {
     Some(facts.blocks_available().saturating_mul(facts.fragment_size()))
 }
 
-fn concern(room: Option<u64>, lags: &[(String, i64)], members: &[String]) -> Option<String> {
+fn concern(room: Option<u64>, lags: &[(String, Lag)], members: &[String]) -> Option<String> {
     let full = room.filter(|room| *room < ROOM_MIN_BYTES).map(|room| {
         format!(
             "only {} MB are left on the disk of PostgreSQL's data: make room, for without any it stops",
@@ -47,8 +77,8 @@ fn concern(room: Option<u64>, lags: &[(String, i64)], members: &[String]) -> Opt
     });
     let late = lags
         .iter()
-        .filter(|(name, lag)| *lag > LAG_MAX_BYTES && members.contains(name))
-        .map(|(name, lag)| format!("{name} is {} MB of log behind the primary", lag >> 20));
+        .filter(|(name, lag)| lag.bytes > LAG_MAX_BYTES && members.contains(name))
+        .map(|(name, lag)| format!("{name} is {} MB of log behind the primary", lag.bytes >> 20));
     let all: Vec<String> = full.into_iter().chain(late).collect();
     (!all.is_empty()).then(|| all.join("; "))
 }
@@ -60,7 +90,15 @@ mod tests {
     #[test]
     fn little_room_and_late_members_are_told() {
         let members = ["node2".to_owned(), "node3".to_owned()];
-        let lag = |name: &str, mebibytes: i64| (name.to_owned(), mebibytes << 20);
+        let lag = |name: &str, mebibytes: i64| {
+            (
+                name.to_owned(),
+                Lag {
+                    bytes: mebibytes << 20,
+                    seconds: 0.0,
+                },
+            )
+        };
         assert_eq!(concern(Some(1 << 30), &[lag("node2", 3)], &members), None);
         assert_eq!(concern(None, &[lag("a backup", 300)], &members), None);
         let told = concern(Some(7 << 20), &[lag("node2", 300), lag("node3", 1)], &members).unwrap();

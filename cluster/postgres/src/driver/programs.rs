@@ -128,6 +128,30 @@ impl Programs {
         }
     }
 
+    /// Fills this new, empty database with what the stopped one of an older version holds, which stays usable.
+    pub(crate) async fn upgrade_from(&self, old: &Self) -> Result<(), DatabaseError> {
+        if old.control_data("Database cluster state").await?.as_deref() != Some("shut down") {
+            let why = "the database was not stopped in order as the primary: start the node, wait until it serves, and stop it";
+            return Err(DatabaseError::Unexpected(why.into()));
+        }
+        self.write_passfile()?;
+        // pg_upgrade starts the old server, and takes no standby.
+        let signal = old.layout.standby_signal();
+        if signal.exists() {
+            std::fs::remove_file(&signal).map_err(DatabaseError::file("remove", &signal))?;
+        }
+        let mut command = self.command("pg_upgrade");
+        command.arg("--old-bindir").arg(old.layout.bin());
+        command.arg("--old-datadir").arg(&old.layout.data);
+        command.arg("--new-datadir").arg(&self.layout.data);
+        command.arg("--socketdir").arg(&old.layout.socket_dir);
+        command.arg("--username=conclave");
+        let outcome = run("pg_upgrade", command, COPY_TIMEOUT).await;
+        std::fs::write(&signal, "").map_err(DatabaseError::file("write", &signal))?;
+        self.account.own(&signal)?;
+        outcome
+    }
+
     /// A complete directory takes the place of the present one, which is kept aside until the next time.
     pub(crate) fn adopt(&self, side: &Path) -> Result<(), DatabaseError> {
         let (data, old) = (&self.layout.data, self.layout.base.join("data.old"));
@@ -145,7 +169,7 @@ impl Programs {
             .map_err(DatabaseError::file("sync", base))
     }
 
-    fn side_directory(&self, name: &str) -> Result<std::path::PathBuf, DatabaseError> {
+    pub(crate) fn side_directory(&self, name: &str) -> Result<std::path::PathBuf, DatabaseError> {
         let side = self.layout.base.join(name);
         if side.exists() {
             std::fs::remove_dir_all(&side).map_err(DatabaseError::file("remove", &side))?;
@@ -189,7 +213,7 @@ impl Programs {
         let log = log.map_err(DatabaseError::file("open", &path))?;
         let errors = log.try_clone().map_err(DatabaseError::file("share", &path))?;
         self.account.own(&path)?;
-        let program = self.layout.bin.join("postgres");
+        let program = self.layout.bin().join("postgres");
         let mut command = own_session(&program);
         command.arg("-D").arg(&self.layout.data).stdout(log).stderr(errors);
         self.prepare(&mut command);
@@ -274,12 +298,12 @@ impl Programs {
         let output = tokio::time::timeout(Duration::from_secs(5), command.output())
             .await
             .map_err(|_| DatabaseError::Timeout("pg_controldata"))?
-            .map_err(DatabaseError::file("run", self.layout.bin.join("pg_controldata")))?;
+            .map_err(DatabaseError::file("run", self.layout.bin().join("pg_controldata")))?;
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
     fn command(&self, program: &'static str) -> Command {
-        let mut command = Command::new(self.layout.bin.join(program));
+        let mut command = Command::new(self.layout.bin().join(program));
         command.kill_on_drop(true);
         self.prepare(&mut command);
         command
@@ -296,7 +320,7 @@ impl Programs {
 }
 
 async fn run(program: &'static str, mut command: Command, limit: Duration) -> Result<(), DatabaseError> {
-    command.stdout(Stdio::null()).stderr(Stdio::piped());
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let failed = |output: String| DatabaseError::Program { program, output };
     let child = command.spawn().map_err(|error| failed(error.to_string()))?;
     let output = tokio::time::timeout(limit, child.wait_with_output())
@@ -306,7 +330,13 @@ async fn run(program: &'static str, mut command: Command, limit: Duration) -> Re
     if output.status.success() {
         return Ok(());
     }
-    let text = String::from_utf8_lossy(&output.stderr);
+    // pg_upgrade complains on its standard output.
+    let said = if output.stderr.is_empty() {
+        &output.stdout
+    } else {
+        &output.stderr
+    };
+    let text = String::from_utf8_lossy(said);
     let tail = text
         .char_indices()
         .rev()

@@ -41,6 +41,8 @@ pub(crate) struct Door {
     tls: ServerTls,
     /// Logins for [`Origin::Operator`] alone.
     own_users: Arc<[String]>,
+    /// Whether clients on this machine get TLS. With it they say that they could bind their login, which a server behind TLS then demands.
+    pub(crate) encrypts_nearby: bool,
 }
 
 /// What a client says first.
@@ -76,6 +78,7 @@ impl Door {
         Ok(Self {
             tls: ServerTls::for_database_clients(identity)?,
             own_users: own_users.into_iter().map(Into::into).collect(),
+            encrypts_nearby: true,
         })
     }
 
@@ -89,7 +92,7 @@ impl Door {
 
     async fn admit<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S, origin: Origin) -> Option<Greeted<S>> {
         let admitting = async {
-            let mut client = self.hear_out(stream).await.ok()??;
+            let mut client = self.hear_out(stream, origin).await.ok()??;
             if let Some(why) = self.objection(&client, origin) {
                 tell(&mut client, MAY_NOT, why).await;
                 return None;
@@ -99,10 +102,14 @@ impl Door {
         tokio::time::timeout(LIMIT, admitting).await.ok()?
     }
 
-    async fn hear_out<S: AsyncRead + AsyncWrite + Unpin>(&self, mut stream: S) -> io::Result<Option<Greeted<S>>> {
+    async fn hear_out<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        mut stream: S,
+        origin: Origin,
+    ) -> io::Result<Option<Greeted<S>>> {
         loop {
             match Word::hear(&mut stream).await? {
-                Word::Tls => {
+                Word::Tls if self.encrypts_nearby || origin == Origin::OtherMachine => {
                     stream.write_all(b"S").await?;
                     let mut stream = self.tls.encrypt(stream).await?;
                     let heard = Word::hear(&mut stream).await?;
@@ -111,7 +118,7 @@ impl Door {
                         _ => None,
                     });
                 }
-                Word::Gssapi => stream.write_all(b"N").await?,
+                Word::Tls | Word::Gssapi => stream.write_all(b"N").await?,
                 Word::Greeting(greeting) => return Ok(Some(Greeted::new(Either::Left(stream), greeting))),
                 Word::Other => return Ok(None),
             }

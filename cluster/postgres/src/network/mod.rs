@@ -10,6 +10,7 @@
 //! Each connection lives as long as its gate is open: when the rule changes, when this node pledges, or when this process
 //! stops, it is cut. A manager that hangs takes its PostgreSQL off the network with it.
 
+mod binding;
 mod greeting;
 mod origin;
 mod passage;
@@ -31,6 +32,7 @@ use tokio::time::Instant;
 
 use crate::DatabaseError;
 use crate::driver::{Driver, Gates, Layout, is_planned};
+pub(crate) use binding::begin_unbound;
 pub(crate) use greeting::Door;
 use passage::join;
 pub(crate) use passage::{Clients, STOPPING, Talk, farewell, serve, tell_refused};

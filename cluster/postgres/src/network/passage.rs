@@ -58,6 +58,10 @@ impl Clients {
         Entered(self.open.clone())
     }
 
+    pub(crate) fn count(&self) -> usize {
+        *self.open.borrow()
+    }
+
     /// Whether this node's manager is about to stop.
     pub(crate) fn is_stopping(&self) -> bool {
         *self.stopping.borrow()

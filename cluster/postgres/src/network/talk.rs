@@ -40,6 +40,8 @@ pub(crate) struct Talk {
     had: u64,
     /// Whether the client has sent parts of something that it has not ended yet.
     unfinished: bool,
+    /// The types of its last two messages.
+    last: [u8; 2],
     in_transaction: bool,
     /// Whether the server has said something that is on its way to the client.
     passing: bool,
@@ -161,6 +163,7 @@ impl Default for Talk {
             owed: 1,
             had: 0,
             unfinished: false,
+            last: [0; 2],
             in_transaction: false,
             passing: false,
             notice: Vec::new(),
@@ -175,18 +178,21 @@ impl Talk {
         if self.greeting != Greeting::Done {
             return;
         }
-        let (owed, unfinished) = (&mut self.owed, &mut self.unfinished);
-        let understood = self.asked.read(bytes, |part| match part {
-            // Query, function call.
-            Part::Head(b'Q' | b'F', _) => *owed += 1,
-            // Sync.
-            Part::Head(b'S', _) => {
-                *owed += 1;
-                *unfinished = false;
+        let understood = self.asked.read(bytes, |part| {
+            let Part::Head(kind, _) = part else { return };
+            self.last = [self.last[1], kind];
+            match kind {
+                // Query, function call.
+                b'Q' | b'F' => self.owed += 1,
+                // Sync.
+                b'S' => {
+                    self.owed += 1;
+                    self.unfinished = false;
+                }
+                // Parse, bind, describe, execute, close, flush.
+                b'P' | b'B' | b'D' | b'E' | b'C' | b'H' => self.unfinished = true,
+                _ => {}
             }
-            // Parse, bind, describe, execute, close, flush.
-            Part::Head(b'P' | b'B' | b'D' | b'E' | b'C' | b'H', _) => *unfinished = true,
-            _ => {}
         });
         if !understood {
             self.greeting = Greeting::Other;
@@ -263,6 +269,11 @@ impl Talk {
                     let doubt = begins.map_or(Doubt::Begun, |at| Doubt::After(skipped + at));
                     said.doubt.get_or_insert(doubt);
                 }
+            }
+            // A server that waits for rows to copy passes over the Sync that came with the command: another one will end them.
+            Part::Head(b'G', _) if self.last == *b"ES" => {
+                self.owed = self.owed.saturating_sub(1);
+                self.unfinished = true;
             }
             Part::Body(b'Z', body, _) => {
                 said.ready += 1;
@@ -387,6 +398,23 @@ mod tests {
         assert!(talk.is_idle());
         ask(&mut talk, &message(b'Q', b"SELECT 3\0")[..3], 1000);
         assert!(!talk.is_idle(), "half a message has come");
+    }
+
+    #[test]
+    fn a_prepared_copy_has_two_syncs_and_one_answer() {
+        let messages = |kinds: &[u8]| kinds.iter().flat_map(|kind| message(*kind, b"")).collect::<Vec<_>>();
+        let mut talk = logged_in(5);
+        ask(&mut talk, &messages(b"BES"), 5);
+        answer(&mut talk, &messages(b"2G"), 5);
+        assert!(!talk.is_idle());
+        ask(&mut talk, &messages(b"dcS"), 5);
+        assert!(!talk.is_idle());
+        answer(
+            &mut talk,
+            &[message(b'C', b"COPY 1\0"), message(b'Z', b"I")].concat(),
+            5,
+        );
+        assert!(talk.is_idle());
     }
 
     #[test]

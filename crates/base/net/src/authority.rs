@@ -11,17 +11,38 @@ use ring::rand::{SecureRandom, SystemRandom};
 use time::{Duration, OffsetDateTime};
 
 use crate::NetError;
-use crate::identity::identity_name;
+use crate::identity::{identity_name, is_identity_name};
 
 const CA_DAYS: i64 = 3650;
 const NODE_DAYS: i64 = 365;
 /// Clocks of nodes may differ by this much without a new certificate being "not yet valid".
 const CLOCK_SKEW_HOURS: i64 = 24;
 
+/// A name or IP address that clients may call a node by, such as a load balancer's.
+#[derive(Debug, Clone)]
+pub struct HostName(SanType);
+
+impl std::str::FromStr for HostName {
+    type Err = NetError;
+
+    fn from_str(name: &str) -> Result<Self, NetError> {
+        if let Ok(address) = name.parse() {
+            return Ok(Self(SanType::IpAddress(address)));
+        }
+        if rustls::pki_types::DnsName::try_from(name).is_err() || is_identity_name(&name.to_lowercase()) {
+            return Err(NetError::Certificate(format!(
+                "{name:?} is neither a host's name nor an IP address"
+            )));
+        }
+        Ok(Self(SanType::DnsName(name.try_into()?)))
+    }
+}
+
 /// Signs the nodes' certificates. The first node makes it; its key lives sealed in the replicated state.
 pub struct CertificateAuthority {
     certificate_pem: String,
     key: KeyPair,
+    further_names: Vec<SanType>,
 }
 
 impl CertificateAuthority {
@@ -33,7 +54,11 @@ impl CertificateAuthority {
         let key = KeyPair::generate()?;
         let params = authority_params(format!("Conclave cluster {cluster_id}"))?;
         let certificate_pem = params.self_signed(&key)?.pem();
-        Ok(Self { certificate_pem, key })
+        Ok(Self {
+            certificate_pem,
+            key,
+            further_names: Vec::new(),
+        })
     }
 
     /// A new authority to take this one's place, and its certificate as this one signs it, PEM: whoever trusts this one alone
@@ -47,7 +72,14 @@ impl CertificateAuthority {
         let certificate_pem = params.self_signed(&key)?.pem();
         let issuer = Issuer::from_ca_cert_pem(&self.certificate_pem, &self.key)?;
         let bridge = params.signed_by(&key, &issuer)?.pem();
-        Ok((Self { certificate_pem, key }, bridge))
+        Ok((
+            Self {
+                certificate_pem,
+                key,
+                further_names: Vec::new(),
+            },
+            bridge,
+        ))
     }
 
     /// The authority with this certificate and key, both PEM.
@@ -60,7 +92,15 @@ impl CertificateAuthority {
         Ok(Self {
             certificate_pem: certificate_pem.to_owned(),
             key,
+            further_names: Vec::new(),
         })
+    }
+
+    /// Has what it signs carry these names too.
+    #[must_use]
+    pub fn naming(mut self, names: impl IntoIterator<Item = HostName>) -> Self {
+        self.further_names.extend(names.into_iter().map(|name| name.0));
+        self
     }
 
     /// Its certificate, PEM.
@@ -128,6 +168,7 @@ impl CertificateAuthority {
         params
             .subject_alt_names
             .extend(addresses.into_iter().map(SanType::IpAddress));
+        params.subject_alt_names.extend(self.further_names.iter().cloned());
         params.distinguished_name.push(DnType::CommonName, node_name);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];

@@ -279,14 +279,18 @@ impl HttpsClient {
         deadline: Duration,
     ) -> Result<http::Response<hyper::body::Incoming>, NetError> {
         let peer = request.uri().to_string();
-        let failed = |reason: String| NetError::Connect {
-            peer: peer.clone(),
-            reason,
+        let reason = match tokio::time::timeout(deadline, self.inner.request(request)).await {
+            Ok(Ok(answer)) => return Ok(answer),
+            Ok(Err(error)) if error.is_connect() => {
+                return Err(NetError::Connect {
+                    peer,
+                    reason: causes(&error),
+                });
+            }
+            Ok(Err(error)) => causes(&error),
+            Err(_) => format!("no answer within {} ms", deadline.as_millis()),
         };
-        tokio::time::timeout(deadline, self.inner.request(request))
-            .await
-            .map_err(|_| failed(format!("no answer within {} ms", deadline.as_millis())))?
-            .map_err(|error| failed(causes(&error)))
+        Err(NetError::Unanswered { peer, reason })
     }
 
     /// Sends a request and reads the whole answer, within `deadline`.

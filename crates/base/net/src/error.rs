@@ -34,6 +34,14 @@ pub enum NetError {
         /// Why it failed.
         reason: String,
     },
+    /// A request may have arrived, and no answer has.
+    #[error("{peer}: {reason}")]
+    Unanswered {
+        /// Who was called.
+        peer: String,
+        /// Why it failed.
+        reason: String,
+    },
     /// The machine of a peer is there and says that nobody listens.
     #[error("{peer}: connection refused: no process listens there")]
     Refused {

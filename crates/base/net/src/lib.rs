@@ -25,7 +25,7 @@ mod trust;
 mod unread;
 
 pub use authorities::Authorities;
-pub use authority::CertificateAuthority;
+pub use authority::{CertificateAuthority, HostName};
 pub use client::{Answer, HttpsClient, OutsideConnector, PeerConnector, PeerStream, join_channel};
 pub use credentials::{Credentials, Validity};
 pub use error::NetError;

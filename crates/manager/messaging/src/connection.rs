@@ -131,6 +131,14 @@ impl Session {
         self.connection.status().blocked()
     }
 
+    /// Publishes an empty message that no queue takes.
+    pub(crate) async fn publish_nothing(&self) -> Result<(), MessagingError> {
+        let publishing = self
+            .channel
+            .basic_publish("".into(), "".into(), Default::default(), &[], Default::default());
+        within("publish", publishing).await.map(drop)
+    }
+
     /// Says goodbye; a broker that does not answer is left.
     pub(crate) async fn close(&self) {
         if self.connection.status().connected() {

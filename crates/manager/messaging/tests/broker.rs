@@ -204,3 +204,15 @@ fn assert_listens_on_loopback_alone(pid: i32) {
     }
     assert_eq!(listening, 2, "AMQP over TLS and Erlang distribution");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_broker_that_is_short_of_memory_is_named_so_though_nobody_publishes() {
+    let broker = TestBroker::start().await;
+    let pid = broker.pid();
+    broker.call("vm_memory_monitor set_vm_memory_high_watermark [{absolute, 1}]");
+    let cause = broker.cause(true).await.unwrap();
+    assert!(cause.contains("short of memory"), "{cause}");
+    broker.call("vm_memory_monitor set_vm_memory_high_watermark [{absolute, 500000000}]");
+    assert_eq!((broker.cause(false).await, broker.pid()), (None, pid));
+    broker.stop().await;
+}

@@ -47,6 +47,6 @@ BEGIN
     EXECUTE 'ALTER TABLE blueprints ALTER plan SET COMPRESSION lz4';
     EXECUTE 'ALTER TABLE nodes ALTER operations SET COMPRESSION lz4, ALTER relationships SET COMPRESSION lz4';
     EXECUTE 'ALTER TABLE deployments ALTER workflows SET COMPRESSION lz4';
-EXCEPTION WHEN feature_not_supported OR syntax_error THEN
+EXCEPTION WHEN feature_not_supported THEN
     RAISE NOTICE 'this server has no lz4';
 END $$;

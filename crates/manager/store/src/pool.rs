@@ -147,7 +147,7 @@ impl Store {
     /// Brings the schema to this program's version. Managers that start together take turns.
     ///
     /// # Errors
-    /// [`StoreError::Unavailable`] while there is no primary.
+    /// [`StoreError::Unavailable`] while there is no primary; [`StoreError::Illegal`] when the schema is a newer program's.
     pub async fn migrate(&self) -> Result<(), StoreError> {
         let mut client = self.client().await?;
         client
@@ -159,9 +159,12 @@ impl Store {
             .execute("SELECT pg_advisory_unlock($1)", &[&MIGRATION_LOCK])
             .await
             .map_err(StoreError::reading)?;
-        outcome
-            .map(drop)
-            .map_err(|error| StoreError::Internal(format!("migration: {error}")))
+        outcome.map(drop).map_err(|error| match error.kind() {
+            refinery::error::Kind::MissingVersion(unknown) if unknown.applied_on().is_some() => StoreError::Illegal(format!(
+                "the record was written by a newer conclave, whose migration {unknown} this one does not know: upgrade this node"
+            )),
+            _ => StoreError::Internal(format!("migration: {error}")),
+        })
     }
 
     /// A connection of its own, outside the pool, for LISTEN.

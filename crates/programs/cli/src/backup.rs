@@ -141,7 +141,7 @@ async fn create(node: &Node, keep: Option<u64>, verify: bool, spool: Option<Path
         // Before everything is copied.
         depot.claim(system_id, &seen.life).await?;
     }
-    let bin = conclave_postgres::programs_dir(config.postgres_bin_dir.as_deref())?;
+    let bin = conclave_postgres::programs_dir(&config.data_dir, config.postgres_bin_dir.as_deref())?;
     let options = CreateOptions {
         programs: Programs {
             bin,

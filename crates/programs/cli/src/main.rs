@@ -8,6 +8,7 @@ mod blueprint;
 mod cluster;
 mod consul;
 mod database;
+mod drill;
 mod files;
 mod inputs;
 mod local;
@@ -63,6 +64,8 @@ enum Command {
     /// Run a whole cluster on this machine, to try things out.
     #[command(subcommand)]
     Local(local::LocalCommand),
+    /// Kill, cut off and restore nodes of such a cluster by a plan, and report what users would have seen.
+    Drill(drill::DrillCommand),
     /// Print what lets a shell complete this command: `source <(conclave completion bash)`.
     Completion {
         /// Which shell.
@@ -93,10 +96,10 @@ fn run(command: Command) -> Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
         Command::Local(command) => {
-            conclave_net::install_crypto_provider();
             runtime()?.block_on(local::run(command))?;
             Ok(ExitCode::SUCCESS)
         }
+        Command::Drill(command) => runtime()?.block_on(drill::run(command)),
         Command::Manager { config } => {
             conclave_runtime::process::keep_files();
             conclave_runtime::process::raise_files_max()?;
@@ -116,33 +119,16 @@ fn run(command: Command) -> Result<ExitCode> {
             }
             Ok(ExitCode::SUCCESS)
         }
-        Command::Cluster(command) => {
-            conclave_net::install_crypto_provider();
-            runtime()?.block_on(cluster::run(command))
-        }
-        Command::Backup(command) => {
-            conclave_net::install_crypto_provider();
-            runtime()?.block_on(backup::run(command))
-        }
-        Command::Files(command) => {
-            conclave_net::install_crypto_provider();
-            runtime()?.block_on(files::run(command))
-        }
-        Command::Consul(command) => {
-            conclave_net::install_crypto_provider();
-            runtime()?.block_on(consul::run(command))
-        }
-        Command::Database(command) => {
-            conclave_net::install_crypto_provider();
-            runtime()?.block_on(database::run(command))
-        }
-        Command::Secrets(command) => {
-            conclave_net::install_crypto_provider();
-            runtime()?.block_on(secrets::run(command))
-        }
+        Command::Cluster(command) => runtime()?.block_on(cluster::run(command)),
+        Command::Backup(command) => runtime()?.block_on(backup::run(command)),
+        Command::Files(command) => runtime()?.block_on(files::run(command)),
+        Command::Consul(command) => runtime()?.block_on(consul::run(command)),
+        Command::Database(command) => runtime()?.block_on(database::run(command)),
+        Command::Secrets(command) => runtime()?.block_on(secrets::run(command)),
     }
 }
 
 fn runtime() -> Result<tokio::runtime::Runtime> {
+    conclave_net::install_crypto_provider();
     Ok(tokio::runtime::Builder::new_multi_thread().enable_all().build()?)
 }

@@ -8,6 +8,7 @@
 
 mod cluster;
 mod demo;
+mod drill;
 mod example;
 mod layout;
 mod ports;
@@ -17,6 +18,7 @@ pub use conclave_runtime::process::{Process, Signal};
 
 pub use cluster::{Admin, LocalCluster, NodeFacts, Progress, Spec, UpError};
 pub use demo::{Demo, run_demo};
+pub use drill::{DrillError, Finding, Step};
 pub use example::write_example;
 pub use layout::{FIRST_ADDRESS, Layout, NodeLayout, default_dir};
 pub use ports::{PortHolder, holder_of};

@@ -14,6 +14,10 @@ use conclave_runtime::account::Account;
 use conclave_runtime::{Tasks, compute};
 
 const FILE: &str = "manager.lock";
+/// Holds the version of all that the manager itself keeps in the folder; 1 where it is missing. Whoever changes a format there raises
+/// [`FORMAT`], and migrates in [`check_format`] before the file says so.
+const FORMAT_FILE: &str = "format";
+const FORMAT: u32 = 1;
 
 /// The right to a data folder, for as long as it lives: two managers on one folder would ruin the replicated log.
 #[derive(Debug)]
@@ -25,7 +29,7 @@ impl DataFolder {
     /// Takes the folder for this process.
     ///
     /// # Errors
-    /// When another one has it, or the lock cannot be made.
+    /// When another one has it, a newer program has written it, or the lock cannot be made.
     pub fn take(data_dir: &Path) -> Result<Self> {
         let path = data_dir.join(FILE);
         let open = OpenOptions::new()
@@ -54,8 +58,29 @@ impl DataFolder {
         if let Err(error) = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id())) {
             tracing::warn!(file = %path.display(), %error, "the lock does not say who holds it");
         }
+        check_format(data_dir)?;
         Ok(Self { _lock: file })
     }
+}
+
+/// What a newer program has written must not be taken for damaged, and healed.
+fn check_format(data_dir: &Path) -> Result<()> {
+    let path = data_dir.join(FORMAT_FILE);
+    let text = match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        read => read.with_context(|| format!("read {}", path.display()))?,
+    };
+    let format: u32 = text
+        .trim()
+        .parse()
+        .with_context(|| format!("{} holds no number", path.display()))?;
+    if format > FORMAT {
+        bail!(
+            "{} was written by a newer conclave (format {format}; this one reads up to {FORMAT}) and is left as it is: start that one again",
+            data_dir.display()
+        );
+    }
+    Ok(())
 }
 
 /// Refuses a configuration that was written for another node, as a copied file is.

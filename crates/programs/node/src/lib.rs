@@ -4,6 +4,7 @@
 //! upwards, and stops them in the opposite order.
 
 mod archive;
+mod backlog;
 mod bootstrap;
 mod database;
 mod disk;
@@ -13,6 +14,7 @@ mod listeners;
 mod messages;
 mod operations;
 mod report;
+mod requests;
 pub mod restart;
 mod view;
 
@@ -326,6 +328,7 @@ async fn start_node(
         config, &identity, &consensus, &database, archive, &files, &gossip, &messages, &secrets, &executor, schema,
         &store, services,
     );
+    let requests = reporting.requests.clone();
     // It is set once, here.
     let _first = reporter.set(reporting);
     let user_tls = ServerTls::for_users(&identity)?;
@@ -379,6 +382,7 @@ async fn start_node(
         active_only: config.status_contract == StatusContract::ActiveOnly,
     })
     .merge(file_server);
+    let rest = requests.count(rest);
     let console = ConsoleOptions {
         rest: rest.clone(),
         status: consul_api.router(),

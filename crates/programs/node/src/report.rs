@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use conclave_config::NodeConfig;
 use conclave_consensus::Consensus;
@@ -19,10 +19,12 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::archive::Archive;
+use crate::backlog::Backlog;
 use crate::database::Base;
 use crate::disk::{self, Room};
 use crate::links;
 use crate::messages::Messages;
+use crate::requests::Requests;
 
 /// How often the record is asked whether it answers.
 const PROBE_PERIOD: Duration = Duration::from_millis(500);
@@ -43,6 +45,8 @@ pub(crate) struct Reporter {
     schema: watch::Receiver<bool>,
     store_answers: watch::Receiver<bool>,
     room: watch::Receiver<Option<Room>>,
+    backlog: Mutex<Backlog>,
+    pub(crate) requests: Requests,
     /// Health and cause of each part, and since when they are so.
     since: Mutex<BTreeMap<&'static str, (Option<String>, jiff::Timestamp)>>,
 }
@@ -94,6 +98,8 @@ impl Reporter {
             schema,
             store_answers,
             room: disk::watch(config.data_dir.clone(), tasks),
+            backlog: Mutex::default(),
+            requests: Requests::default(),
             since: Mutex::default(),
         }
     }
@@ -114,6 +120,10 @@ impl Reporter {
             ("links".to_owned(), self.links()),
             ("broker".to_owned(), self.broker()),
             ("store".to_owned(), self.store()),
+            (
+                "requests".to_owned(),
+                self.part("requests", None, self.requests.details()),
+            ),
             ("secrets".to_owned(), self.secrets()),
             ("certificate".to_owned(), self.certificate()),
             (
@@ -190,11 +200,19 @@ impl Reporter {
     fn file_tree(&self) -> Part {
         let status = self.files.status();
         let version = self.consensus.state().borrow().files().version();
+        let wanted = (status.missing > 0 || status.applied < version).then_some(version);
+        let mut backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
+        // Until the record is there, a node that starts has not heard of all that it lacks.
+        let is_late = if !*self.schema.borrow() {
+            wanted.is_some()
+        } else {
+            backlog.is_late(Instant::now(), status.applied, wanted)
+        };
         let cause = match &status.error {
             Some(error) => Some(error.clone()),
-            None if status.missing > 0 => Some(format!("{} files are on their way", status.missing)),
+            None if is_late && status.missing > 0 => Some(format!("{} files are on their way", status.missing)),
             None if status.watch_failure.is_some() => status.watch_failure.clone(),
-            None if status.applied < version => Some("the tree follows the manifest".to_owned()),
+            None if is_late => Some("the tree follows the manifest".to_owned()),
             None => None,
         };
         self.part("files", cause, serde_json::to_value(&status).unwrap_or(Value::Null))

@@ -127,6 +127,38 @@ impl TestBroker {
         Broker::start(self.options.clone(), tasks)
     }
 
+    /// Has the server call a function of Erlang: `module function [arguments]`.
+    ///
+    /// # Panics
+    /// When it can't be asked.
+    pub fn call(&self, function: &str) {
+        let cookie = std::fs::read_to_string(self.dir().join("rabbitmq/.erlang.cookie")).expect("the broker's cookie");
+        let mut command = std::process::Command::new("/usr/lib/erlang/bin/erl_call");
+        command.args([
+            "-address",
+            &self.options.distribution.to_string(),
+            "-c",
+            &cookie,
+            "-a",
+            function,
+        ]);
+        let called = command.output().expect("erl_call is installed");
+        assert!(called.status.success(), "{called:?}");
+    }
+
+    /// Waits until the supervision names a cause, or none; which.
+    ///
+    /// # Panics
+    /// When it does not within a minute.
+    pub async fn cause(&self, is_named: bool) -> Option<String> {
+        let mut status = self.broker.status();
+        let seen = tokio::time::timeout(DEADLINE, status.wait_for(|status| status.cause.is_some() == is_named)).await;
+        seen.expect("another cause in time")
+            .expect("the supervision runs")
+            .cause
+            .clone()
+    }
+
     /// Where its files are.
     pub fn dir(&self) -> &Path {
         self.dir.path()

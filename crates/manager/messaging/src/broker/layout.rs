@@ -1,84 +1,12 @@
 //! Where this node's RabbitMQ lies, and the files that it is given.
 
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use conclave_net::NodeIdentity;
 use conclave_runtime::account::Account;
 
 use crate::error::MessagingError;
-
-/// Where Debian's package puts the server; one folder a version in it.
-const INSTALLED: &str = "/usr/lib/rabbitmq/lib";
-/// Erlang's starter, by package and by hand.
-const STARTERS: [&str; 2] = ["/usr/lib/erlang/bin/erl", "/usr/local/lib/erlang/bin/erl"];
-
-/// The installed programs.
-#[derive(Debug, Clone)]
-pub(crate) struct Programs {
-    /// The folder with `plugins` in it, where the server's own code is, too.
-    pub(crate) home: PathBuf,
-    pub(crate) erl: PathBuf,
-    /// Differs when other programs have been installed in their place.
-    pub(crate) edition: String,
-}
-
-impl Programs {
-    /// The configured or the newest installed version.
-    pub(crate) fn find(configured: Option<&Path>) -> Result<Self, MessagingError> {
-        let home = match configured {
-            Some(home) => home.to_owned(),
-            None => newest(Path::new(INSTALLED))?,
-        };
-        if !home.join("plugins").is_dir() {
-            return Err(MessagingError::NotInstalled {
-                what: "RabbitMQ's folder `plugins`",
-                folder: home,
-            });
-        }
-        let erl = STARTERS.iter().map(PathBuf::from).find(|path| path.exists());
-        let erl = erl.ok_or_else(|| MessagingError::NotInstalled {
-            what: "Erlang's program `erl`",
-            folder: PathBuf::from(STARTERS[0]),
-        })?;
-        let edition = edition(&home, &erl);
-        Ok(Self { home, erl, edition })
-    }
-}
-
-/// By the times of a file of Erlang's package and of a folder of RabbitMQ's: an update of the same version has the same paths.
-fn edition(home: &Path, erl: &Path) -> String {
-    let entries = std::fs::read_dir(home.join("plugins")).into_iter().flatten().flatten();
-    let server = entries.map(|entry| entry.path()).find(|path| {
-        path.file_name()
-            .is_some_and(|name| name.as_encoded_bytes().starts_with(b"rabbit-"))
-    });
-    let server = server.map_or_else(|| home.to_owned(), |folder| folder.join("ebin"));
-    let changed = |path: &Path| {
-        let facts = std::fs::metadata(path);
-        // What cannot be looked at cannot be started either.
-        facts.map_or(0, |facts| facts.mtime())
-    };
-    format!("{} {}", changed(erl), changed(&server))
-}
-
-fn newest(root: &Path) -> Result<PathBuf, MessagingError> {
-    let versions = std::fs::read_dir(root).into_iter().flatten().flatten();
-    let newest = versions
-        .filter_map(|entry| {
-            let name = entry.file_name().into_string().ok()?;
-            let version = name.strip_prefix("rabbitmq_server-")?;
-            let numbers: Vec<u32> = version.split('.').map_while(|part| part.parse().ok()).collect();
-            Some((numbers, entry.path()))
-        })
-        .max();
-    newest
-        .map(|(_, path)| path)
-        .ok_or_else(|| MessagingError::NotInstalled {
-            what: "RabbitMQ",
-            folder: root.to_owned(),
-        })
-}
 
 /// The paths of one node's broker.
 #[derive(Debug, Clone)]
@@ -100,6 +28,30 @@ impl Layout {
     /// Where the server's data are.
     pub(crate) fn database(&self) -> PathBuf {
         self.base.join("mnesia")
+    }
+
+    /// The folder of the programs that have written the data, if that is known.
+    pub(crate) fn written_by(&self) -> Option<PathBuf> {
+        std::fs::read_to_string(self.written_by_file()).ok().map(PathBuf::from)
+    }
+
+    fn written_by_file(&self) -> PathBuf {
+        self.process_file.with_extension("version")
+    }
+
+    /// Before other programs run for the first time. They begin empty: a broker's data are no record, and so no feature flag has to be enabled
+    /// first, and any version may follow any other.
+    pub(crate) fn hand_to(&self, home: &Path) -> Result<(), MessagingError> {
+        let before = self.written_by();
+        if before.as_deref() == Some(home) {
+            return Ok(());
+        }
+        if before.is_some() && self.database().exists() {
+            tracing::warn!(programs = %home.display(), "the broker is of another version now, and begins empty");
+            std::fs::remove_dir_all(self.database()).map_err(MessagingError::file("remove", self.database()))?;
+        }
+        let file = self.written_by_file();
+        std::fs::write(&file, home.as_os_str().as_encoded_bytes()).map_err(MessagingError::file("write", &file))
     }
 
     /// The folder of the server's log.
@@ -241,13 +193,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_version_is_found_by_number() {
+    fn data_stay_until_other_programs_come() {
         let root = tempfile::tempdir().unwrap();
-        for name in ["rabbitmq_server-3.9.27", "rabbitmq_server-3.10.8", "other-9"] {
-            std::fs::create_dir(root.path().join(name)).unwrap();
+        let layout = Layout::new(root.path());
+        std::fs::create_dir_all(layout.database()).unwrap();
+        for (home, stays) in [("3.10", true), ("3.10", true), ("4.1", false)] {
+            layout.hand_to(Path::new(home)).unwrap();
+            assert_eq!(
+                (layout.database().exists(), layout.written_by()),
+                (stays, Some(home.into()))
+            );
         }
-        assert_eq!(newest(root.path()).unwrap(), root.path().join("rabbitmq_server-3.10.8"));
-        assert!(newest(&root.path().join("other-9")).is_err());
     }
 
     #[test]

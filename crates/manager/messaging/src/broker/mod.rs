@@ -8,6 +8,7 @@
 
 mod layout;
 mod process;
+mod programs;
 mod settings;
 
 use std::net::{IpAddr, SocketAddr};
@@ -28,8 +29,9 @@ use crate::access::{Access, BrokerAddress, USER, password};
 use crate::connection::Session;
 use crate::error::MessagingError;
 use crate::topology;
-use layout::{Layout, Programs};
+use layout::Layout;
 use process::{Server, Step};
+use programs::Programs;
 use settings::{Endpoints, Launch};
 
 /// It takes two to ten seconds, and more on a machine that is busy.
@@ -94,6 +96,8 @@ pub struct BrokerStatus {
     pub start_ms: Option<u64>,
     /// Logs and events that wait in it.
     pub backlog: Option<u32>,
+    /// A newer version that is installed beside the one in use.
+    pub newer_version: Option<String>,
 }
 
 /// This node's broker. Cheap to clone.
@@ -119,6 +123,7 @@ impl Broker {
             restarts: 0,
             start_ms: None,
             backlog: None,
+            newer_version: None,
         };
         let (publish, status) = watch::channel(first);
         let kept = Arc::new(AtomicBool::new(false));
@@ -247,9 +252,10 @@ impl Task {
     /// Adopts the running server, or starts one.
     async fn bring_up(&self, password: &str) -> Result<(Server, Option<Child>), MessagingError> {
         let account = Account::for_children(&self.options.account)?;
-        let programs = Programs::find(self.options.rabbitmq_dir.as_deref())?;
+        let programs = Programs::find(self.options.rabbitmq_dir.as_deref(), &self.layout)?;
+        self.status
+            .send_modify(|status| status.newer_version.clone_from(&programs.newer));
         let identity = &self.options.identity;
-        self.layout.prepare(identity, &account)?;
         let endpoints = Endpoints {
             address: self.options.address,
             amqps: self.options.port,
@@ -273,6 +279,8 @@ impl Task {
             _ => {}
         }
         self.check_ports()?;
+        self.layout.hand_to(&programs.home)?;
+        self.layout.prepare(identity, &account)?;
         let (server, child) = Server::start(&self.layout, &programs, &launch, &account)?;
         tracing::info!(
             pid = server.process.pid,
@@ -346,11 +354,21 @@ impl Task {
     /// Looks at the running server until the connection is lost; returns why.
     async fn watch(&self, session: &Session) -> String {
         let mut lost = std::pin::pin!(session.lost());
+        // Only who publishes is told of a shortage, and gets no answer to anything from then on: that takes a connection of its own.
+        let canary = match Session::open(&self.address, &self.access, "canary").await {
+            Ok(canary) => canary,
+            Err(error) => return error.to_string(),
+        };
         let why = loop {
+            if !canary.is_blocked()
+                && let Err(error) = canary.publish_nothing().await
+            {
+                break error.to_string();
+            }
             match topology::backlog(&session.channel).await {
                 Ok(backlog) => self.status.send_modify(|status| {
                     status.state = BrokerState::Running;
-                    status.cause = session
+                    status.cause = canary
                         .is_blocked()
                         .then(|| "it is short of memory or disk and takes no messages".to_owned());
                     status.backlog = Some(backlog);
@@ -368,6 +386,7 @@ impl Task {
             status.cause = Some(format!("it does not answer: {why}"));
             status.backlog = None;
         });
+        canary.close().await;
         why
     }
 }

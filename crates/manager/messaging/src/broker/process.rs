@@ -8,7 +8,8 @@ use conclave_runtime::process::{Process, Signal, own_session};
 use serde::{Deserialize, Serialize};
 use tokio::process::Child;
 
-use super::layout::{Layout, Programs, put};
+use super::layout::{Layout, put};
+use super::programs::Programs;
 use super::settings::Launch;
 use crate::error::MessagingError;
 

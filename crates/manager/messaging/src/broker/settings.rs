@@ -11,7 +11,8 @@ use base64::Engine;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::layout::{Layout, Programs};
+use super::layout::Layout;
+use super::programs::Programs;
 use crate::topology::LOGS_EVENTS_QUEUE;
 
 /// The broker's name in Erlang. Every node's is the same: they never speak to each other, and data that are named after an
@@ -211,6 +212,7 @@ mod tests {
             home: "/usr/lib/rabbitmq/lib/rabbitmq_server-3.10.8".into(),
             erl: "/usr/lib/erlang/bin/erl".into(),
             edition: edition.into(),
+            newer: None,
         };
         let endpoints = Endpoints {
             address: IpAddr::from([10, 0, 0, 21]),

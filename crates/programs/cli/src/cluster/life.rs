@@ -165,6 +165,26 @@ pub(super) async fn replace_authority(node: &Node) -> Result<()> {
     Ok(())
 }
 
+/// Gives all certificates for users further names.
+pub(super) async fn set_names(node: &Node, names: &[String]) -> Result<()> {
+    for name in names {
+        name.parse::<conclave_net::HostName>()?;
+    }
+    let order = Command::PutSetting {
+        key: conclave_consensus::FURTHER_NAMES_SETTING.into(),
+        value: json!(names),
+    };
+    node.connect()?.1.propose(order).await?;
+    let further = if names.is_empty() {
+        "no other".to_owned()
+    } else {
+        names.join(", ")
+    };
+    let text = format!("each node makes itself a certificate for its own names and {further}");
+    node.answer(&json!({"names": names}), &text);
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::with_port;

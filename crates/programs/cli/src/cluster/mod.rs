@@ -128,6 +128,13 @@ pub(crate) enum TokenCommand {
 pub(crate) enum CertificateCommand {
     /// Have every node make itself a new key and certificate. Nothing is interrupted.
     Rotate(Node),
+    /// Have every node's certificate carry further names, such as a load balancer's, in place of those given before.
+    SetNames {
+        #[command(flatten)]
+        node: Node,
+        /// Host names and IP addresses; none takes them all back.
+        names: Vec<String>,
+    },
     /// Have the next authority in `ca.pem` sign what users see. Clients with a `ca.pem` from before the last `rotate` or removal are refused
     /// from then on.
     ReplaceAuthority {
@@ -198,6 +205,9 @@ pub(crate) async fn run(command: ClusterCommand) -> Result<ExitCode> {
         ClusterCommand::Certificates(CertificateCommand::Rotate(node)) => life::rotate(&node).await?,
         ClusterCommand::Certificates(CertificateCommand::ReplaceAuthority { node, .. }) => {
             life::replace_authority(&node).await?;
+        }
+        ClusterCommand::Certificates(CertificateCommand::SetNames { node, names }) => {
+            life::set_names(&node, &names).await?
         }
         ClusterCommand::Nodes(node) => show::nodes(&node).await?,
         ClusterCommand::Backup { node, file } => rescue::backup(&node, &file).await?,

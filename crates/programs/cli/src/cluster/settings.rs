@@ -72,7 +72,7 @@ async fn put(node: &Node, name: &str, value: Value) -> Result<()> {
 
 /// A value that PostgreSQL does not take would keep every server from starting: it is asked before anybody is told.
 fn ask_postgres(config: &NodeConfig, name: &str, value: &str) -> Result<()> {
-    let bin = conclave_postgres::programs_dir(config.postgres_bin_dir.as_deref())?;
+    let bin = conclave_postgres::programs_dir(&config.data_dir, config.postgres_bin_dir.as_deref())?;
     let folder = config.data_dir.join("settings-check");
     std::fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
     let file = folder.join("postgresql.conf");

@@ -134,6 +134,26 @@ fn table(status: &Value) -> String {
             parts["certificate"]["details"]["until"].as_str().unwrap_or("?"),
         ));
     }
+    for node in status["nodes"].as_array().into_iter().flatten() {
+        let parts = &node["report"]["parts"];
+        let servers = [
+            (
+                "PostgreSQL",
+                &parts["postgres"]["details"],
+                "`conclave database upgrade`",
+            ),
+            ("RabbitMQ", &parts["broker"]["details"]["broker"], "rabbitmq_dir"),
+        ];
+        for (server, details, how) in servers
+            .into_iter()
+            .filter(|(_, details, _)| !details["newer_version"].is_null())
+        {
+            let (name, version) = (text(&node["name"]), text(&details["newer_version"]));
+            lines.push(format!(
+                "{name} has {server} {version} installed beside the one in use: {how} changes over"
+            ));
+        }
+    }
     for cause in status["causes"].as_array().into_iter().flatten() {
         lines.push(format!("! {}: {}", text(&cause["what"]), text(&cause["why"])));
     }
