@@ -1,6 +1,7 @@
 //! Chores of the project: `cargo xtask …`.
 
 mod corpus;
+mod links;
 mod tidy;
 mod time;
 

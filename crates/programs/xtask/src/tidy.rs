@@ -1,10 +1,12 @@
-//! House rules as checks: the direction of dependencies, who may name what, and the size of files.
+//! House rules as checks: the direction of dependencies, who may name what, the size of files, and links.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use cargo_metadata::{DependencyKind, MetadataCommand};
+
+use crate::links;
 
 /// Longer files have grown a second job.
 const LINES_MAX: usize = 800;
@@ -83,6 +85,7 @@ pub(crate) fn run() -> Result<()> {
         let folder = package.manifest_path.parent().context("a manifest has a folder")?;
         check_files(folder.as_std_path(), &mut faults)?;
     }
+    faults.extend(links::check(metadata.workspace_root.as_std_path())?);
     let locked = MetadataCommand::new()
         .exec()
         .context("run cargo metadata with dependencies")?;
