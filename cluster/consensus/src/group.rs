@@ -25,7 +25,7 @@ use crate::{Consensus, ConsensusError, founding, healing};
 /// Answers with this node's report of its own health, from memory.
 pub type ReportSource = Arc<dyn Fn() -> serde_json::Value + Send + Sync>;
 
-/// Raft's timers, measured together (spec/dependencies.md, "openraft: what is attainable").
+/// Raft's timers, measured together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
     /// Heartbeat 75 ms, election 150–300 ms: a silent leader is replaced in about half a second.

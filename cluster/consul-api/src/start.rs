@@ -21,7 +21,7 @@ use crate::watch::Hub;
 pub struct ConsulApiOptions {
     /// Who the node is; the API's token derives from its keys.
     pub identity: NodeIdentity,
-    /// Shorter times to live are refused (spec/consul-api.md, section 4).
+    /// Shorter times to live are refused (docs/reference/consul.md#sessions).
     pub session_ttl_min: Duration,
 }
 

@@ -5,7 +5,7 @@
 //! local server to what it says; the network layer in this process is the only way in and out of the server.
 //!
 //! This crate knows nothing of what the databases hold, and of Raft only that commands are committed and states applied.
-//! Sources: `spec/postgres-ha.md`; the design, section 5.
+//! See docs/reference/postgres.md.
 
 pub mod coordinator;
 mod driver;

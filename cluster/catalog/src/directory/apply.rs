@@ -10,7 +10,7 @@ use super::{Directory, Value};
 /// What the values in a transaction's answer may come to, in bytes: answers are remembered for repeated requests.
 const TXN_ANSWER_BYTES_MAX: usize = 1 << 20;
 
-/// Why an operation does not do what it is for. The texts are a transaction's answer (spec/consul-api.md, section 5).
+/// Why an operation does not do what it is for. The texts are a transaction's answer (docs/reference/consul.md#transactions).
 #[derive(Debug, thiserror::Error)]
 pub(super) enum OpFailure {
     #[error("invalid session \"{0}\"")]

@@ -1,4 +1,4 @@
-//! Health checks: what is checked, and what came of it (spec/consul-api.md, section 7).
+//! Health checks: what is checked, and what came of it (docs/reference/consul.md#services-and-checks).
 //!
 //! Results come in as commands; who carries checks out, and when, is not known here.
 

@@ -10,7 +10,7 @@ use super::services::{NodeSpec, ServiceSpec};
 use super::sessions::{Behavior, SessionId, Ttl};
 use super::value::Value;
 
-/// One operation on keys; a transaction is a list of them (spec/consul-api.md, section 5).
+/// One operation on keys; a transaction is a list of them (docs/reference/consul.md#transactions).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KvOp {
     /// Writes, whoever holds the key.
@@ -227,7 +227,7 @@ pub enum DirectoryAnswer {
     Txn(Result<Vec<TxnRow>, Vec<TxnError>>),
 }
 
-/// Why the directory changed nothing. Clients match on how these texts begin (spec/consul-api.md, section 1).
+/// Why the directory changed nothing. Clients match on how these texts begin (docs/reference/consul.md#errors).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum DirectoryRefusal {
     /// The session has ended, or never was.

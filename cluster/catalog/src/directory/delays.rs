@@ -1,4 +1,4 @@
-//! Lock-delays: keys that nobody may acquire yet (spec/consul-api.md, section 4).
+//! Lock-delays: keys that nobody may acquire yet (docs/reference/consul.md#sessions).
 //!
 //! When a session is ended from outside, whoever held its keys may not know yet. The delay begins with the command that
 //! ends the session and ends with another command, which the leader proposes when its monotonic clock says so. A new

@@ -1,4 +1,4 @@
-//! Keys and values, with the sessions that hold them (spec/consul-api.md, sections 2 and 3).
+//! Keys and values, with the sessions that hold them (docs/reference/consul.md#keys).
 //!
 //! Indexes are Raft log indexes. A write that changes nothing leaves them as they are. What was deleted leaves a
 //! tombstone, so that the index of a prefix grows when something below it goes; of very many tombstones the oldest are

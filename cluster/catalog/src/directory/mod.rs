@@ -1,4 +1,4 @@
-//! Keys, sessions and the service catalog: what Consul's clients see of the state (spec/consul-api.md).
+//! Keys, sessions and the service catalog: what Consul's clients see of the state (docs/reference/consul.md).
 //!
 //! The three belong together because they act on one another within one command: a check that turns critical ends
 //! sessions, a session that ends lets go of its keys, a node that leaves takes services, checks and sessions along.

@@ -1,4 +1,4 @@
-//! The catalog: nodes, the services on them and their checks (spec/consul-api.md, sections 7 and 8).
+//! The catalog: nodes, the services on them and their checks (docs/reference/consul.md#catalog-and-health).
 //!
 //! Members of the cluster are in it by themselves, each with the service `consul` and the check `serfHealth`; other
 //! nodes are registered from outside. Each query has an index of its own, so that a change wakes those alone who look

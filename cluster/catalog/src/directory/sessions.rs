@@ -1,4 +1,4 @@
-//! Sessions: who may hold keys, and what ends that (spec/consul-api.md, section 4).
+//! Sessions: who may hold keys, and what ends that (docs/reference/consul.md#sessions).
 //!
 //! No clock is asked here. That a session's time is over is a command ([`super::DirectoryCommand::EndSessions`]), which
 //! the leader proposes.

@@ -1,4 +1,4 @@
-//! What must hold whatever is proposed, and the cases of spec/consul-api.md one by one.
+//! What must hold whatever is proposed, and the cases of docs/reference/consul.md one by one.
 
 use std::collections::BTreeMap;
 

@@ -17,7 +17,7 @@ impl Value {
         &self.0
     }
 
-    /// In base64 as Consul shows it; `None` when there are none (spec/consul-api.md, section 3).
+    /// In base64 as Consul shows it; `None` when there are none (docs/reference/consul.md#keys).
     pub fn to_base64(&self) -> Option<String> {
         (!self.0.is_empty()).then(|| STANDARD.encode(&self.0))
     }

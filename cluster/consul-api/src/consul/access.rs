@@ -1,4 +1,4 @@
-//! Who may do what (spec/consul-api.md, section 9).
+//! Who may do what (docs/reference/consul.md#access).
 //!
 //! One token opens everything; without it what the cluster's status shows anyway is open, lists of keys, sessions and
 //! services are empty, and the rest is refused. The token derives from the members' keys, so every node knows it, nothing stores

@@ -1,4 +1,4 @@
-//! `/v1/acl/…`: one token, no policies (spec/consul-api.md, section 9).
+//! `/v1/acl/…`: one token, no policies (docs/reference/consul.md#access).
 
 use serde_json::json;
 

@@ -1,4 +1,4 @@
-//! `/v1/agent/…`: the answering node itself (spec/consul-api.md, section 6).
+//! `/v1/agent/…`: the answering node itself (docs/reference/consul.md#status-and-agent).
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use super::call::Call;
 use super::error::ApiError;
 use super::{Api, DATACENTER};
 
-/// What this API is compatible with (spec/consul-api.md); clients branch on it.
+/// What this API is compatible with (docs/consul-api.md); clients branch on it.
 pub(super) const CONSUL_VERSION: &str = "1.8.7";
 /// Gossip's port, shown with every member.
 const SERF_PORT: u16 = 8301;

@@ -1,4 +1,4 @@
-//! Checks of the answering node (spec/consul-api.md, section 7).
+//! Checks of the answering node (docs/reference/consul.md#services-and-checks).
 
 use conclave_catalog::directory::{CheckKind, CheckStatus, DirectoryCommand, Registration, cut_output};
 use serde_json::Map;

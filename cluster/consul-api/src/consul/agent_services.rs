@@ -1,4 +1,4 @@
-//! Services of the answering node (spec/consul-api.md, section 7).
+//! Services of the answering node (docs/reference/consul.md#services-and-checks).
 //!
 //! They live in the replicated catalog under this node's name, so they survive a restart of its process.
 

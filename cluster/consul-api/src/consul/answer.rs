@@ -1,4 +1,4 @@
-//! Answers in Consul's form (spec/consul-api.md, section 1).
+//! Answers in Consul's form (docs/reference/consul.md#conventions).
 
 use std::io::Write;
 

@@ -1,4 +1,4 @@
-//! `/v1/catalog/…` (spec/consul-api.md, section 8).
+//! `/v1/catalog/…` (docs/reference/consul.md#catalog-and-health).
 
 use std::collections::{BTreeMap, BTreeSet};
 

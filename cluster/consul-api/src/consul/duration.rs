@@ -1,4 +1,4 @@
-//! Durations as Go writes and reads them (spec/consul-api.md, section 1).
+//! Durations as Go writes and reads them (docs/reference/consul.md#conventions).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What a call can end with other than an answer. Clients match on the texts (spec/consul-api.md, section 1), so nothing is
+//! What a call can end with other than an answer. Clients match on the texts (docs/reference/consul.md#errors), so nothing is
 //! ever put before them.
 
 use axum::response::{IntoResponse, Response};

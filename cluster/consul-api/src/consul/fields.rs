@@ -1,5 +1,5 @@
-//! Request bodies as Consul reads them: names of fields in any case, unknown fields ignored (spec/consul-api.md,
-//! section 1). Names that are the client's own, such as those of metadata, stay as they are.
+//! Request bodies as Consul reads them: names of fields in any case, unknown fields ignored
+//! (docs/reference/consul.md#conventions). Names that are the client's own, such as those of metadata, stay as they are.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `/v1/health/…` (spec/consul-api.md, section 8).
+//! `/v1/health/…` (docs/reference/consul.md#catalog-and-health).
 
 use conclave_catalog::directory::{CatalogNode, CheckStatus, Directory, Service};
 use serde_json::{Value, json};

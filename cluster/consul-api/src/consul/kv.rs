@@ -1,4 +1,4 @@
-//! `/v1/kv/KEY` (spec/consul-api.md, section 3).
+//! `/v1/kv/KEY` (docs/reference/consul.md#keys).
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Consul's HTTP API, as its clients use it (spec/consul-api.md).
+//! Consul's HTTP API, as its clients use it (docs/reference/consul.md).
 //!
 //! Every node answers every call: writes go to the leader inside, reads are confirmed by it unless the client takes stale
 //! ones. Handlers hold no rule of their own: what a write does is the directory's business, here requests are read and

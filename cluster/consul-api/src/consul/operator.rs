@@ -1,4 +1,4 @@
-//! `/v1/operator/…` (spec/consul-api.md, section 9).
+//! `/v1/operator/…` (docs/reference/consul.md#operator).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Reads: how fresh they are, and how long they wait for a change (spec/consul-api.md, sections 1 and 2).
+//! Reads: how fresh they are, and how long they wait for a change (docs/reference/consul.md#reads).
 
 use std::time::Duration;
 

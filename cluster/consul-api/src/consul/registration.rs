@@ -1,4 +1,4 @@
-//! What clients register, in the forms of the agent's and the catalog's endpoints (spec/consul-api.md, sections 7 and 8).
+//! What clients register, in the forms of the agent's and the catalog's endpoints (docs/reference/consul.md#services-and-checks).
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 const INTERVAL_DEFAULT: Duration = Duration::from_secs(10);
 /// Nothing is checked more often.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// A service whose check is critical is not deregistered sooner (spec/consul-api.md, section 7).
+/// A service whose check is critical is not deregistered sooner (docs/consul-api.md#checks).
 const DEREGISTER_MIN: Duration = Duration::from_secs(60);
 /// Kinds of checks that would run programs on the manager's machine, or that are not known here.
 const REFUSED: [&str; 8] = [

@@ -1,4 +1,4 @@
-//! Which paths there are, what they take, and what they need (spec/consul-api.md, sections 3 to 9).
+//! Which paths there are, what they take, and what they need (docs/reference/consul.md).
 
 use http::Method;
 

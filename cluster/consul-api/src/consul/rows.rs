@@ -1,4 +1,4 @@
-//! Nodes, services and checks as Consul shows them (spec/consul-api.md, sections 7 and 8).
+//! Nodes, services and checks as Consul shows them (docs/reference/consul.md#catalog-and-health).
 
 use conclave_catalog::directory::{CatalogNode, Check, CheckKind, Service};
 use serde_json::{Map, Value, json};

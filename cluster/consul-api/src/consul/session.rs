@@ -1,4 +1,4 @@
-//! `/v1/session/…` (spec/consul-api.md, section 4).
+//! `/v1/session/…` (docs/reference/consul.md#sessions).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `/v1/snapshot`: the keys as an archive (spec/consul-api.md, section 9).
+//! `/v1/snapshot`: the keys as an archive (docs/reference/consul.md#operator).
 //!
 //! It holds keys, values and flags. Sessions, locks and registrations belong to those who made them and are not brought
 //! back; the state of Raft itself has snapshots of its own.

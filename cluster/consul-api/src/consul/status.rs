@@ -1,4 +1,4 @@
-//! `/v1/status/…` (spec/consul-api.md, section 6): open to everybody.
+//! `/v1/status/…` (docs/reference/consul.md#status-and-agent): open to everybody.
 
 use super::Api;
 use super::answer::Answer;

@@ -1,4 +1,4 @@
-//! `/v1/txn`: several operations on keys, all or none (spec/consul-api.md, section 5).
+//! `/v1/txn`: several operations on keys, all or none (docs/reference/consul.md#transactions).
 
 use std::sync::Arc;
 

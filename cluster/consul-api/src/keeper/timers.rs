@@ -13,7 +13,7 @@ use conclave_catalog::directory::{
 use imbl::ordmap::DiffItem;
 
 /// A session ends when it has not been renewed for twice its TTL, as Consul's do and Patroni counts on
-/// (spec/consul-api.md, section 4: between once and twice).
+/// (docs/reference/consul.md#sessions).
 const SESSION_TTLS: u64 = 2;
 /// A member that is silent for longer than its manager takes to restart: sessions that depend on its life end.
 const DEAD_GRACE: Duration = Duration::from_secs(10);

@@ -1,4 +1,4 @@
-//! The figures that Consul's dashboards know, under their names (spec/consul-api.md, section 6).
+//! The figures that Consul's dashboards know, under their names (docs/consul-api.md#for-monitoring).
 
 use conclave_consensus::{Consensus, Role, Spent};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! Carries out the HTTP and TCP checks of this node's services (spec/consul-api.md, section 7).
+//! Carries out the HTTP and TCP checks of this node's services (docs/reference/consul.md#services-and-checks).
 //!
 //! A reconciler: what is to be probed is what the replicated catalog says of this node, also after a restart. A result goes
 //! into the log when it changes the check's status; an output that merely reads differently does not.

@@ -1,4 +1,4 @@
-//! The API over HTTPS, on real nodes with a real Raft group (spec/consul-api.md, section by section).
+//! The API over HTTPS, on real nodes with a real Raft group (docs/reference/consul.md).
 
 #![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
 

@@ -1,4 +1,4 @@
-//! The settings that the driver owns (spec/postgres-ha.md, section 2).
+//! The settings that the driver owns (docs/reference/postgres.md#settings).
 //!
 //! They stand in one file that is written before each start, because base backups and pg_rewind bring the source's.
 

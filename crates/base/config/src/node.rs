@@ -342,7 +342,7 @@ impl Default for Operations {
     }
 }
 
-/// What `GET /status` answers on a node that does not lead (spec/rest-api.md, section 12.3).
+/// What `GET /status` answers on a node that does not lead (docs/reference/rest-api.md#status).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum StatusContract {

@@ -1,4 +1,4 @@
-//! Events and logs, the one record of both (spec/logs-events-metrics.md, sections 1 and 3).
+//! Events and logs, the one record of both (docs/reference/messages.md#format).
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;

@@ -1,4 +1,4 @@
-//! The states of an execution and the transitions between them (spec/workflows.md, section 2).
+//! The states of an execution and the transitions between them (docs/reference/executions.md#states-of-an-execution).
 
 use serde::{Deserialize, Serialize};
 

@@ -31,7 +31,7 @@ uuid_id!(
     ExecutionId
 );
 uuid_id!(
-    /// A task of a stored graph. A retry is a new operation with an id of its own (spec/workflows.md, section 3).
+    /// A task of a stored graph. A retry is a new operation with an id of its own (docs/reference/executions.md#tasks).
     OperationId
 );
 uuid_id!(

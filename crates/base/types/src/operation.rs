@@ -1,4 +1,4 @@
-//! The states of a task in a stored graph (spec/workflows.md, section 3).
+//! The states of a task in a stored graph (docs/reference/executions.md#tasks).
 
 use serde::{Deserialize, Serialize};
 

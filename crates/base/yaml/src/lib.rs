@@ -1,7 +1,7 @@
 //! YAML as blueprints and configurations are written: the 1.1 rules of scalars and merges, every value with its place.
 //!
 //! Text becomes a tree of [`Node`]s that know file, line and column. Aliases share what they name, under a limit for their
-//! expanded size; `<<` merges are applied; of repeated keys the last one wins (spec/dsl.md, section 1). Hostile text costs
+//! expanded size; `<<` merges are applied; of repeated keys the last one wins (docs/reference/language.md#yaml). Hostile text costs
 //! bounded time and memory.
 //!
 //! A scanner cuts the text into tokens, a composer makes the tree of them. Pure; knows nothing of what the text means.

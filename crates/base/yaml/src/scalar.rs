@@ -1,4 +1,4 @@
-//! What a plain scalar means by the rules of YAML 1.1 (spec/dsl.md, section 1).
+//! What a plain scalar means by the rules of YAML 1.1 (docs/reference/language.md#yaml).
 
 use crate::Kind;
 use crate::timestamp::timestamp;

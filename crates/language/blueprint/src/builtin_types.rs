@@ -1,4 +1,4 @@
-//! The built-in types, by the names under which blueprints import them (spec/dsl.md, sections 5 and 20).
+//! The built-in types, by the names under which blueprints import them (docs/reference/language.md#built-in-types).
 
 /// The types of the newest version of the language.
 const TYPES_1_5: &str = include_str!("../types/types.yaml");

@@ -1,4 +1,4 @@
-//! The kinds of faults, named as clients of the original know them (spec/dsl.md, section 19).
+//! The kinds of faults, named as clients of the original know them (docs/reference/language.md#errors).
 
 /// The kind of a fault.
 ///

@@ -1,4 +1,4 @@
-//! Constraints on values of inputs and workflow parameters (spec/dsl.md, section 12): their form, and whether a value satisfies
+//! Constraints on values of inputs and workflow parameters (docs/reference/language.md#inputs): their form, and whether a value satisfies
 //! one.
 //!
 //! What a search of the model has to answer is only recognised here.

@@ -8,7 +8,7 @@ use crate::Class;
 pub struct Fault {
     /// Its kind.
     pub class: Class,
-    /// Its number (spec/dsl.md, section 19), where the kind has numbers.
+    /// Its number (docs/reference/language.md#errors), where the kind has numbers.
     pub code: Option<i32>,
     /// What is wrong, in words.
     pub message: String,

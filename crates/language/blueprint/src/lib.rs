@@ -2,7 +2,7 @@
 //! and updates.
 //!
 //! Pure: a [`Resolver`] brings the texts, an id source the ids; only [`FolderResolver`] reads files. The rules are those of
-//! `spec/dsl.md`, whose sections the comments name.
+//! docs/reference/language.md.
 
 mod build;
 mod builtin_types;

@@ -1,4 +1,4 @@
-//! What a name space does to an imported file (spec/dsl.md, section 6).
+//! What a name space does to an imported file (docs/reference/language.md#name-spaces).
 
 use std::cell::Cell;
 

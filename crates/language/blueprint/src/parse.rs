@@ -30,7 +30,7 @@ impl Default for Options {
     }
 }
 
-/// Makes the plan of a blueprint (spec/dsl.md, section 3).
+/// Makes the plan of a blueprint (docs/reference/language.md#the-plan).
 ///
 /// # Errors
 /// All that is wrong with the blueprint, the first fault first. Faults that only follow from others are left out.

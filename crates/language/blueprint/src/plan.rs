@@ -1,4 +1,4 @@
-//! What a blueprint becomes: the plan of spec/dsl.md, section 15, typed where code decides on it and free where it only
+//! What a blueprint becomes: the plan of docs/reference/language.md#the-plan, typed where code decides on it and free where it only
 //! carries values.
 //!
 //! Everything in it is cheap to clone: node templates of one type share properties, operations and plugins, so that a plan of
@@ -293,7 +293,7 @@ impl Operation {
 /// Plugins, shared by all that have the same.
 pub type PluginList = Arc<Vec<Plugin>>;
 
-/// A plugin as the plan lists it: all fields of spec/dsl.md, section 10, and `name`.
+/// A plugin as the plan lists it: all fields of docs/reference/language.md#plugins, and `name`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Plugin(pub Map);

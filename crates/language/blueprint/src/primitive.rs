@@ -1,4 +1,4 @@
-//! The types that need no definition (spec/dsl.md, sections 7 and 12).
+//! The types that need no definition (docs/reference/language.md#properties-and-data-types).
 
 use crate::{Value, pattern};
 

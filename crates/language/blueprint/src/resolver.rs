@@ -1,4 +1,4 @@
-//! Where texts come from: what a blueprint may ask its surroundings for while it is read (spec/dsl.md, section 5).
+//! Where texts come from: what a blueprint may ask its surroundings for while it is read (docs/reference/language.md#imports).
 
 use std::time::Duration;
 

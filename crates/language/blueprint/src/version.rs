@@ -1,4 +1,4 @@
-//! Versions of the language (spec/dsl.md, section 2).
+//! Versions of the language (docs/reference/language.md#versions).
 
 use crate::diagnostic::nearest;
 use crate::{Fault, plan};

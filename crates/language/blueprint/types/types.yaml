@@ -1,5 +1,5 @@
 # The built-in types of Conclave for blueprints of cloudify_dsl_1_5.
-# Names, properties, defaults and mappings are those that blueprints and plugins rely on (spec/dsl.md, section 20).
+# Names, properties, defaults and mappings are those that blueprints and plugins rely on (docs/reference/language.md#built-in-types).
 tosca_definitions_version: cloudify_dsl_1_4
 metadata: {cloudify_types: true}
 

@@ -1,4 +1,4 @@
-//! What a request shows of itself (spec/rest-api.md, section 2).
+//! What a request shows of itself (docs/reference/rest-api.md#authentication).
 
 use base64::Engine;
 use http::HeaderMap;

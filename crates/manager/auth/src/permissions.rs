@@ -1,4 +1,4 @@
-//! Roles and permissions as data (spec/rest-api.md, section 6).
+//! Roles and permissions as data (docs/reference/rest-api.md#roles).
 
 /// A role and what kind it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! API tokens: `ctok-<id>-<secret>` (spec/rest-api.md, section 2).
+//! API tokens: `ctok-<id>-<secret>` (docs/reference/rest-api.md#authentication).
 
 use crate::password::{new_secret, secret_hash};
 

@@ -3,7 +3,7 @@
 //! [`EventOutlet`] stores the lines of a manager's own operations. [`EventPipeline`] stores what others publish to this node's broker, each
 //! message once.
 //!
-//! Wire format: `spec/logs-events-metrics.md`, section 1. This crate knows nothing of AMQP (`messaging` does) and of SQL
+//! Wire format: docs/reference/messages.md#format. This crate knows nothing of AMQP (`messaging` does) and of SQL
 //! (`store` does).
 
 mod identity;

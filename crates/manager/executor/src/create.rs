@@ -1,4 +1,4 @@
-//! Starting, cancelling and resuming executions on a user's word (spec/rest-api.md, section 10.7).
+//! Starting, cancelling and resuming executions on a user's word (docs/reference/rest-api.md#executions).
 
 use conclave_auth::{new_secret, secret_hash};
 use conclave_blueprint::Value as PlanValue;

@@ -1,4 +1,4 @@
-//! Refusals, in the shape that Cloudify's clients know (spec/rest-api.md, section 3).
+//! Refusals, in the shape that Cloudify's clients know (docs/reference/rest-api.md#errors).
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};

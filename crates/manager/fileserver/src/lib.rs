@@ -1,4 +1,4 @@
-//! The file server behind `/resources`, on 53333 and 443 (spec/rest-api.md, section 13): resource files for whoever may have them.
+//! The file server behind `/resources`, on 53333 and 443 (docs/reference/files.md#the-file-server): resource files for whoever may have them.
 //!
 //! A file is served from the version that the manifest names, whole or in ranges, and what this node lacks of it streams from a peer.
 //! It knows paths, tenants and HTTP; what the files mean it does not know, nor how they come to be on every node.

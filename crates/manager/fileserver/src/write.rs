@@ -1,4 +1,4 @@
-//! Writing: files of deployments, by workers that have no shared tree (spec/rest-api.md, section 13).
+//! Writing: files of deployments, by workers that have no shared tree (docs/reference/files.md#the-file-server).
 
 use std::fs::File;
 use std::net::SocketAddr;

@@ -6,7 +6,7 @@
 //!
 //! A message is a transport and never a record: whoever publishes keeps what must not be lost until it is recorded
 //! elsewhere, and whoever consumes acknowledges after its commit and expects repetitions. This crate knows nothing of what
-//! the messages say. Source: `spec/messaging.md`.
+//! the messages say. See docs/reference/messages.md#the-broker.
 
 mod access;
 mod broker;

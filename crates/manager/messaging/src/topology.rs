@@ -1,4 +1,4 @@
-//! Exchanges, queues and bindings of the virtual host `/` (spec/messaging.md, section 3.1), as far as logs and events need
+//! Exchanges, queues and bindings of the virtual host `/` (docs/reference/messages.md#the-broker), as far as logs and events need
 //! them.
 //!
 //! Foreign producers declare the same objects: kind and flags have to be equal, or the broker closes the channel of whoever

@@ -1,4 +1,4 @@
-//! What is to be run: the operation's context (spec/messaging.md, section 4.2), its inputs and its node instances.
+//! What is to be run: the operation's context (docs/reference/operation-protocol.md#the-context), its inputs and its node instances.
 
 use serde_json::{Map, Value};
 

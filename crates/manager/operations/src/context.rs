@@ -1,4 +1,4 @@
-//! What an operation is told of itself: the fields of Cloudify's context (spec/messaging.md, section 4.2). Pure.
+//! What an operation is told of itself: the fields of Cloudify's context (docs/reference/operation-protocol.md#the-context). Pure.
 
 use serde_json::{Map, Value, json};
 

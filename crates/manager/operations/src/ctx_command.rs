@@ -1,4 +1,4 @@
-//! The `ctx` command, which scripts use to talk to the manager (spec/plugins-and-agents.md, section 8).
+//! The `ctx` command, which scripts use to talk to the manager (docs/reference/operation-protocol.md#requests-of-ctx).
 //!
 //! A start takes about a millisecond: one request over a plain socket, without a runtime.
 

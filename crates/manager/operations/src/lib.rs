@@ -1,6 +1,6 @@
 //! Runs operations: scripts as real processes, with the `ctx` command at their service.
 //!
-//! An operation is one step of a workflow on a node instance or on a relationship (spec/plugins-and-agents.md). This crate
+//! An operation is one step of a workflow on a node instance or on a relationship (docs/reference/operation-protocol.md). This crate
 //! takes an [`OperationCall`], runs it, and says how it went ([`Outcome`]). Whatever lies outside of the process — log lines,
 //! files of the blueprint, the stored runtime properties — is asked of [`OperationServices`], so that the same runner
 //! serves the management worker and a host agent.

@@ -1,4 +1,4 @@
-//! How an operation ended, and its form in a reply (spec/messaging.md, section 4.4).
+//! How an operation ended, and its form in a reply (docs/reference/operation-protocol.md#replies).
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! Errors as clients know them (spec/rest-api.md, section 3): the one place that maps them.
+//! Errors as clients know them (docs/reference/rest-api.md#errors): the one place that maps them.
 
 use axum::Json;
 use axum::http::{StatusCode, Uri, header};

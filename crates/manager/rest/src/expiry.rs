@@ -1,4 +1,4 @@
-//! Until when something holds, as clients write it (spec/rest-api.md, section 10.3). Pure.
+//! Until when something holds, as clients write it (docs/reference/rest-api.md#names-and-times). Pure.
 
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;

@@ -1,4 +1,4 @@
-//! The REST API, v3.1, as Cloudify's clients know it (spec/rest-api.md).
+//! The REST API, v3.1, as Cloudify's clients know it (docs/reference/rest-api.md).
 //!
 //! Thin: it reads requests, asks who they come from, and calls the record, the executor and the files. Who may use a route stands beside it,
 //! in the table of routes.

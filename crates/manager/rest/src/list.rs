@@ -1,4 +1,4 @@
-//! List parameters and envelopes (spec/rest-api.md, section 4).
+//! List parameters and envelopes (docs/reference/rest-api.md#lists).
 
 use axum::Json;
 use axum::http::header::CONTENT_TYPE;

@@ -1,4 +1,4 @@
-//! What is refused in maintenance mode (spec/rest-api.md, section 7), and while a snapshot is being restored.
+//! What is refused in maintenance mode (docs/operations.md#maintenance-mode), and while a snapshot is being restored.
 
 use axum::extract::MatchedPath;
 use axum::http::request::Parts;

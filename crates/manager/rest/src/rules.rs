@@ -1,4 +1,4 @@
-//! Filter rules and constraints of searches (spec/rest-api.md, section 4).
+//! Filter rules and constraints of searches (docs/finding.md#filters).
 
 use conclave_store::{LabelOperator, Operator, Resource, Rule};
 use serde_json::{Map, Value, json};

@@ -1,4 +1,4 @@
-//! Who is to see something besides its owner, as requests say it (spec/rest-api.md, section 5).
+//! Who is to see something besides its owner, as requests say it (docs/security.md#who-sees-and-changes-what).
 
 use axum::Json;
 use conclave_store::{Resource, Visibility};

@@ -1,4 +1,4 @@
-//! Lists of objects as the REST API gives them (spec/rest-api.md, section 4): one implementation for all resources.
+//! Lists of objects as the REST API gives them (docs/reference/rest-api.md#lists): one implementation for all resources.
 
 mod parts;
 mod removal;

@@ -21,7 +21,7 @@ pub struct InstancePatch {
 
 impl Store {
     /// Changes an instance and returns its new version. A stored version *greater* than the one given is a conflict
-    /// (spec/rest-api.md, trap 9).
+    /// (docs/reference/rest-api.md#node-instances).
     ///
     /// # Errors
     /// [`StoreError::NotFound`], [`StoreError::Conflict`].

@@ -2,7 +2,7 @@
 //!
 //! Pure: a [`Program`] names the phases of a workflow and plans a [`Graph`] for each over a deployment's [`Topology`]; [`Engine`] says what to do
 //! next and is told what came of it. Time is given in milliseconds, ids come from a source, nothing is stored or run in here. The rules
-//! are those of `spec/workflows.md`.
+//! are those of docs/reference/executions.md.
 //!
 //! Invariants: a task is handed out after everything that it depends on has succeeded or was passed over; an operation is
 //! handed out at most once per attempt; what is recorded is all that a resumed engine needs.

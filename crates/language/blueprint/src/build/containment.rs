@@ -1,4 +1,4 @@
-//! Who contains whom: circles of relationships, and hosts (spec/dsl.md, section 8).
+//! Who contains whom: circles of relationships, and hosts (docs/reference/language.md#nodes-and-relationships).
 
 use super::context::Context;
 use super::order::{circle_text, order};

@@ -1,4 +1,4 @@
-//! Data types (spec/dsl.md, section 7).
+//! Data types (docs/reference/language.md#properties-and-data-types).
 
 use std::sync::Arc;
 

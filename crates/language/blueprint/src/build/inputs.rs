@@ -1,4 +1,4 @@
-//! Inputs of a blueprint (spec/dsl.md, section 12).
+//! Inputs of a blueprint (docs/reference/language.md#inputs).
 
 use super::context::Context;
 use super::data_types::DataTypes;

@@ -1,4 +1,4 @@
-//! Operations of interfaces as text says them, and what overrides what (spec/dsl.md, section 9).
+//! Operations of interfaces as text says them, and what overrides what (docs/reference/language.md#operations).
 
 use std::sync::Arc;
 

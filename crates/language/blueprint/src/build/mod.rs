@@ -1,4 +1,4 @@
-//! From a merged document to a plan: elements in the order of their dependencies, every fault reported (spec/dsl.md, 7–13).
+//! From a merged document to a plan: elements in the order of their dependencies, every fault reported (docs/reference/language.md#the-plan).
 //!
 //! An element that is at fault is left out and remembered, so that what refers to it is not blamed as well.
 

@@ -1,4 +1,4 @@
-//! Groups, event policies with their types and triggers, and scaling policies (spec/dsl.md, section 11).
+//! Groups, event policies with their types and triggers, and scaling policies (docs/reference/language.md#groups-and-scaling).
 
 use conclave_yaml::{Node, Place, Text};
 

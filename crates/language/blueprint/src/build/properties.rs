@@ -1,4 +1,4 @@
-//! Reads schemas of properties, inputs and parameters (spec/dsl.md, sections 7, 12, 13).
+//! Reads schemas of properties, inputs and parameters (docs/reference/language.md#properties-and-data-types).
 
 use conclave_yaml::{Node, Place, Text};
 

@@ -1,4 +1,4 @@
-//! Relationship types (spec/dsl.md, section 8).
+//! Relationship types (docs/reference/language.md#nodes-and-relationships).
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Plugins, and which of them an operation or workflow means (spec/dsl.md, sections 9 and 10).
+//! Plugins, and which of them an operation or workflow means (docs/reference/language.md#operations).
 
 use std::cell::RefCell;
 use std::collections::HashMap;

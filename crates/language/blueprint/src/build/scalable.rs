@@ -1,4 +1,4 @@
-//! How many instances a node or group may have (spec/dsl.md, sections 8 and 11).
+//! How many instances a node or group may have (docs/reference/language.md#groups-and-scaling).
 
 use conclave_yaml::{Kind, Node, Place};
 

@@ -1,4 +1,4 @@
-//! Scaling groups: what scaling policies target, without members that follow their containers (spec/dsl.md, section 11).
+//! Scaling groups: what scaling policies target, without members that follow their containers (docs/reference/language.md#groups-and-scaling).
 
 use std::collections::{HashMap, HashSet};
 use std::hash::BuildHasherDefault;

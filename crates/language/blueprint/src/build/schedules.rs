@@ -1,4 +1,4 @@
-//! Settings of deployments, and times of schedules (spec/dsl.md, section 13).
+//! Settings of deployments, and times of schedules (docs/reference/language.md#outputs-labels-and-settings).
 
 use conclave_yaml::{Node, Text};
 use jiff::civil::{Date, DateTime, Time};

@@ -1,4 +1,4 @@
-//! Outputs, capabilities and labels (spec/dsl.md, sections 4 and 13).
+//! Outputs, capabilities and labels (docs/reference/language.md#outputs-labels-and-settings).
 
 use conclave_yaml::{Kind, Node};
 

@@ -1,4 +1,4 @@
-//! Relationships of node templates (spec/dsl.md, section 8).
+//! Relationships of node templates (docs/reference/language.md#nodes-and-relationships).
 
 use std::collections::HashMap;
 use std::sync::Arc;

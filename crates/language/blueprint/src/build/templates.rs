@@ -1,4 +1,4 @@
-//! Node templates (spec/dsl.md, section 8).
+//! Node templates (docs/reference/language.md#nodes-and-relationships).
 
 use std::collections::HashMap;
 use std::sync::Arc;

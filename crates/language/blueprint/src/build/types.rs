@@ -1,4 +1,4 @@
-//! Node types (spec/dsl.md, section 8), and what node and relationship types have in common.
+//! Node types (docs/reference/language.md#nodes-and-relationships), and what node and relationship types have in common.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Which plugins nodes use, and where they must be installed (spec/dsl.md, section 10).
+//! Which plugins nodes use, and where they must be installed (docs/reference/language.md#plugins).
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasherDefault;

@@ -1,4 +1,4 @@
-//! Workflows (spec/dsl.md, section 13).
+//! Workflows (docs/reference/language.md#workflows).
 
 use std::collections::HashSet;
 use std::sync::Arc;

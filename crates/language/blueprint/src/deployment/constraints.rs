@@ -1,4 +1,4 @@
-//! Whether a value is one that an input takes (spec/dsl.md, section 12).
+//! Whether a value is one that an input takes (docs/reference/language.md#inputs).
 
 use crate::constraint::{Constraint, parse_list};
 use crate::functions::{is_call, python_literal, python_text};

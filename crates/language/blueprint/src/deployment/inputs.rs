@@ -1,4 +1,4 @@
-//! The values of a deployment's inputs (spec/dsl.md, section 12, "Deployment inputs").
+//! The values of a deployment's inputs (docs/reference/language.md#inputs).
 
 use super::DeploymentRequest;
 use super::constraints::{Search, check_value};

@@ -1,4 +1,4 @@
-//! From a plan and inputs to a deployment plan (spec/dsl.md, section 16): inputs are taken, functions are evaluated as far as
+//! From a plan and inputs to a deployment plan (docs/reference/language.md#the-deployment-plan): inputs are taken, functions are evaluated as far as
 //! they can be, and templates become instances.
 
 mod constraints;

@@ -1,4 +1,4 @@
-//! What `imports` may hold, and what its entries say (spec/dsl.md, section 5).
+//! What `imports` may hold, and what its entries say (docs/reference/language.md#imports).
 
 use std::collections::HashSet;
 use std::sync::Arc;

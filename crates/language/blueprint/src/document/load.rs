@@ -1,4 +1,4 @@
-//! Reads a blueprint with all that it imports, breadth first, and merges it (spec/dsl.md, sections 3 and 5).
+//! Reads a blueprint with all that it imports, breadth first, and merges it (docs/reference/language.md#imports).
 
 use std::collections::{HashMap, VecDeque};
 

@@ -1,4 +1,4 @@
-//! Merges the files of a blueprint, in the order of the imports (spec/dsl.md, section 5).
+//! Merges the files of a blueprint, in the order of the imports (docs/reference/language.md#imports).
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! `plugin:` imports: which stored plugin is meant, which of its files, and what its record adds (spec/dsl.md, section 5).
+//! `plugin:` imports: which stored plugin is meant, which of its files, and what its record adds (docs/reference/language.md#imports).
 
 use conclave_yaml::{Kind, Node, Place};
 

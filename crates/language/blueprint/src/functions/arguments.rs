@@ -40,7 +40,7 @@ impl<'v> Arguments<'v> {
     /// Takes the call's argument apart.
     ///
     /// # Errors
-    /// When it has not the shape that the function asks for (spec/dsl.md, section 14); the fault has no path.
+    /// When it has not the shape that the function asks for (docs/reference/language.md#functions); the fault has no path.
     pub(crate) fn of(call: &Call<'v>) -> Result<Self, Fault> {
         let argument = call.argument;
         match call.name {

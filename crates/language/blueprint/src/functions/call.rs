@@ -2,7 +2,7 @@
 
 use crate::Value;
 
-/// The intrinsic functions (spec/dsl.md, section 14).
+/// The intrinsic functions (docs/reference/language.md#functions).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum FunctionName {
     /// `get_input`

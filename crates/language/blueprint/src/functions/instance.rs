@@ -1,4 +1,4 @@
-//! Which instance a call of `get_attribute` means (spec/dsl.md, section 14, "Run-time context").
+//! Which instance a call of `get_attribute` means (docs/reference/language.md#which-instance-is-meant).
 
 use std::sync::Arc;
 

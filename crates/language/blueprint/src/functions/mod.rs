@@ -1,4 +1,4 @@
-//! Intrinsic functions (spec/dsl.md, section 14): recognition, the checks made when a blueprint is parsed, evaluation when a
+//! Intrinsic functions (docs/reference/language.md#functions): recognition, the checks made when a blueprint is parsed, evaluation when a
 //! deployment plan is made, and evaluation at run time.
 //!
 //! `get_input`, `get_property`, `concat`, `merge` and the text functions are evaluated as soon as there are inputs. The others

@@ -1,4 +1,4 @@
-//! The places of a plan that are looked at for calls (spec/dsl.md, section 14, "Scanned places").
+//! The places of a plan that are looked at for calls (docs/reference/language.md#where-calls-are-looked-for).
 
 use rustc_hash::{FxHashMap as HashMap, FxHashSet as HashSet};
 

@@ -1,4 +1,4 @@
-//! What is checked about calls when a blueprint is parsed (spec/dsl.md, section 14, "Parse-time validation"), and what they
+//! What is checked about calls when a blueprint is parsed (docs/reference/language.md#functions), and what they
 //! ask of the deployment's surroundings.
 
 use super::arguments::Arguments;

@@ -1,4 +1,4 @@
-//! Modifications of a deployment: more or fewer instances of nodes and scaling groups (spec/dsl.md, section 17).
+//! Modifications of a deployment: more or fewer instances of nodes and scaling groups (docs/reference/language.md#modifications).
 //!
 //! [`modify`] expands the templates again around the instances that there are, and says what that adds and takes away; it is
 //! also what an update of a deployment uses, whose templates are not the same before and after. [`Modification::finished`] is

@@ -1,4 +1,4 @@
-//! Schemas of properties and data types, and what they make of values (spec/dsl.md, section 7).
+//! Schemas of properties and data types, and what they make of values (docs/reference/language.md#properties-and-data-types).
 //!
 //! Works on values, so that plans that were stored long ago complete their inputs in the same way as blueprints do.
 

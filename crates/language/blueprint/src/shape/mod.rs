@@ -1,5 +1,5 @@
 //! What every element of a blueprint may look like, as a table: types of values, known keys, required keys, the version that
-//! brought them, and what a name space does to names and texts in it (spec/dsl.md, sections 2–6).
+//! brought them, and what a name space does to names and texts in it (docs/reference/language.md#sections).
 //!
 //! One table serves both the check of shapes and the renaming under name spaces, as both follow the same structure.
 

@@ -20,7 +20,7 @@ static FREE_LIST: Element = Element::leaf(LIST);
 static VALUE: Element = Element::leaf(ANY);
 static PLAIN_VALUE: Element = Element::leaf(ANY).unspaced();
 
-// Schemas (7, 12, 13).
+// Schemas.
 
 const TYPE: Field = f("type", &REFERENCE);
 const DEFAULT: Field = f("default", &PLAIN_VALUE);
@@ -56,7 +56,7 @@ static PARAMETER: Element = Element::new(Form::Struct(&[
 ]));
 static PARAMETERS: Element = Element::new(Form::Map(&PARAMETER)).unspaced();
 
-// Operations (9).
+// Operations.
 
 static OPERATION_INPUT_SCHEMAS: Element = Element::new(Form::Map(&INPUT)).unspaced();
 static OPERATION_INPUTS: Element = Element::leaf(MAP).unspaced();
@@ -91,7 +91,7 @@ static TEMPLATE_OPERATION: Element = Element::new(Form::TextOr(&[
 static TEMPLATE_INTERFACE: Element = Element::new(Form::Map(&TEMPLATE_OPERATION)).unspaced();
 static TEMPLATE_INTERFACES: Element = Element::new(Form::Map(&TEMPLATE_INTERFACE)).unspaced();
 
-// Types (7, 8).
+// Types.
 
 static NODE_TYPE: Element = Element::new(Form::Struct(&[
     f("derived_from", &REFERENCE),
@@ -116,7 +116,7 @@ static DATA_TYPE: Element = Element::new(Form::Struct(&[
 ]));
 static DATA_TYPES: Element = Element::new(Form::Map(&DATA_TYPE));
 
-// Templates (8).
+// Templates.
 
 static INSTANCES: Element = Element::new(Form::Struct(&[f("deploy", &WHOLE).required()]));
 static COUNT: Element = Element::leaf(INTEGER | MAP);
@@ -147,7 +147,7 @@ static NODE_TEMPLATE: Element = Element::new(Form::Struct(&[
 ]));
 static NODE_TEMPLATES: Element = Element::new(Form::Map(&NODE_TEMPLATE));
 
-// Plugins (10).
+// Plugins.
 
 static PLUGIN_VALUE: Element = Element::leaf(TEXT | INTEGER | FLOAT | BOOLEAN | LIST | MAP);
 static PLUGIN_PROPERTY: Element = Element::new(Form::Struct(&[
@@ -173,7 +173,7 @@ static PLUGIN: Element = Element::new(Form::Struct(&[
 ]));
 static PLUGINS: Element = Element::new(Form::Map(&PLUGIN));
 
-// Groups and policies (11).
+// Groups and policies.
 
 static POLICY_TYPE: Element = Element::new(Form::Struct(&[
     f("properties", &PROPERTIES),
@@ -209,7 +209,7 @@ static POLICY: Element = Element::new(Form::Struct(&[
 ]));
 static POLICIES: Element = Element::new(Form::Map(&POLICY));
 
-// Workflows, labels, settings (13).
+// Workflows, labels, settings.
 
 static ACTIVE: Element = Element::leaf(LIST).unspaced();
 static TYPE_NAMES: Element = Element::new(Form::List(&WORDS)).unspaced();
@@ -260,7 +260,7 @@ static SETTINGS: Element = Element::new(Form::Struct(&[
     f("display_name", &DISPLAY_NAME),
 ]));
 
-// Imports (5).
+// Imports.
 
 static IMPORT_PROPERTY: Element = Element::leaf(TEXT | INTEGER | FLOAT | BOOLEAN | LIST | MAP);
 static IMPORT_PROPERTIES: Element = Element::new(Form::Map(&IMPORT_PROPERTY));
@@ -272,7 +272,7 @@ static NAMESPACES: Element = Element::new(Form::Map(&WORDS));
 static DEFINITIONS: Element = Element::leaf(MAP | LIST);
 static VERSION: Element = Element::leaf(TEXT).unspaced();
 
-/// The sections of a blueprint (4).
+/// The sections of a blueprint.
 pub(crate) static BLUEPRINT: Element = Element::new(Form::Struct(&[
     f("tosca_definitions_version", &VERSION),
     f("description", &REFERENCE).since(2),

@@ -1,5 +1,5 @@
 //! Templates and their instances: how node templates and scaling groups lie in each other, and what instances that gives
-//! (spec/dsl.md, sections 16 and 17).
+//! (docs/reference/language.md#the-deployment-plan).
 //!
 //! The deployment plan expands templates from nothing; a modification expands them again around the instances that there are.
 //! Both are one expansion.

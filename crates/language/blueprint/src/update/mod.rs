@@ -1,5 +1,4 @@
-//! Updates of a deployment: what two plans differ in, as steps (spec/rest-api.md, "Deployment update"; spec/workflows.md,
-//! section 10).
+//! Updates of a deployment: what two plans differ in, as steps (docs/workflows.md#updating-a-deployment).
 //!
 //! A step says add, remove or modify of the outermost thing that differs: a node that is added is one step, whatever it has. The
 //! instances that come and go are [`crate::modification::modify`]'s business, with the nodes of both plans.

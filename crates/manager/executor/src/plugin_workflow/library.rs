@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 /// The queue of operations that managers run.
 const MANAGEMENT: &str = "cloudify.management";
 
-/// The operation that a worker's message means (spec/messaging.md, section 4.2).
+/// The operation that a worker's message means (docs/reference/operation-protocol.md#the-context).
 ///
 /// # Errors
 /// What is wrong with it.

@@ -77,7 +77,7 @@ impl Run {
         }
     }
 
-    /// Starts the process; what it is told of itself is in section 4.3 of spec/messaging.md.
+    /// Starts the process; what it is told of itself is in docs/reference/operation-protocol.md#workflow-processes.
     fn start_code(&self, call: OperationCall, code: &Tasks) -> Process {
         let ((handing, operations), (words, hearing)) = (mpsc::channel(WORDS), mpsc::channel(WORDS));
         let (ended, outcome) = oneshot::channel();

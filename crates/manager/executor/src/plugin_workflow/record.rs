@@ -198,7 +198,7 @@ impl WorkflowRecord {
     }
 }
 
-/// What a workflow may say of its execution (spec/workflows.md, section 2).
+/// What a workflow may say of its execution (docs/reference/executions.md#states-of-an-execution).
 fn may_follow(from: ExecutionStatus, to: ExecutionStatus) -> bool {
     use ExecutionStatus::{Cancelled, Failed, Pending, Started, Terminated};
     match to {

@@ -244,7 +244,7 @@ impl Inner {
         self.options.files.join(CERTIFICATES)
     }
 
-    /// The variables of an operation (spec/plugins-and-agents.md, section 2).
+    /// The variables of an operation (docs/reference/operation-protocol.md#environment).
     fn variables(&self, call: &OperationCall, python: &Path, directory: &Path) -> BTreeMap<String, String> {
         let text = |path: &Path| path.to_string_lossy().into_owned();
         let (api, work) = (&self.options.api, text(self.workplace.directory()));

@@ -1,4 +1,4 @@
-//! What the end of an operation's process means (spec/plugins-and-agents.md, section 2). Pure.
+//! What the end of an operation's process means (docs/reference/operation-protocol.md#python-processes). Pure.
 
 use serde::Deserialize;
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! The inputs of the script runner: what to run and how (spec/plugins-and-agents.md, section 8). Pure.
+//! The inputs of the script runner: what to run and how (docs/scripts.md#inputs). Pure.
 
 use std::collections::BTreeMap;
 

@@ -331,7 +331,7 @@ fn held_yaml(root: &FilePath) -> String {
     }
 }
 
-/// Forms A (multipart) and B (raw body, parameters in the query) of spec/rest-api.md, section 10.4.
+/// Multipart, or a raw body with parameters in the query (docs/reference/rest-api.md#uploading-a-blueprint).
 async fn receive(files: &FileSync, request: Request, work: &FilePath) -> Result<Upload, ApiError> {
     let is_multipart = request
         .headers()

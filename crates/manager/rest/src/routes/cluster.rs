@@ -1,4 +1,4 @@
-//! What the manager says of itself and of the cluster (spec/rest-api.md, sections 10.1, 10.2 and 12).
+//! What the manager says of itself and of the cluster (docs/reference/rest-api.md#status).
 
 use axum::Json;
 use axum::extract::{RawQuery, State};

@@ -78,7 +78,7 @@ async fn whole(state: &RestState, caller: &Caller, id: &str) -> Result<Object, A
 }
 
 /// Clients read a deployment's workflows as a list of objects, in lists of deployments too: the 7.0.5 client cannot read the
-/// stored mapping, whatever older managers answered there (spec/rest-api.md, trap 6).
+/// stored mapping, whatever older managers answered there.
 pub(super) fn with_workflow_list(mut object: Value) -> Value {
     let workflows = object["workflows"]
         .as_object_mut()

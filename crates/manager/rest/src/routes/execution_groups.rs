@@ -1,4 +1,4 @@
-//! Groups of executions (spec/rest-api.md, section 10.7).
+//! Groups of executions (docs/workflows.md#many-deployments-at-once).
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};

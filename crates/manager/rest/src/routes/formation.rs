@@ -1,4 +1,4 @@
-//! `/cluster`, as 4.x knew it (spec/rest-api.md, section 11): who is a member, who is the active one.
+//! `/cluster`, as 4.x knew it (docs/operations.md#with-cfy-of-4x): who is a member, who is the active one.
 //!
 //! There, managers were installed first and made into a cluster through their API. Here a node belongs to a cluster before
 //! its manager starts, so what founds and joins is refused, and says which command does it.

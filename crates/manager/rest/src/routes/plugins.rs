@@ -1,4 +1,4 @@
-//! Plugins: upload, lists, files, labels, and where their environments are (spec/rest-api.md, section 10.10).
+//! Plugins: upload, lists, files, labels, and where their environments are (docs/plugins.md).
 
 use axum::Json;
 use axum::body::Bytes;

@@ -1,4 +1,4 @@
-//! Updates of the plugins of a blueprint's deployments (spec/rest-api.md, section 10.10).
+//! Updates of the plugins of a blueprint's deployments (docs/plugins.md#new-versions).
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! Schedules of deployments (spec/rest-api.md, section 10.7).
+//! Schedules of deployments (docs/workflows.md#schedules).
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};

@@ -1,4 +1,4 @@
-//! How many objects there are, by what they have in common (spec/rest-api.md, section 10.12).
+//! How many objects there are, by what they have in common (docs/reference/rest-api.md#summaries).
 
 use axum::Json;
 use axum::extract::{RawQuery, State};

@@ -1,4 +1,4 @@
-//! Updates of deployments, and previews of them (spec/rest-api.md, section 10.6).
+//! Updates of deployments, and previews of them (docs/workflows.md#updating-a-deployment).
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};

@@ -1,4 +1,4 @@
-//! The built-in workflows (spec/workflows.md, section 8) as programs: after each phase a program names the next one.
+//! The built-in workflows (docs/workflows.md) as programs: after each phase a program names the next one.
 //!
 //! What comes next depends on nothing but how the phases before have ended. So a manager that takes an execution over runs the program again,
 //! finds the phases that are stored, and goes on in the one that has not ended.

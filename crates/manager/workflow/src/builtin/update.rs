@@ -1,4 +1,4 @@
-//! Updating a deployment to another blueprint or other inputs (spec/workflows.md, section 10).
+//! Updating a deployment to another blueprint or other inputs (docs/workflows.md#updating-a-deployment).
 //!
 //! While it is under way, what comes and what goes are there side by side. What fails is taken back: the deployment is what it was, and what had
 //! run before runs again.

@@ -1,4 +1,4 @@
-//! Advances a graph (spec/workflows.md, section 3).
+//! Advances a graph (docs/reference/executions.md#tasks).
 //!
 //! A cycle: [`Engine::advance`] says what has happened and what is to be begun; the caller records it in one transaction, and only then
 //! runs the operations that it names; their ends come back through [`Engine::succeeded`] and [`Engine::failed`]. An engine whose step could not

@@ -1,4 +1,4 @@
-//! What is done for one node instance, and how instances wait for each other (spec/workflows.md, sections 4 to 7).
+//! What is done for one node instance, and how instances wait for each other (docs/reference/executions.md#the-lifecycle).
 
 mod again;
 mod heal;

@@ -1,4 +1,4 @@
-//! Users, groups of users, and tenants with their members (spec/rest-api.md, section 10.3).
+//! Users, groups of users, and tenants with their members (docs/reference/rest-api.md#roles).
 
 mod groups;
 mod tenants;
@@ -73,7 +73,7 @@ pub(super) fn routes() -> Routes {
         .delete("/tenants/{name}", "tenant_delete", tenants::delete)
 }
 
-/// 1 to 256 letters, digits, `-`, `.`, `_`; a letter or digit first (spec/rest-api.md, section 5).
+/// 1 to 256 letters, digits, `-`, `.`, `_`; a letter or digit first (docs/reference/rest-api.md#names-and-times).
 pub(super) fn check_id(what: &str, id: &str) -> Result<(), ApiError> {
     let fits = |c: char| c.is_ascii_alphanumeric() || "-._~".contains(c);
     let valid =
