@@ -10,7 +10,7 @@ use openraft::async_runtime::WatchReceiver;
 
 use crate::log_store::{LogSize, LogStore};
 use crate::snapshot::SnapshotStore;
-use crate::types::Raft;
+use crate::state_machine::Raft;
 
 const PERIOD: Duration = Duration::from_millis(500);
 /// Kept behind a snapshot, so that a member that was away for a moment needs no snapshot.

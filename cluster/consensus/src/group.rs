@@ -11,6 +11,7 @@ use tokio::sync::Semaphore;
 
 use crate::certificates::Renewal;
 use crate::compaction::{KEPT_ENTRIES, Policy};
+use crate::handle::ReportSource;
 use crate::log_store::LogStore;
 use crate::member::{self, Member, Parts, Storage};
 use crate::members_only::{MembersOnly, members_only};
@@ -21,9 +22,6 @@ use crate::server::{Service, router};
 use crate::snapshot::SnapshotStore;
 use crate::timings::Timings;
 use crate::{Consensus, ConsensusError, founding, healing};
-
-/// Answers with this node's report of its own health, from memory.
-pub type ReportSource = Arc<dyn Fn() -> serde_json::Value + Send + Sync>;
 
 /// Raft's timers, measured together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

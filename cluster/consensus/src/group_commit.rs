@@ -14,9 +14,9 @@ use openraft::errors::ClientWriteError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use crate::calls::Forwarded;
 use crate::packed::Packed;
-use crate::server::Forwarded;
-use crate::types::Raft;
+use crate::state_machine::Raft;
 
 /// Proposals that may wait to be gathered; further ones wait at the door.
 const WAITING: usize = 1024;

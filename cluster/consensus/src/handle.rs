@@ -16,15 +16,15 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use crate::ConsensusError;
-use crate::group::ReportSource;
+use crate::calls::{CALL_TIMEOUT, Forwarded};
 use crate::group_commit::GroupCommit;
-use crate::member::LastHeard;
+use crate::pacer::LastHeard;
 use crate::packed::Packed;
 use crate::peers::{Peer, Peers};
 use crate::propose_lane::ProposeLane;
-use crate::server::{CALL_TIMEOUT, Forwarded};
+use crate::state_machine::Raft;
 use crate::timings::Timings;
-use crate::types::{Raft, ServerMetrics};
+use crate::types::ServerMetrics;
 
 /// How long a proposal is tried before its outcome is given up as unknown.
 pub(crate) const PROPOSE_DEADLINE: Duration = Duration::from_secs(10);
@@ -50,6 +50,9 @@ pub struct Leadership {
     /// Whether this node is in touch with a majority (as leader: acknowledged; as follower: hears a leader).
     pub has_quorum: bool,
 }
+
+/// Answers with this node's report of its own health, from memory.
+pub type ReportSource = Arc<dyn Fn() -> serde_json::Value + Send + Sync>;
 
 /// Gives a proposal its name and its time.
 pub(crate) type Stamps = Arc<dyn Fn() -> (RequestId, jiff::Timestamp) + Send + Sync>;

@@ -18,7 +18,8 @@ use openraft::raft::TransferLeaderRequest;
 
 use crate::log_store::LogStore;
 use crate::peers::{Peer, Peers};
-use crate::types::{LogId, Raft, Vote};
+use crate::state_machine::Raft;
+use crate::types::{LogId, Vote};
 
 /// The voters stand one after the other: who comes first has been elected by then.
 const STAGGER: Duration = Duration::from_millis(25);

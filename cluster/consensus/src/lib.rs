@@ -10,6 +10,7 @@
 mod active;
 mod admission;
 mod backup;
+mod calls;
 mod certificates;
 mod compaction;
 mod error;
@@ -49,8 +50,8 @@ pub use error::ConsensusError;
 pub use facts::{MemberFacts, RaftFacts, Role};
 pub use founding::{FoundOptions, Founded, JoinOptions, found, identity_dir, join};
 pub use generations::FURTHER_NAMES_SETTING;
-pub use group::{Profile, ReportSource, StartOptions, start};
-pub use handle::{AdminClient, Consensus, Leadership};
+pub use group::{Profile, StartOptions, start};
+pub use handle::{AdminClient, Consensus, Leadership, ReportSource};
 pub use life::life_of;
 pub use operator::Inspection;
 pub use recovery::{Recovered, Restored, StoppedNode, recover_alone, restore};

@@ -1,7 +1,7 @@
 //! This node's part of the group, put together: Raft on its storage and network, and the tasks that care for it. The network
 //! is gRPC, or a simulator's.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_catalog::{ClusterState, NodeId};
@@ -10,22 +10,20 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::network::NetSnapshot;
 use openraft::{Config, Instant as _, RaftNetworkFactory, ServerState};
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use crate::compaction::{self, Policy};
-use crate::group::ReportSource;
 use crate::group_commit::GroupCommit;
-use crate::handle::{Leadership, Stamps};
+use crate::handle::{Leadership, ReportSource, Stamps};
 use crate::leader_watch::LeaderWatch;
 use crate::log_store::LogStore;
 use crate::membership::Reconciler;
 use crate::offload::Offload;
-use crate::pacer::{self, Pace};
+use crate::pacer::{self, LastHeard, Pace};
 use crate::peers::Peers;
 use crate::snapshot::{SnapshotFile, SnapshotStore};
-use crate::state_machine::StateMachine;
+use crate::state_machine::{Raft, StateMachine};
 use crate::timings::Timings;
-use crate::types::{Group, Raft, SnapshotMeta};
+use crate::types::{Group, SnapshotMeta};
 use crate::{Consensus, ConsensusError};
 
 /// A follower that has not heard its leader for this long says that it has no quorum.
@@ -63,22 +61,6 @@ pub(crate) struct Member {
     pub(crate) heard: LastHeard,
     pub(crate) snapshots: SnapshotStore,
     pub(crate) watch: LeaderWatch,
-}
-
-/// When this node last heard a leader that it follows.
-#[derive(Clone, Default)]
-pub(crate) struct LastHeard(Arc<Mutex<Option<Instant>>>);
-
-impl LastHeard {
-    pub(crate) fn now(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
-    }
-
-    /// How long ago; `None` when it never did.
-    pub(crate) fn elapsed(&self) -> Option<Duration> {
-        let heard = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        heard.map(|heard| heard.elapsed())
-    }
 }
 
 /// Starts Raft and the tasks around it.

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::Consensus;
 use crate::handle::PROPOSE_DEADLINE;
-use crate::types::Raft;
+use crate::state_machine::Raft;
 
 /// Without an acknowledgement for this long a node is declared dead.
 const DEAD_AFTER: Duration = Duration::from_millis(700);

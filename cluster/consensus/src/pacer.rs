@@ -7,17 +7,34 @@
 //!
 //! Nothing rests on this but liveness: elections and leases are judged by openraft's own timers at each tick.
 
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use conclave_runtime::Shutdown;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, ServerState};
+use tokio::time::Instant;
 
-use crate::member::LastHeard;
-use crate::types::Raft;
+use crate::state_machine::Raft;
 
 /// Ticks begin so much before a silent leader's time has run out: two of openraft's own.
 const EARLY_TICKS: u64 = 2;
+
+/// When this node last heard a leader that it follows.
+#[derive(Clone, Default)]
+pub(crate) struct LastHeard(Arc<Mutex<Option<Instant>>>);
+
+impl LastHeard {
+    pub(crate) fn now(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+
+    /// How long ago; `None` when it never did.
+    pub(crate) fn elapsed(&self) -> Option<Duration> {
+        let heard = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        heard.map(|heard| heard.elapsed())
+    }
+}
 
 /// The times that decide, from openraft's configuration.
 #[derive(Debug, Clone, Copy)]

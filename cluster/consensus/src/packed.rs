@@ -11,8 +11,6 @@ use conclave_catalog::{ClusterState, Proposal, Refusal, Response};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::types::LogId;
-
 /// A packed [`Proposal`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Packed(pub(crate) Bytes);
@@ -51,14 +49,13 @@ impl Packed {
         unpack(&self.0)
     }
 
-    /// Changes the state as the log's entry `log_id`; what the proposal is answered. An error is that of a proposal that cannot be
+    /// Changes the state as the log's entry `index`, of the term `now`; what the proposal is answered. An error is that of a proposal that cannot be
     /// opened.
-    pub(crate) fn apply(&self, state: &mut ClusterState, log_id: LogId) -> io::Result<Response> {
+    pub(crate) fn apply(&self, state: &mut ClusterState, now: u64, index: u64) -> io::Result<Response> {
         let proposal = self.open()?;
-        let now = log_id.leader_id.term;
         Ok(match proposal.only_in_term {
             Some(decided) if decided != now => Response::Refused(Refusal::OtherTerm { decided, now }),
-            _ => state.apply(log_id.index, proposal),
+            _ => state.apply(index, proposal),
         })
     }
 }
@@ -99,8 +96,7 @@ mod tests {
         };
         let mut state = ClusterState::default();
         let mut apply = |term, index, proposal: &Proposal| {
-            let log_id = crate::wire::log_id_in(conclave_proto::consensus::LogId { term, index });
-            let answer = Packed::new(proposal).unwrap().apply(&mut state, log_id).unwrap();
+            let answer = Packed::new(proposal).unwrap().apply(&mut state, term, index).unwrap();
             (answer, state.settings().get("key").cloned())
         };
         assert_eq!(apply(3, 1, &setting(1, Some(3))), (Response::Done, Some("1".into())));

@@ -12,10 +12,10 @@ use conclave_runtime::Tasks;
 use tokio::net::TcpStream;
 use tonic::transport::Channel;
 
+use crate::calls::{CALL_TIMEOUT, Forwarded, NoAnswer};
 use crate::network::{Channels, Lane};
 use crate::packed::Packed;
 use crate::propose_lane::ProposeLane;
-use crate::server::{CALL_TIMEOUT, Forwarded};
 use crate::types::{LogId, Vote};
 use crate::wire::{log_id_out, vote_out};
 
@@ -25,9 +25,6 @@ pub(crate) struct Peer {
     pub(crate) id: u64,
     pub(crate) address: String,
 }
-
-/// Why a peer gave no answer.
-pub(crate) type NoAnswer = String;
 
 #[async_trait::async_trait]
 pub(crate) trait Peers: Send + Sync + 'static {

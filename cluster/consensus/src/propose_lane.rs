@@ -15,10 +15,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
+use crate::calls::{Forwarded, NoAnswer};
 use crate::network::MESSAGE_BYTES_MAX;
 use crate::packed::{Packed, unpack};
-use crate::peers::NoAnswer;
-use crate::server::Forwarded;
 
 /// Proposals that may wait for the stream.
 const WAITING: usize = 256;

@@ -16,8 +16,8 @@ use tonic::{Request as Rpc, Response as Answer, Status, Streaming};
 use crate::offload::Offload;
 use crate::packed::unpack;
 use crate::server::{Service, frame, internal};
-use crate::snapshot::Receiving;
-use crate::types::{Snapshot, SnapshotMeta, Vote};
+use crate::snapshot::{Receiving, Snapshot};
+use crate::types::{SnapshotMeta, Vote};
 use crate::wire::{append_in, log_id_in, result_out, vote_in};
 
 /// Largest state that a node accepts as a snapshot.

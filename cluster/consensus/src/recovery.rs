@@ -263,7 +263,7 @@ impl Stores {
                 continue;
             }
             if let EntryPayload::Normal(packed) = &entry.payload {
-                let applied = packed.apply(&mut state, entry.log_id);
+                let applied = packed.apply(&mut state, entry.log_id.leader_id.term, entry.log_id.index);
                 applied.map_err(ConsensusError::storage("read the raft log"))?;
             }
             applied = Some(entry.log_id);

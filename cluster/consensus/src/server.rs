@@ -1,7 +1,6 @@
 //! What other nodes may ask of this one, on port 8300: the membership service, and what goes beside it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use conclave_catalog::{Proposal, Response};
 use conclave_net::NodeIdentity;
@@ -22,7 +21,8 @@ use tokio::sync::Semaphore;
 use tonic::{Request as Rpc, Response as Answer, Status, Streaming};
 
 use crate::backup::BackupSource;
-use crate::group::ReportSource;
+use crate::calls::Forwarded;
+use crate::handle::ReportSource;
 use crate::member::Member;
 use crate::network::MESSAGE_BYTES_MAX;
 use crate::operator::OperatorService;
@@ -31,13 +31,6 @@ use crate::{Consensus, ConsensusError};
 
 /// Proposals of one stream that are under way at once; further ones wait in the connection.
 const PROPOSALS_IN_FLIGHT: usize = 1024;
-
-/// The leader's answer to a forwarded command.
-pub(crate) enum Forwarded {
-    Applied(Response),
-    NotLeader,
-    Failed(String),
-}
 
 pub(crate) struct Service {
     pub(crate) member: Member,
@@ -161,6 +154,3 @@ async fn answer_proposal(consensus: Consensus, request: ProposeRequest) -> Resul
         outcome: Some(outcome),
     })
 }
-
-/// How long a peer may take over a call that is answered from memory.
-pub(crate) const CALL_TIMEOUT: Duration = Duration::from_millis(1500);

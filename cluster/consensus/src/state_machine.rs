@@ -14,9 +14,12 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::watch;
 
 use crate::offload::Offload;
-use crate::snapshot::{SnapshotFile, SnapshotStore};
+use crate::snapshot::{Snapshot, SnapshotFile, SnapshotStore};
 use crate::timings::Spent;
-use crate::types::{Group, LogId, Snapshot, SnapshotMeta, StoredMembership};
+use crate::types::{Group, LogId, SnapshotMeta, StoredMembership};
+
+/// Raft with this state machine.
+pub(crate) type Raft = openraft::Raft<Group, StateMachine>;
 
 /// What readers watch.
 pub(crate) type Published = watch::Receiver<Arc<ClusterState>>;
@@ -90,7 +93,9 @@ impl RaftStateMachine<Group> for StateMachine {
             let answer = match entry.payload {
                 EntryPayload::Blank => Response::Done,
                 // A proposal that cannot be opened stops this node: to skip it would make its state another one.
-                EntryPayload::Normal(packed) => packed.apply(&mut self.state, entry.log_id)?,
+                EntryPayload::Normal(packed) => {
+                    packed.apply(&mut self.state, entry.log_id.leader_id.term, entry.log_id.index)?
+                }
                 EntryPayload::Membership(membership) => {
                     self.membership = StoredMembership::new(Some(entry.log_id), membership);
                     Response::Done

@@ -18,14 +18,12 @@ openraft::declare_raft_types!(
         AsyncRuntime = Runtime,
 );
 
-pub(crate) type Raft = openraft::Raft<Group, crate::state_machine::StateMachine>;
 pub(crate) type LeaderId = openraft::type_config::alias::LeaderIdOf<Group>;
 pub(crate) type LogId = openraft::type_config::alias::LogIdOf<Group>;
 pub(crate) type Vote = openraft::type_config::alias::VoteOf<Group>;
 pub(crate) type Entry = openraft::type_config::alias::EntryOf<Group>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Group>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Group>;
-pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<Group, crate::snapshot::SnapshotFile>;
 /// What changes with a node's role and its leader, and not with each entry.
 pub(crate) type ServerMetrics =
     openraft::type_config::alias::WatchReceiverOf<Group, openraft::metrics::RaftServerMetrics<Group>>;

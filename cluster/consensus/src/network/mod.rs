@@ -32,9 +32,9 @@ use tonic::transport::Channel;
 
 use crate::log_store::LogStore;
 use crate::packed::{pack, unpack};
-use crate::snapshot::SnapshotFile;
+use crate::snapshot::{Snapshot, SnapshotFile};
 use crate::timings::{Spent, Timings};
-use crate::types::{Group, Snapshot, Vote};
+use crate::types::{Group, Vote};
 use crate::wire::{append_out, response_in};
 
 /// Above what one append may carry: [`crate::log_store`] cuts them at 1 MiB, or after the first entry.

@@ -16,8 +16,8 @@ use tonic::transport::Channel;
 
 use super::unreachable;
 use crate::packed::{pack, unpack};
-use crate::snapshot::SnapshotFile;
-use crate::types::{Group, Snapshot, Vote};
+use crate::snapshot::{Snapshot, SnapshotFile};
+use crate::types::{Group, Vote};
 
 /// A frame of the stream.
 const FRAME_BYTES: usize = 256 << 10;

@@ -19,14 +19,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
 use super::world::{Origin, World, below, chance, count, millis, trace};
+use crate::calls::{Forwarded, NoAnswer};
 use crate::log_store::LogStore;
 use crate::member::Member;
 use crate::network::purged::until_stuck;
 use crate::packed::Packed;
-use crate::peers::{NoAnswer, Peer, Peers};
-use crate::server::Forwarded;
-use crate::snapshot::SnapshotFile;
-use crate::types::{Group, LogId, Snapshot, Vote};
+use crate::peers::{Peer, Peers};
+use crate::snapshot::{Snapshot, SnapshotFile};
+use crate::types::{Group, LogId, Vote};
 
 /// As the product's own limits for calls.
 const CALL: Duration = Duration::from_millis(1500);

@@ -89,7 +89,7 @@ fn wall_clock(world: &World, node: u64) -> jiff::Timestamp {
     jiff::Timestamp::from_millisecond(now).expect("within the calendar")
 }
 
-async fn report_leadership(raft: crate::types::Raft, node: u64) {
+async fn report_leadership(raft: crate::state_machine::Raft, node: u64) {
     let mut roles = raft.server_metrics();
     loop {
         {

@@ -12,9 +12,9 @@ use serde_json::Value;
 use super::history::{Action, OPERATIONS_MAX, Operation, is_linearizable};
 use super::world::{World, below, chance, count, millis, reset, results, violation, was_applied};
 use super::{node, runtime};
+use crate::calls::Forwarded;
 use crate::member::Member;
 use crate::packed::Packed;
-use crate::server::Forwarded;
 
 const KEYS: u64 = 3;
 const CLIENTS: u64 = 4;

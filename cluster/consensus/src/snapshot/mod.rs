@@ -17,8 +17,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::packed::{pack, unpack};
-use crate::types::{LogId, Snapshot, SnapshotMeta};
+use crate::types::{Group, LogId, SnapshotMeta};
 use format::{BlockReader, BlockWriter};
+
+pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<Group, SnapshotFile>;
 
 const CURRENT: &str = "snapshot";
 /// Names of files that are being written. What is left of them after a crash is removed.

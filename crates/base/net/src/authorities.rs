@@ -7,7 +7,7 @@ use arc_swap::ArcSwap;
 use rustls::client::WebPkiServerVerifier;
 
 use crate::NetError;
-use crate::tls::server_verifier;
+use crate::verifiers::server_verifier;
 
 const END: &str = "-----END CERTIFICATE-----";
 

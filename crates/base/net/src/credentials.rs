@@ -11,7 +11,7 @@ use rustls::sign::CertifiedKey;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::NetError;
-use crate::tls::first_certificate;
+use crate::verifiers::first_certificate;
 
 /// Certificate and key. Clones share them: once they are replaced, every listener and connector of this process uses the new
 /// ones from its next handshake on. Connections that stand are not disturbed.

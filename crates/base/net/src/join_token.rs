@@ -49,7 +49,7 @@ impl JoinSecret {
     /// # Errors
     /// When the text holds no certificate, or the system has no randomness.
     pub fn for_authority(ca_certificate_pem: &str) -> Result<Self, NetError> {
-        Self::generate(&crate::tls::first_certificate(ca_certificate_pem)?)
+        Self::generate(&crate::verifiers::first_certificate(ca_certificate_pem)?)
     }
 
     /// What the cluster remembers of the secret.

@@ -23,6 +23,7 @@ mod server;
 mod tls;
 mod trust;
 mod unread;
+mod verifiers;
 
 pub use authorities::Authorities;
 pub use authority::{CertificateAuthority, HostName};

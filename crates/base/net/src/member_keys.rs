@@ -13,7 +13,7 @@ use rustls::sign::CertifiedKey;
 use serde::{Deserialize, Serialize};
 
 use crate::credentials::Pair;
-use crate::tls::{client_verifier, server_verifier};
+use crate::verifiers::{client_verifier, server_verifier};
 use crate::{ClusterKey, Credentials, NetError, Validity};
 
 /// The generation that a cluster is founded with: its authority is the one that users trust.

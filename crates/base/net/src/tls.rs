@@ -7,22 +7,17 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::WebPkiClientVerifier;
-use rustls::server::danger::ClientCertVerifier;
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme};
 
 use crate::join_token::sha256_hex;
 use crate::trust::{Members, Servers, Sessions, Shown};
+use crate::verifiers::{provider, roots};
 use crate::{Authorities, NetError, NodeIdentity};
 
 /// Makes *ring* the process's cryptography. Harmless when done already.
 pub fn install_crypto_provider() {
     // An error means that a provider is installed; this program has only one to install.
     let _installed_already = rustls::crypto::ring::default_provider().install_default();
-}
-
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 /// How a listener speaks TLS.
@@ -109,18 +104,6 @@ pub(crate) fn peer_client(identity: &NodeIdentity, protocols: &[&[u8]]) -> Resul
         .with_client_cert_resolver(Arc::new(Shown::of(identity)));
     config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
     Ok(config)
-}
-
-/// Believes servers with certificates of these authorities (PEM).
-pub(crate) fn server_verifier(authorities: &[&str]) -> Result<Arc<WebPkiServerVerifier>, NetError> {
-    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots(authorities)?), provider()).build();
-    verifier.map_err(|error| NetError::Tls(error.to_string()))
-}
-
-/// Believes clients with certificates of these authorities (PEM).
-pub(crate) fn client_verifier(authorities: &[&str]) -> Result<Arc<dyn ClientCertVerifier>, NetError> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(authorities)?), provider()).build();
-    verifier.map_err(|error| NetError::Tls(error.to_string()))
 }
 
 /// A client of what nodes offer to users.
@@ -280,20 +263,4 @@ impl ServerCertVerifier for Verifier {
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.provider.signature_verification_algorithms.supported_schemes()
     }
-}
-
-/// The first certificate of a PEM text, as DER.
-pub(crate) fn first_certificate(pem: &str) -> Result<CertificateDer<'static>, NetError> {
-    CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| NetError::Certificate(error.to_string()))
-}
-
-fn roots(authorities: &[&str]) -> Result<RootCertStore, NetError> {
-    let mut roots = RootCertStore::empty();
-    for authority in authorities {
-        first_certificate(authority)?;
-        for certificate in CertificateDer::pem_slice_iter(authority.as_bytes()) {
-            roots.add(certificate.map_err(|error| NetError::Certificate(error.to_string()))?)?;
-        }
-    }
-    Ok(roots)
 }

@@ -8,7 +8,7 @@ use conclave_types::ExecutionStatus;
 use conclave_workflow::{Phase, Verdict};
 use serde_json::{Map, json};
 
-use crate::create::StartError;
+use crate::error::StartError;
 use crate::groups::GroupOrder;
 use crate::run::{Run, Stop};
 

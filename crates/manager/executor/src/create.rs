@@ -3,15 +3,16 @@
 use conclave_auth::{new_secret, secret_hash};
 use conclave_blueprint::Value as PlanValue;
 use conclave_blueprint::functions::{EvaluationContext, holds_calls};
-use conclave_store::{DeploymentRows, NewExecution, Reader, StoreError};
+use conclave_store::{DeploymentRows, NewExecution, Reader};
 use conclave_types::{ExecutionId, ExecutionStatus};
 use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
 use crate::data::{DataError, DeploymentData, Evaluated};
+use crate::error::StartError;
+use crate::handle::Executor;
 use crate::parameters::{self, Chosen};
-use crate::supervisor::Executor;
 
 /// A wish to run a workflow.
 #[derive(Debug, Clone)]
@@ -40,45 +41,6 @@ pub struct NewRequest {
     pub scheduled_for: Option<jiff::Timestamp>,
     /// Seconds.
     pub wait_after_fail: i32,
-}
-
-/// Why an execution was not started, cancelled or resumed.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The deployment has no such workflow.
-    #[error("Workflow {workflow} does not exist in deployment {deployment}; existing workflows: {known}")]
-    UnknownWorkflow {
-        /// As asked for.
-        workflow: String,
-        /// Of which deployment.
-        deployment: String,
-        /// What there is.
-        known: String,
-    },
-    /// Parameters are missing, unknown or of the wrong type.
-    #[error("{0}")]
-    Parameters(String),
-    /// Another execution of the deployment is active.
-    #[error("{0}")]
-    Running(String),
-    /// The action does not fit the execution's status.
-    #[error("{0}")]
-    Illegal(String),
-    /// The execution cannot be resumed as it is.
-    #[error("{0}")]
-    NotResumable(String),
-    /// The record.
-    #[error(transparent)]
-    Store(StoreError),
-}
-
-impl From<StoreError> for StartError {
-    fn from(error: StoreError) -> Self {
-        match error {
-            StoreError::Conflict(text) => Self::Running(text),
-            other => Self::Store(other),
-        }
-    }
 }
 
 impl Executor {

@@ -6,8 +6,9 @@ use futures::{StreamExt, TryStreamExt};
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
-use crate::create::{NewRequest, StartError, cancellation, new_execution};
-use crate::supervisor::Executor;
+use crate::create::{NewRequest, cancellation, new_execution};
+use crate::error::StartError;
+use crate::handle::Executor;
 
 /// Deployments that are looked at side by side.
 const TOGETHER: usize = 8;

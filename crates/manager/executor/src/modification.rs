@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::Executor;
+use crate::error::{UpdateError, defect};
 use crate::rows::{RandomSuffix, new_instances};
 use crate::run::{Run, Stop};
-use crate::update::{UpdateError, defect};
 
 fn impossible(error: impl std::fmt::Display) -> Stop {
     Stop::Impossible(error.to_string())

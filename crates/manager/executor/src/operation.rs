@@ -10,8 +10,8 @@ use conclave_workflow::{OperationTask, Placement};
 use tokio::sync::OnceCell;
 
 use crate::data::{DataError, DeploymentData};
+use crate::handle::Executor;
 use crate::services::{Services, patiently};
-use crate::supervisor::Executor;
 
 /// What an operation is run with.
 #[derive(Clone)]

@@ -7,8 +7,8 @@ use conclave_blueprint::{Fault, Map as PlanMap, Value as PlanValue};
 use conclave_store::DeploymentRows;
 use serde_json::{Map, Value};
 
-use crate::create::StartError;
 use crate::data::Evaluated;
+use crate::error::StartError;
 
 /// The plugin of the built-in workflows.
 const BUILTIN: &str = "default_workflows";

@@ -16,10 +16,11 @@ use uuid::Uuid;
 
 use crate::data::DeploymentData;
 use crate::events::workflow_event;
+use crate::handle::Executor;
 use crate::operation::Attempt;
-use crate::supervisor::Executor;
-use crate::update;
 
+/// A blueprint may have one of its own by this name: what the record knows an update of is ours.
+pub(crate) const UPDATE: &str = "update";
 /// Catches a cancel whose announcement was lost.
 pub(crate) const STATUS_POLL: Duration = Duration::from_secs(5);
 /// Ends of operations that wait to be recorded.
@@ -166,7 +167,7 @@ impl Run {
 
     async fn advance(&mut self) -> Result<(), Stop> {
         let update = match self.claim.workflow.as_str() {
-            update::WORKFLOW => self.patiently(|| self.store().update_of(&self.claim)).await?,
+            UPDATE => self.patiently(|| self.store().update_of(&self.claim)).await?,
             _ => None,
         };
         let has_changed = update.as_ref().is_some_and(|update| update.difference.is_some());

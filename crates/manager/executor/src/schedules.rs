@@ -6,8 +6,10 @@ use conclave_store::{Occurrence, Reader, ScheduleTerms, StoreError, StoredSchedu
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::create::{NewRequest, StartError};
-use crate::supervisor::{Executor, POLL};
+use crate::create::NewRequest;
+use crate::error::StartError;
+use crate::handle::Executor;
+use crate::supervisor::POLL;
 
 /// What an occurrence starts. Where another execution of the deployment is active, it waits for that one.
 fn request(owner: &Reader, creator: i32, deployment: &str, terms: &ScheduleTerms) -> NewRequest {

@@ -14,7 +14,8 @@ use tokio::sync::OnceCell;
 use uuid::Uuid;
 
 use crate::data::{DataError, DeploymentData};
-use crate::supervisor::{Executor, LogOutlet, Resources};
+use crate::handle::Executor;
+use crate::outside::{LogOutlet, Resources};
 
 pub(crate) struct Services {
     store: Store,

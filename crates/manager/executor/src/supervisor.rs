@@ -1,88 +1,22 @@
 //! Finds executions to run.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use conclave_auth::{new_secret, secret_hash};
-use conclave_operations::{Dispatcher, ServiceError};
 use conclave_runtime::{Backoff, Shutdown, Tasks};
-use conclave_secrets::Secrets;
-use conclave_store::{Store, StoreError};
-use conclave_types::{EventRecord, ExecutionId};
-use conclave_workflow::Settings;
+use conclave_store::StoreError;
 use futures::StreamExt;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
 use crate::admission::Admission;
+use crate::handle::{Executor, ExecutorOptions, Inner};
 use crate::owners::Owners;
-use crate::plugin_workflow::WorkflowRecord;
 use crate::ring::is_for;
 use crate::run::Run;
 
 /// Catches what a lost announcement would leave lying.
 pub(crate) const POLL: Duration = Duration::from_secs(2);
-
-/// Takes log lines and plugin events on their way to the record.
-#[async_trait::async_trait]
-pub trait LogOutlet: Send + Sync {
-    /// Takes one. It waits while too many are under way, and the script that writes them with it.
-    async fn send(&self, line: EventRecord);
-
-    /// Waits until the lines that were sent before are recorded. It gives up after some seconds: a workflow's
-    /// end must not hang on its logs. What is not recorded by then still will be.
-    async fn flush(&self);
-}
-
-/// Reads files of the resource tree.
-#[async_trait::async_trait]
-pub trait Resources: Send + Sync {
-    /// The content of a file.
-    ///
-    /// # Errors
-    /// [`ServiceError::NotFound`] when there is none.
-    async fn read(&self, path: &str) -> Result<Bytes, ServiceError>;
-}
-
-/// What the executor needs.
-pub struct ExecutorOptions {
-    /// This manager's name.
-    pub me: String,
-    /// Defaults of retries.
-    pub settings: Settings,
-    /// How many operations run at once.
-    pub concurrent_operations: usize,
-    /// The record.
-    pub store: Store,
-    /// What functions may read.
-    pub secrets: Secrets,
-    /// Runs operations.
-    pub runner: Dispatcher,
-    /// Where log lines go.
-    pub logs: Arc<dyn LogOutlet>,
-    /// Where scripts come from.
-    pub resources: Arc<dyn Resources>,
-    /// Names of the managers that are alive, this one among them.
-    pub live: watch::Receiver<Vec<String>>,
-}
-
-/// Runs executions. Cheap to clone.
-#[derive(Clone)]
-pub struct Executor {
-    pub(crate) inner: Arc<Inner>,
-}
-
-pub(crate) struct Inner {
-    pub(crate) options: ExecutorOptions,
-    pub(crate) admission: Admission,
-    wake: Notify,
-    pub(crate) plugins_news: Notify,
-    /// What this manager runs, each with what tells it that somebody has changed its execution.
-    running: Mutex<HashMap<ExecutionId, Arc<Notify>>>,
-    /// The records of workflows of plugins that this manager runs.
-    records: Mutex<HashMap<ExecutionId, WorkflowRecord>>,
-}
 
 impl Executor {
     /// Starts looking for work.
@@ -101,28 +35,6 @@ impl Executor {
         tasks.spawn("schedules", executor.clone().run_schedules(tasks.shutdown()));
         tasks.spawn("execution supervisor", executor.clone().supervise(tasks.clone()));
         executor
-    }
-
-    /// How many executions this manager runs.
-    pub fn running(&self) -> usize {
-        self.lock_running().len()
-    }
-
-    /// Something of an update of plugins may be to be done.
-    pub fn wake_plugins_updates(&self) {
-        self.inner.plugins_news.notify_one();
-    }
-
-    pub(crate) fn store(&self) -> &Store {
-        &self.inner.options.store
-    }
-
-    fn lock_running(&self) -> std::sync::MutexGuard<'_, HashMap<ExecutionId, Arc<Notify>>> {
-        self.inner.running.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn lock_records(&self) -> std::sync::MutexGuard<'_, HashMap<ExecutionId, WorkflowRecord>> {
-        self.inner.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Turns announcements into wake-ups, on a connection of its own that is made anew when it is lost.

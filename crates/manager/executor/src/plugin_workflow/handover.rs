@@ -11,12 +11,12 @@ use conclave_workflow::{OperationTask, Settings, report};
 use serde_json::{Value, json};
 use tokio::sync::{OnceCell, mpsc};
 
-use super::library;
 use crate::data::DeploymentData;
 use crate::events::event;
+use crate::handle::Executor;
+use crate::library;
 use crate::operation::Attempt;
 use crate::run::{Run, Stop, patiently};
-use crate::supervisor::Executor;
 
 /// How long an outcome is tried to be stored when the operations are to end.
 const LAST_WORDS: Duration = Duration::from_secs(3);

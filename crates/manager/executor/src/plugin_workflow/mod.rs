@@ -5,8 +5,6 @@
 //! outcome is stored before the library hears of it: whoever resumes the workflow is told the same, and decides in the same way.
 
 mod handover;
-mod library;
-mod record;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,19 +13,17 @@ use conclave_blueprint::functions::EvaluationContext;
 use conclave_operations::{HandedOver, OperationCall, OperationContext, Outcome, PluginNeed, Subject, Talk, Word};
 use conclave_runtime::Tasks;
 use conclave_store::{DeclaredWorkflow, Reader, StoreError};
-use conclave_types::{ExecutionStatus, OperationId};
+use conclave_types::{ExecutionId, ExecutionStatus, OperationId};
 use conclave_workflow::OperationTask;
 use serde_json::{Map, Value, json};
 use tokio::sync::{mpsc, oneshot};
 
-pub use library::OperationUpdate;
-pub use record::{RecordError, WorkflowRecord};
-
 use crate::data::{DataError, DeploymentData};
+use crate::handle::Executor;
 use crate::run::{Run, STATUS_POLL, Stop};
 use crate::services::Services;
+use crate::workflow_record::WorkflowRecord;
 use handover::Handover;
-use record::Registered;
 
 /// Words on their way between the process and this manager.
 const WORDS: usize = 256;
@@ -221,4 +217,35 @@ impl Run {
 
 fn object(value: &Value) -> Map<String, Value> {
     value.as_object().cloned().unwrap_or_default()
+}
+
+/// Lets a workflow write, for as long as it is held.
+struct Registered {
+    executor: Executor,
+    execution: ExecutionId,
+}
+
+impl Registered {
+    fn new(run: &Run, operations: &Tasks) -> Self {
+        let options = &run.executor.inner.options;
+        let record = WorkflowRecord::new(
+            &options.store,
+            &run.claim,
+            run.settings(),
+            &options.logs,
+            &options.me,
+            operations,
+        );
+        run.executor.lock_records().insert(run.claim.id, record);
+        Self {
+            executor: run.executor.clone(),
+            execution: run.claim.id,
+        }
+    }
+}
+
+impl Drop for Registered {
+    fn drop(&mut self) {
+        self.executor.lock_records().remove(&self.execution);
+    }
 }

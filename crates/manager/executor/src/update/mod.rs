@@ -6,7 +6,6 @@ mod plugins;
 use std::collections::BTreeSet;
 
 use conclave_auth::{new_secret, secret_hash};
-use conclave_blueprint::Fault;
 use conclave_store::{NewExecution, NewUpdate, Reader, StoreError};
 use conclave_types::ExecutionId;
 use conclave_workflow::{Difference, Effect, Phase, Verdict};
@@ -15,12 +14,11 @@ use uuid::Uuid;
 
 pub use outlook::Outlook;
 
+use crate::error::{UpdateError, defect};
+use crate::handle::Executor;
 use crate::rows::KnownSecrets;
-use crate::run::{Run, Stop};
-use crate::supervisor::Executor;
+use crate::run::{Run, Stop, UPDATE};
 
-/// A blueprint may have one of its own by this name: what the record knows an update of is ours.
-pub(crate) const WORKFLOW: &str = "update";
 /// Seconds that independent operations go on after a failure.
 const WAIT_AFTER_FAIL: i32 = 600;
 
@@ -37,36 +35,6 @@ pub struct UpdateOrder {
     pub parameters: Value,
     /// The group of executions in which it waits for its turn.
     pub group: Option<Uuid>,
-}
-
-/// Why a deployment is not changed.
-#[derive(Debug, thiserror::Error)]
-pub enum UpdateError {
-    /// The new blueprint differs in what no update changes.
-    #[error(
-        "Cannot update: unsupported steps found: {0}. A node keeps its type and its container, a relationship its properties, and a \
-         group its members: remove them by one update, and add them anew by another"
-    )]
-    Unsupported(String),
-    /// The new blueprint and the inputs make no deployment.
-    #[error("{0}")]
-    Fault(Fault),
-    /// The record does not hold what it should.
-    #[error("{0}")]
-    Defect(String),
-    /// The record.
-    #[error(transparent)]
-    Store(#[from] StoreError),
-}
-
-impl From<Fault> for UpdateError {
-    fn from(fault: Fault) -> Self {
-        Self::Fault(fault)
-    }
-}
-
-pub(crate) fn defect(error: impl std::fmt::Display) -> UpdateError {
-    UpdateError::Defect(error.to_string())
 }
 
 /// The update of plugins that an update is a part of.
@@ -134,7 +102,7 @@ impl Executor {
             id: ExecutionId(Uuid::new_v4()),
             tenant: tenant.clone(),
             deployment: deployment.clone(),
-            workflow: WORKFLOW.into(),
+            workflow: UPDATE.into(),
             parameters,
             creator: order.creator,
             is_dry_run: false,

@@ -12,7 +12,7 @@ use conclave_store::{DeploymentRows, Foreseen, NewNode, UpdateEnd, UpdateStart};
 use conclave_workflow::{Difference, Link};
 use serde_json::{Value, json};
 
-use super::{UpdateError, defect};
+use crate::error::{UpdateError, defect};
 use crate::modification::added;
 use crate::rows::{RandomSuffix, new_dependencies, new_node};
 

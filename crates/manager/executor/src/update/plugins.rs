@@ -9,8 +9,9 @@ use serde_json::json;
 use uuid::Uuid;
 
 use super::{UpdateError, UpdateOrder};
-use crate::create::StartError;
-use crate::supervisor::{Executor, POLL};
+use crate::error::StartError;
+use crate::handle::Executor;
+use crate::supervisor::POLL;
 
 /// Deployments that are updated at the same time.
 const TOGETHER: usize = 5;

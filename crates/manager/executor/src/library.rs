@@ -13,7 +13,7 @@ const MANAGEMENT: &str = "cloudify.management";
 ///
 /// # Errors
 /// What is wrong with it.
-pub(super) fn task(mut kwargs: Map<String, Value>, target: Option<&str>) -> Result<OperationTask, OperationError> {
+pub(crate) fn task(mut kwargs: Map<String, Value>, target: Option<&str>) -> Result<OperationTask, OperationError> {
     let context = kwargs.shift_remove("__cloudify_context").unwrap_or_default();
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let function = text(&context["task_name"]);
@@ -80,7 +80,7 @@ pub struct OperationUpdate {
 }
 
 /// What people read when a stored task gets into another state. The beginning of an operation is reported when it is handed over.
-pub(super) fn note(
+pub(crate) fn note(
     stored: &RecordedOperation,
     to: OperationState,
     update: &OperationUpdate,

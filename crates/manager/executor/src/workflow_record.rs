@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use conclave_runtime::Tasks;
 use conclave_store::{ClaimedExecution, InstanceChange, Progress, Store, StoreError, StoredOperation, Transition};
-use conclave_types::{ExecutionId, ExecutionStatus, GraphId, OperationId, OperationState};
+use conclave_types::{ExecutionStatus, GraphId, OperationId, OperationState};
 use conclave_workflow::Settings;
 use uuid::Uuid;
 
-use super::library::{self, OperationUpdate};
 use crate::events::event;
-use crate::run::Run;
-use crate::supervisor::{Executor, LogOutlet};
+use crate::library::{self, OperationUpdate};
+use crate::outside::LogOutlet;
 
 /// Operations that are told to end get 5 s, and some more to say what came of them.
 const OPERATIONS_END: Duration = Duration::from_secs(10);
@@ -32,37 +31,6 @@ pub struct WorkflowRecord {
     operations: Tasks,
 }
 
-/// Lets a workflow write, for as long as it is held.
-pub(super) struct Registered {
-    executor: Executor,
-    execution: ExecutionId,
-}
-
-impl Registered {
-    pub(super) fn new(run: &Run, operations: &Tasks) -> Self {
-        let options = &run.executor.inner.options;
-        let record = WorkflowRecord {
-            store: options.store.clone(),
-            claim: run.claim.clone(),
-            settings: run.settings(),
-            logs: Arc::clone(&options.logs),
-            manager: options.me.clone(),
-            operations: operations.clone(),
-        };
-        run.executor.lock_records().insert(run.claim.id, record);
-        Self {
-            executor: run.executor.clone(),
-            execution: run.claim.id,
-        }
-    }
-}
-
-impl Drop for Registered {
-    fn drop(&mut self) {
-        self.executor.lock_records().remove(&self.execution);
-    }
-}
-
 /// Why something is not recorded.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
@@ -77,14 +45,25 @@ pub enum RecordError {
     Store(#[from] StoreError),
 }
 
-impl Executor {
-    /// The record of an execution whose workflow is the code of a plugin, and is run by this manager.
-    pub fn workflow_record(&self, execution: ExecutionId) -> Option<WorkflowRecord> {
-        self.lock_records().get(&execution).cloned()
-    }
-}
-
 impl WorkflowRecord {
+    pub(crate) fn new(
+        store: &Store,
+        claim: &ClaimedExecution,
+        settings: Settings,
+        logs: &Arc<dyn LogOutlet>,
+        manager: &str,
+        operations: &Tasks,
+    ) -> Self {
+        Self {
+            store: store.clone(),
+            claim: claim.clone(),
+            settings,
+            logs: Arc::clone(logs),
+            manager: manager.to_owned(),
+            operations: operations.clone(),
+        }
+    }
+
     /// Whether nothing is really done.
     pub fn is_dry_run(&self) -> bool {
         self.claim.is_dry_run
