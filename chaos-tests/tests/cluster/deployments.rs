@@ -1,5 +1,7 @@
 //! Deployments that use each other and secrets, and parameters of workflows, as users of the unmodified `cfy` have them.
 
+mod named;
+
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -230,6 +232,8 @@ async fn deployments_use_each_other_and_secrets() {
     };
     assert_eq!(tables(CODE).await, [""; 0]);
     assert!(tables("gate_code").await.contains(&"executions".to_owned()));
+
+    named::things_are_looked_for_and_findings_counted(&client).await;
 
     cfy.shows(
         &["uninstall", "plot-1", "--force"],

@@ -1,7 +1,7 @@
 //! The graphs of a run, between the engine and the record.
 
 use conclave_runtime::compute;
-use conclave_store::{Finding, InstanceChange, JsonText, Progress, StoredOperation, Transition};
+use conclave_store::{Finding, InstanceChange, JsonText, Progress, StoreError, StoredOperation, Transition};
 use conclave_types::GraphId;
 use conclave_workflow::{Graph, Phase, Program, Step, Task, Topology};
 use uuid::Uuid;
@@ -37,19 +37,17 @@ impl Run {
         let turns_back = program.turns_back(past);
         let (program, past) = (program.clone(), past.to_vec());
         // The larger the deployment, the longer it takes: not on a thread that others wait for.
-        let planning = compute(move || {
-            let (graph, failure) = match program.graph(&past, &topology, &mut RandomIds) {
-                Ok(graph) => (graph, None),
-                Err(error) if turns_back => (Graph::default(), Some(error.to_string())),
-                Err(error) => return Err(Stop::Impossible(error.to_string())),
-            };
-            let tasks = graph.tasks.iter().map(store).collect::<Result<Vec<_>, _>>()?;
-            Ok((graph, tasks, failure))
-        });
-        let (graph, tasks, failure) = planning.await??;
+        let (graph, failure) = match compute(move || program.graph(&past, &topology, &mut RandomIds)).await? {
+            Ok(graph) => (graph, None),
+            Err(error) if turns_back => (Graph::default(), Some(error.to_string())),
+            Err(error) => return Err(Stop::Impossible(error.to_string())),
+        };
         let id = GraphId(Uuid::now_v7());
-        self.patiently(|| self.store().graph_create(claim, id, name, &tasks, failure.as_deref()))
-            .await?;
+        self.patiently(|| {
+            self.store()
+                .graph_create(claim, id, name, graph.tasks.iter().map(store), failure.as_deref())
+        })
+        .await?;
         Ok((id, graph, failure))
     }
 
@@ -100,14 +98,16 @@ impl Run {
     }
 }
 
-fn store(task: &Task) -> Result<StoredOperation, Stop> {
+fn store(task: &Task) -> Result<StoredOperation, StoreError> {
     Ok(StoredOperation {
         id: task.id,
         name: task.kind.name(),
         type_name: task.kind.type_name().to_owned(),
         state: task.state,
         dependencies: task.dependencies.clone(),
-        parameters: task.to_stored().map_err(|error| Stop::Impossible(error.to_string()))?,
+        parameters: task
+            .to_stored()
+            .map_err(|error| StoreError::Internal(error.to_string()))?,
         failure: None,
     })
 }

@@ -8,6 +8,7 @@
 //! given.
 
 mod admission;
+mod assumptions;
 mod children;
 mod create;
 mod data;
@@ -33,6 +34,7 @@ mod supervisor;
 mod update;
 mod workflow_record;
 
+pub use assumptions::{Assumptions, Named};
 pub use create::NewRequest;
 pub use data::{DataError, DeploymentData, Section};
 pub use error::{StartError, UpdateError};
@@ -41,6 +43,6 @@ pub use handle::{Executor, ExecutorOptions};
 pub use leftovers::clear_leftovers;
 pub use library::OperationUpdate;
 pub use outside::{LogOutlet, Resources};
-pub use rows::{KnownSecrets, RandomSuffix, new_dependencies, new_instances, new_node};
+pub use rows::{RepeatedSuffix, new_dependencies, new_instances, new_node};
 pub use update::{Outlook, UpdateOrder};
 pub use workflow_record::{RecordError, WorkflowRecord};

@@ -1,8 +1,8 @@
 //! Changes of a deployment's instances: for the workflows that scale, and for clients.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
-use conclave_blueprint::deployment::{DeploymentRequest, NoSurroundings, deployment_plan};
+use conclave_blueprint::deployment::{DeploymentRequest, deployment_plan};
 use conclave_blueprint::modification::{Changes, Modification, Situation, modify};
 use conclave_blueprint::topology::Instance;
 use conclave_blueprint::{Map, Plan, Value as PlanValue};
@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::Executor;
+use crate::assumptions::Assumptions;
 use crate::error::{UpdateError, defect};
 use crate::rows::{RandomSuffix, new_instances};
 use crate::run::{Run, Stop};
@@ -125,10 +126,15 @@ fn current_plan(rows: &DeploymentRows, stored: &Value) -> Result<Plan, UpdateErr
         taken_ids: Vec::new(),
     };
     let plan = Plan::from_json(stored).map_err(defect)?;
-    let made = deployment_plan(&plan, &request, &NoSurroundings, &mut RandomSuffix)?;
+    let made = deployment_plan(&plan, &request, &Assumptions::default(), &mut RandomSuffix)?;
     let mut plan = made.plan;
+    let by_id: HashMap<_, _> = rows
+        .nodes
+        .iter()
+        .filter_map(|row| Some((row["id"].as_str()?, row)))
+        .collect();
     for node in &mut plan.nodes {
-        let row = rows.nodes.iter().find(|row| row["id"] == *node.name);
+        let row = by_id.get(&*node.name);
         let count = row.map_or(&Value::Null, |row| &row["number_of_instances"]);
         node.capabilities
             .scalable
@@ -183,7 +189,7 @@ fn modification(
 
 /// The new instances, numbered after those that there are.
 pub(crate) fn added(rows: &DeploymentRows, modification: &Modification) -> Vec<NewInstance> {
-    let mut highest: std::collections::HashMap<&str, i64> = std::collections::HashMap::new();
+    let mut highest: HashMap<&str, i64> = HashMap::new();
     for row in &rows.instances {
         let node = highest.entry(row["node_id"].as_str().unwrap_or_default()).or_default();
         *node = (*node).max(row["index"].as_i64().unwrap_or_default());

@@ -250,23 +250,29 @@ impl Search for Deployment<'_> {
     fn finds(&self, type_name: &str, value: &PlanValue, constraints: &[(&str, &PlanValue)]) -> Result<bool, Fault> {
         let Some(name) = value.as_str() else { return Ok(false) };
         let elsewhere = constraints.iter().any(|(operator, _)| *operator == "deployment_id");
-        let meets = |(operator, argument): &(&str, &PlanValue)| match *operator {
-            "valid_values" => argument.as_list().is_some_and(|values| values.contains(value)),
-            "name_pattern" => argument.as_map().is_none_or(|patterns| {
-                patterns.iter().all(|(pattern, part)| {
-                    let part = part.as_str().unwrap_or_default();
-                    match &**pattern {
-                        "starts_with" => name.starts_with(part),
-                        "ends_with" => name.ends_with(part),
-                        "contains" => name.contains(part),
-                        _ => name == part,
-                    }
-                })
-            }),
-            _ => true,
-        };
-        Ok((elsewhere || self.has(type_name, name)) && constraints.iter().all(meets))
+        Ok((elsewhere || self.has(type_name, name)) && fits_by_name(value, constraints))
     }
+}
+
+/// Whether a name meets those constraints that ask for nothing but itself.
+pub(crate) fn fits_by_name(value: &PlanValue, constraints: &[(&str, &PlanValue)]) -> bool {
+    let Some(name) = value.as_str() else { return false };
+    let meets = |(operator, argument): &(&str, &PlanValue)| match *operator {
+        "valid_values" => argument.as_list().is_some_and(|values| values.contains(value)),
+        "name_pattern" => argument.as_map().is_none_or(|patterns| {
+            patterns.iter().all(|(pattern, part)| {
+                let part = part.as_str().unwrap_or_default();
+                match &**pattern {
+                    "starts_with" => name.starts_with(part),
+                    "ends_with" => name.ends_with(part),
+                    "contains" => name.contains(part),
+                    _ => name == part,
+                }
+            })
+        }),
+        _ => true,
+    };
+    constraints.iter().all(meets)
 }
 
 #[cfg(test)]

@@ -1,17 +1,15 @@
 //! From a plan to the rows of a deployment.
 
-use std::collections::HashSet;
-
-use conclave_blueprint::deployment::{Dependency, Surroundings, indexes};
+use conclave_blueprint::deployment::{Dependency, indexes};
 use conclave_blueprint::plan::Node;
 use conclave_blueprint::topology::{IdSource, Instance};
-use conclave_blueprint::{Fault, Map, Value as PlanValue};
+use conclave_blueprint::{Map, Value as PlanValue};
 use conclave_store::{NewDependency, NewInstance, NewNode};
 use rand::Rng;
 use serde_json::{Value, json};
 
 /// Makes the ends of ids: six letters and digits.
-pub struct RandomSuffix;
+pub(crate) struct RandomSuffix;
 
 impl IdSource for RandomSuffix {
     fn suffix(&mut self) -> String {
@@ -20,6 +18,31 @@ impl IdSource for RandomSuffix {
         (0..6)
             .map(|_| char::from(LETTERS[random.random_range(0..LETTERS.len())]))
             .collect()
+    }
+}
+
+/// The same ends each time that it is rewound: who makes ids again because a few were taken gets few new ones.
+#[derive(Default)]
+pub struct RepeatedSuffix {
+    drawn: Vec<String>,
+    next: usize,
+}
+
+impl RepeatedSuffix {
+    /// Begins again with the first one.
+    pub fn rewound(&mut self) -> &mut Self {
+        self.next = 0;
+        self
+    }
+}
+
+impl IdSource for RepeatedSuffix {
+    fn suffix(&mut self) -> String {
+        if self.next == self.drawn.len() {
+            self.drawn.push(RandomSuffix.suffix());
+        }
+        self.next += 1;
+        self.drawn[self.next - 1].clone()
     }
 }
 
@@ -36,22 +59,6 @@ pub fn new_instances(instances: &[Instance], highest: &Map) -> Vec<NewInstance> 
             scaling_groups: list(serde_json::to_value(&instance.scaling_groups)),
         })
         .collect()
-}
-
-/// The secrets that a user sees: a deployment that needs another one is refused.
-pub struct KnownSecrets(HashSet<String>);
-
-impl KnownSecrets {
-    /// Those of these names.
-    pub fn new(names: HashSet<String>) -> Self {
-        Self(names)
-    }
-}
-
-impl Surroundings for KnownSecrets {
-    fn has_secret(&self, key: &str) -> Result<Option<bool>, Fault> {
-        Ok(Some(self.0.contains(key)))
-    }
 }
 
 /// One for each place in the plan and each deployment that it names; a function that will name it stays with its context.

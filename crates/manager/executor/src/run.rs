@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_operations::{ErrorKind, OperationError, Outcome};
-use conclave_runtime::{Backoff, Shutdown, ShutdownTrigger, TaskFailed, Tasks, clock};
+use conclave_runtime::{Backoff, Shutdown, ShutdownTrigger, TaskFailed, Tasks, clock, compute};
 use conclave_store::{ClaimedExecution, Store, StoreError};
 use conclave_types::{EventRecord, ExecutionStatus, GraphId, OperationId};
 use conclave_workflow::{
@@ -78,7 +78,8 @@ pub(crate) struct RandomIds;
 
 impl IdSource for RandomIds {
     fn next(&mut self) -> OperationId {
-        OperationId(Uuid::new_v4())
+        // They grow with time, so that a graph has its part of the index to itself.
+        OperationId(Uuid::now_v7())
     }
 }
 
@@ -258,8 +259,8 @@ impl Run {
     /// Runs one graph to its end.
     async fn phase(&mut self, program: &Program, name: String, past: &[Phase]) -> Result<Phase, Stop> {
         let (id, graph, failure) = self.graph(program, &name, past).await?;
-        let instances = graph.instances();
-        let mut engine = Engine::new(graph, self.settings());
+        let settings = self.settings();
+        let (instances, mut engine) = compute(move || (graph.instances(), Engine::new(graph, settings))).await?;
         let ended = |verdict: Verdict, engine: &Engine| Phase {
             name: name.clone(),
             verdict,

@@ -75,7 +75,10 @@ impl WorkflowRecord {
     /// [`StoreError::Conflict`] when the execution has another one of this name.
     pub async fn graph_create(&self, name: &str, operations: &[StoredOperation]) -> Result<GraphId, StoreError> {
         let id = GraphId(Uuid::now_v7());
-        let created = self.store.graph_create(&self.claim, id, name, operations, None).await;
+        let created = self
+            .store
+            .graph_create(&self.claim, id, name, operations.iter().cloned().map(Ok), None)
+            .await;
         let Err(StoreError::Conflict(why)) = created else {
             return created.map(|()| id);
         };

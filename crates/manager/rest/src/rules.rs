@@ -75,6 +75,10 @@ pub(crate) const NODES: Subject = Subject {
     filters: None,
 };
 pub(crate) const NODE_TYPES: Subject = Subject { name: "type", ..NODES };
+pub(crate) const OPERATION_NAMES: Subject = Subject {
+    name: OPERATION_NAME,
+    ..NODES
+};
 /// They are found among deployments.
 pub(crate) const SCALING_GROUPS: Subject = Subject {
     resource: Resource::DEPLOYMENTS,
@@ -219,7 +223,8 @@ impl Subject {
         }
     }
 
-    fn constraints(&self, constraints: &Map<String, Value>) -> Result<Wanted, ApiError> {
+    /// Reads constraints, as searches and inputs have them.
+    pub(crate) fn constraints(&self, constraints: &Map<String, Value>) -> Result<Wanted, ApiError> {
         let mut wanted = Wanted::default();
         let field = |operator, values| Rule::Field {
             field: self.name.to_owned(),

@@ -14,9 +14,9 @@ use uuid::Uuid;
 
 pub use outlook::Outlook;
 
+use crate::assumptions::Assumptions;
 use crate::error::{UpdateError, defect};
 use crate::handle::Executor;
-use crate::rows::KnownSecrets;
 use crate::run::{Run, Stop, UPDATE};
 
 /// Seconds that independent operations go on after a failure.
@@ -58,10 +58,10 @@ impl Executor {
             Some(id) => store.plugins_update_plan_get(id).await?,
             None => store.blueprint_plan_get(&reader.tenant, blueprint).await?,
         };
-        let secrets = KnownSecrets::new(store.secret_keys(&reader.tenant, &reader.user).await?);
+        let assumed = Assumptions::with_secrets(store.secret_keys(&reader.tenant, &reader.user).await?);
         let parameters = order.parameters.clone();
         // The larger the deployment, the longer it takes: not on a thread that others wait for.
-        let work = move || outlook::outlook(&rows, &declared, &parameters, &secrets);
+        let work = move || outlook::outlook(&rows, &declared, &parameters, assumed);
         conclave_runtime::compute(work).await.map_err(defect)?
     }
 
@@ -76,7 +76,7 @@ impl Executor {
         labels_to_create: Value,
     ) -> Result<String, StoreError> {
         let (tenant, deployment) = (&order.reader.tenant, &order.deployment);
-        let now = self.store().deployment_rows_get(tenant, deployment).await?.deployment;
+        let now = self.store().deployment_get(tenant, deployment).await?;
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let flag = |name: &str| order.parameters[name] == Value::Bool(true);
         let old_blueprint = text(&now["blueprint_id"]);

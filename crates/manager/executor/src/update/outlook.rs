@@ -12,6 +12,7 @@ use conclave_store::{DeploymentRows, Foreseen, NewNode, UpdateEnd, UpdateStart};
 use conclave_workflow::{Difference, Link};
 use serde_json::{Value, json};
 
+use crate::assumptions::{Assumptions, Named};
 use crate::error::{UpdateError, defect};
 use crate::modification::added;
 use crate::rows::{RandomSuffix, new_dependencies, new_node};
@@ -23,6 +24,8 @@ pub struct Outlook {
     pub inputs: Value,
     /// The labels that the new plan declares: `values` by key.
     pub labels: Value,
+    /// What its inputs name, for whoever has given them to look for.
+    pub named: Vec<Named>,
     pub(super) start: UpdateStart,
 }
 
@@ -31,11 +34,11 @@ pub(super) fn outlook(
     rows: &DeploymentRows,
     declared: &Value,
     parameters: &Value,
-    surroundings: &dyn Surroundings,
+    assumed: Assumptions,
 ) -> Result<Outlook, UpdateError> {
     let deployment = &rows.deployment;
     let before = stored_nodes(rows)?;
-    let plan = new_plan(rows, &before, declared, parameters, surroundings)?;
+    let plan = new_plan(rows, &before, declared, parameters, &assumed)?;
     let section = |name: &str| PlanValue::from(&deployment[name]);
     let map = |name: &str| section(name).as_map().cloned().unwrap_or_default();
     let (description, outputs, workflows, groups) =
@@ -83,6 +86,7 @@ pub(super) fn outlook(
     let nodes: Vec<NewNode> = plan.nodes.iter().map(|node| meanwhile(node, &former)).collect();
     let whole = plan.to_json();
     Ok(Outlook {
+        named: assumed.into_named(),
         inputs: whole["inputs"].clone(),
         labels: whole["labels"].clone(),
         start: UpdateStart {

@@ -1,9 +1,9 @@
 //! Makes deployments of a blueprint, one by one or for a group: from what a request says to what is stored.
 
-use conclave_blueprint::deployment::{DeploymentRequest, deployment_plan};
+use conclave_blueprint::deployment::{DeploymentPlan, DeploymentRequest, deployment_plan};
 use conclave_blueprint::functions::{EvaluationContext, holds_calls};
 use conclave_blueprint::{Map as PlanMap, Plan, Value as PlanValue};
-use conclave_executor::{DeploymentData, KnownSecrets, RandomSuffix, new_dependencies, new_instances, new_node};
+use conclave_executor::{Assumptions, DeploymentData, RepeatedSuffix, new_dependencies, new_instances, new_node};
 use conclave_runtime::clock;
 use conclave_store::{DeploymentFacts, NewDeployment, Reader, Resource, StoreError, StoredBlueprint};
 use conclave_types::ExecutionId;
@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::blueprints::{plan_of, tenant_of};
 use super::identity::check_id;
-use super::schedules;
+use super::{named, schedules};
 use crate::body::truth;
 use crate::error::ApiError;
 use crate::guard::Caller;
@@ -60,6 +60,28 @@ impl Mould {
         settings[name].as_str().map(str::to_owned)
     }
 
+    /// The plan with its inputs, and with instances whose ids no others of the tenant have: among thousands, some that are drawn are taken.
+    async fn fill(
+        &self,
+        state: &RestState,
+        reader: &Reader,
+        mut request: DeploymentRequest,
+    ) -> Result<DeploymentPlan, ApiError> {
+        let secrets = state.store.secret_keys(&reader.tenant, &reader.user).await?;
+        let mut suffixes = RepeatedSuffix::default();
+        loop {
+            let assumed = Assumptions::with_secrets(secrets.clone());
+            let made = deployment_plan(&self.plan, &request, &assumed, suffixes.rewound())?;
+            let ids: Vec<&str> = made.instances.iter().map(|instance| &*instance.id).collect();
+            let taken = state.store.instance_ids_taken(&reader.tenant, &ids).await?;
+            if taken.is_empty() {
+                named::check(state, reader, &assumed.into_named()).await?;
+                return Ok(made);
+            }
+            request.taken_ids.extend(taken.into_iter().map(Into::into));
+        }
+    }
+
     /// A new deployment, as `body` wants it. `group_labels` are stored ones that it gets besides its own.
     pub(super) async fn deployment(
         &self,
@@ -97,8 +119,7 @@ impl Mould {
             auto_correct: truth(body, "auto_correct_types")?,
             taken_ids: Vec::new(),
         };
-        let secrets = KnownSecrets::new(state.store.secret_keys(&tenant, &reader.user).await?);
-        let made = deployment_plan(&self.plan, &request, &secrets, &mut RandomSuffix)?;
+        let made = self.fill(state, &reader, request.clone()).await?;
         let section = |map: &PlanMap| PlanValue::from(map.clone()).to_json();
         let given = Labels::of_request(&body["labels"])?.with_stored(group_labels);
         let username = &caller.principal.user.username;

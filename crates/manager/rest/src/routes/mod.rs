@@ -20,6 +20,7 @@ mod identity;
 mod labels;
 mod maintenance;
 mod modifications;
+mod named;
 mod plugins;
 mod plugins_updates;
 mod records;

@@ -148,6 +148,7 @@ async fn foresee(
         group,
     };
     let outlook = state.executor.update_foresee(&order).await?;
+    super::named::check(state, &order.reader, &outlook.named).await?;
     let labels = Labels::default()
         .with_declared(&outlook.labels)?
         .without(&now["labels"]);

@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use conclave_auth::hash_password;
 use conclave_store::{Resource, StoreError, TenantScope, UserChange, UserRow};
 
-use super::{check_id, check_role, named};
+use super::{check_lettered_id, check_role, named};
 use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
@@ -55,7 +55,8 @@ pub(super) async fn create(State(state): State<RestState>, body: Body) -> Result
             .ok_or_else(|| ApiError::bad(format!("{name} is missing")))
     };
     let (name, role) = (needed("username")?, body.text("role")?.unwrap_or("default"));
-    check_id("username", name)?;
+    // Nobody logs in by another name.
+    check_lettered_id("username", name)?;
     check_role(role, "system_role")?;
     let hash = hashed(needed("password")?).await?;
     state.store.user_create(name, &hash, role).await?;
