@@ -1,5 +1,7 @@
 //! Plans as they are stored. Nine tenths of a plan say that operations do nothing: *folded*, these stand under one key, which is all of their
 //! names with U+001F between them. Operations that do something keep their keys, so who looks for one need not unfold.
+//!
+//! A template with the same operations and interfaces as the last one of its type says only that: its interfaces are `{"\u001f": null}`.
 
 use std::sync::Arc;
 
@@ -18,7 +20,15 @@ impl Plan {
         if self.nodes.len() < TEMPLATES_MIN {
             return self.to_json();
         }
-        let nodes = self.folded_nodes();
+        let (mut nodes, mut last) = (self.folded_nodes(), FxHashMap::default());
+        let ditto = Map::from_iter([(SEPARATOR, Value::Null)]);
+        for node in &mut nodes {
+            let before = last.insert(Arc::clone(&node.type_name), node.operations.clone());
+            // Folding has shared both, or neither.
+            if before.is_some_and(|before| before.is_same(&node.operations)) {
+                (node.operations, node.interfaces) = (Operations::default(), ditto.clone());
+            }
+        }
         Self { nodes, ..self.clone() }.to_json()
     }
 
@@ -31,8 +41,17 @@ impl Plan {
         nodes
     }
 
-    /// Undoes [`Plan::folded_nodes`]; what is not folded stays as it is.
+    /// Undoes [`Plan::to_stored`]; what is not folded stays as it is.
     pub(crate) fn unfold(&mut self) {
+        let mut last: FxHashMap<Text, (Operations, Map)> = FxHashMap::default();
+        for node in &mut self.nodes {
+            let before = last.entry(Arc::clone(&node.type_name)).or_default();
+            if node.interfaces.get(SEPARATOR).is_some_and(Value::is_null) {
+                (node.operations, node.interfaces) = before.clone();
+            } else {
+                *before = (node.operations.clone(), node.interfaces.clone());
+            }
+        }
         convert(
             &mut self.nodes,
             |all| unfold(all.iter()),
@@ -127,7 +146,7 @@ mod tests {
         let plan = plan(TEMPLATES_MIN);
         let stored = plan.to_stored();
         assert!(stored.to_string().len() * 3 < plan.to_json().to_string().len());
-        assert_eq!(stored["nodes"][7]["operations"]["own.go"]["inputs"]["n"], 2);
+        assert_eq!(stored["nodes"][6]["operations"]["own.go"]["inputs"]["n"], 2);
         assert_eq!(Plan::from_json(&stored).unwrap().to_json(), plan.to_json());
     }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use conclave_runtime::account::Account;
 use landlock::{
-    ABI, Access, AccessFs, BitFlags, CompatLevel, Compatible, Ruleset, RulesetAttr, RulesetCreatedAttr,
+    ABI, Access, AccessFs, BitFlags, CompatLevel, Compatible, Ruleset, RulesetAttr, RulesetCreated, RulesetCreatedAttr,
     path_beneath_rules,
 };
 use rustix::process::{Resource, getrlimit};
@@ -116,11 +116,54 @@ impl ClosedFolder {
     }
 }
 
+/// A [`Reach`] as the kernel has it. Making it opens every path, and it holds for what had those names then.
+pub(crate) struct Rules(RulesetCreated);
+
+/// Who looks at the names in `/` is not to be told that he may not.
+fn every_use() -> BitFlags<AccessFs> {
+    AccessFs::from_all(ABI::V2) & !AccessFs::ReadDir
+}
+
 impl Reach {
-    /// Does something, such as to start a process, with nothing else in reach.
+    /// See [`Rules::within`].
     pub(crate) fn within<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+        self.rules()?.within(None, work)
+    }
+
+    pub(crate) fn rules(&self) -> io::Result<Rules> {
+        let make = || {
+            Ruleset::default()
+                .set_compatibility(CompatLevel::HardRequirement)
+                .handle_access(every_use())?
+                .set_compatibility(CompatLevel::BestEffort)
+                .handle_access(AccessFs::Truncate)?
+                .create()?
+                .add_rules(path_beneath_rules(&self.open, every_use() | AccessFs::Truncate))?
+                .add_rules(path_beneath_rules(
+                    &self.readable,
+                    AccessFs::ReadFile | AccessFs::Execute,
+                ))
+        };
+        // The manager is root, and `sudo` in a script stays what it is.
+        make()
+            .map(|rules| Rules(rules.no_new_privs(false)))
+            .map_err(io::Error::other)
+    }
+}
+
+impl Rules {
+    /// Does something, such as to start a process, with nothing else in reach. `also` is open from now on.
+    pub(crate) fn within<T: Send>(
+        &self,
+        also: Option<&Path>,
+        work: impl FnOnce() -> io::Result<T> + Send,
+    ) -> io::Result<T> {
+        let rules = self.0.try_clone()?;
         let confined = || {
-            self.close_others().map_err(io::Error::other)?;
+            let rules = rules.add_rules(path_beneath_rules(also, every_use() | AccessFs::Truncate));
+            rules
+                .and_then(RulesetCreated::restrict_self)
+                .map_err(io::Error::other)?;
             work()
         };
         // What a thread has closed to itself stays closed.
@@ -129,24 +172,6 @@ impl Reach {
             let panicked = |_| io::Error::other("the thread that starts processes has panicked");
             thread.join().map_err(panicked)?
         })
-    }
-
-    fn close_others(&self) -> Result<(), landlock::RulesetError> {
-        // Who looks at the names in `/` is not to be told that he may not.
-        let all: BitFlags<AccessFs> = AccessFs::from_all(ABI::V2) & !AccessFs::ReadDir;
-        let readable = AccessFs::ReadFile | AccessFs::Execute;
-        Ruleset::default()
-            .set_compatibility(CompatLevel::HardRequirement)
-            .handle_access(all)?
-            .set_compatibility(CompatLevel::BestEffort)
-            .handle_access(AccessFs::Truncate)?
-            .create()?
-            .add_rules(path_beneath_rules(&self.open, all | AccessFs::Truncate))?
-            .add_rules(path_beneath_rules(&self.readable, readable))?
-            // The manager is root, and `sudo` in a script stays what it is.
-            .no_new_privs(false)
-            .restrict_self()?;
-        Ok(())
     }
 }
 

@@ -8,8 +8,8 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{Error, Row};
 
 /// A plan that is kept may have been made for a table of ten rows that has a million now. So it uses indexes even where a scan was cheaper, and is
-/// kept for [`PLAN_LIFE`] only.
-const SETTINGS: &str = "SET plan_cache_mode = auto; SET enable_seqscan = off; SET jit = off";
+/// kept for [`PLAN_LIFE`] only. Not `enable_seqscan = off`: one scan that can't be avoided then costs so much that all plans look alike.
+const SETTINGS: &str = "SET plan_cache_mode = auto; SET seq_page_cost = 10; SET jit = off";
 const PLAN_LIFE: Duration = Duration::from_secs(2);
 /// Each takes memory in the server, and requests for lists can make any number of them.
 const STATEMENTS_MAX: usize = 128;
@@ -17,6 +17,9 @@ const STATEMENTS_MAX: usize = 128;
 const TRUSTED_FOR: Duration = Duration::from_millis(5);
 /// For the statements of the hooks.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Large rows that one statement inserts: the server holds them all at once, and writes them to a file when they are many.
+pub(crate) const BATCH: usize = 500;
 
 type Parameters<'a> = &'a [&'a (dyn ToSql + Sync)];
 

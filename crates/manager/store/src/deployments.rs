@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::access::{claim, fit, seen_row};
 use crate::children::refuse_ring;
-use crate::connection::Transaction;
+use crate::connection::{BATCH, Transaction};
 use crate::dependencies::{NewDependency, insert_dependencies, refuse_while_used};
 use crate::events::insert_system_execution;
 use crate::schedules::{ScheduleTerms, insert_schedule};
@@ -132,6 +132,20 @@ impl Store {
         let transaction = client.transaction().await.map_err(StoreError::reading)?;
         insert_deployment(&transaction, new).await?;
         transaction.commit().await.map_err(StoreError::writing)
+    }
+
+    /// Which of these ids instances of the tenant have.
+    ///
+    /// # Errors
+    /// When the database cannot be read.
+    pub async fn instance_ids_taken(&self, tenant: &str, ids: &[&str]) -> Result<Vec<String>, StoreError> {
+        let sql = "SELECT id FROM node_instances WHERE tenant_name || '' = $1 AND id = ANY($2)";
+        let rows = self.client().await?.query(sql, &[&tenant, &ids]).await;
+        Ok(rows
+            .map_err(StoreError::reading)?
+            .iter()
+            .map(|row| row.get(0))
+            .collect())
     }
 
     /// Changes what is given of a deployment.
@@ -296,6 +310,18 @@ pub(crate) async fn put_nodes(
     deployment_row: i64,
     nodes: &[NewNode],
 ) -> Result<(), StoreError> {
+    for (before, nodes) in (0..).step_by(BATCH).zip(nodes.chunks(BATCH)) {
+        put_batch_of_nodes(transaction, deployment_row, before, nodes).await?;
+    }
+    Ok(())
+}
+
+async fn put_batch_of_nodes(
+    transaction: &Transaction<'_>,
+    deployment_row: i64,
+    before: i32,
+    nodes: &[NewNode],
+) -> Result<(), StoreError> {
     let column = |field: fn(&NewNode) -> &str| -> Vec<&str> { nodes.iter().map(field).collect() };
     let json = |field: fn(&NewNode) -> &Value| -> Vec<&Value> { nodes.iter().map(field).collect() };
     let number = |index: usize| -> Vec<i32> { nodes.iter().map(|node| node.numbers[index]).collect() };
@@ -303,7 +329,7 @@ pub(crate) async fn put_nodes(
     let sql = "INSERT INTO nodes (deployment_row_id, id, position, type, type_hierarchy, host_id, properties, operations,
             relationships, plugins, plugins_to_install, number_of_instances, planned_number_of_instances,
             deploy_number_of_instances, min_number_of_instances, max_number_of_instances)
-        SELECT $1, r.id, r.position, r.type, r.hierarchy, r.host, r.properties, r.operations, r.relationships, r.plugins,
+        SELECT $1, r.id, $16::int + r.position, r.type, r.hierarchy, r.host, r.properties, r.operations, r.relationships, r.plugins,
             r.to_install, r.current, r.planned, r.deploy, r.least, r.most
         FROM unnest($2::text[], $3::text[], $4::jsonb[], $5::text[], $6::jsonb[], $7::jsonb[], $8::jsonb[], $9::jsonb[],
             $10::jsonb[], $11::int[], $12::int[], $13::int[], $14::int[], $15::int[])
@@ -336,6 +362,7 @@ pub(crate) async fn put_nodes(
                 &number(2),
                 &number(3),
                 &number(4),
+                &before,
             ],
         )
         .await

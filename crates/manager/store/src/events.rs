@@ -7,7 +7,7 @@ use uuid::Uuid;
 use crate::connection::Transaction;
 use crate::{Store, StoreError};
 
-/// A record whose execution is unknown is left out, one that is stored already too. While records are written, their execution stays.
+/// A record whose execution is unknown is left out. While records are written, their execution stays.
 const INSERT: &str = "
     INSERT INTO events (message_id, execution_id, tenant_name, type, reported_timestamp, event_type, logger, level, message,
         operation, node_name, node_instance_id, source_id, target_id, error_causes, manager_name, agent_name)
@@ -18,10 +18,15 @@ const INSERT: &str = "
         WITH ORDINALITY AS r (message_id, execution_id, type, reported, event_type, logger, level, message, operation,
             node_name, node_instance_id, source_id, target_id, error_causes, manager_name, agent_name, position)
     JOIN (SELECT id, tenant_name FROM executions WHERE id = ANY($2) FOR KEY SHARE) e ON e.id = r.execution_id
-    ORDER BY r.position
-    ON CONFLICT (message_id) DO NOTHING";
+    ORDER BY r.position";
+/// It looks for each record before it inserts it: who can try again does without it at first.
+const UNLESS_STORED: &str = "ON CONFLICT (message_id) DO NOTHING";
 
 pub(crate) async fn insert_events(transaction: &Transaction<'_>, records: &[EventRecord]) -> Result<u64, StoreError> {
+    insert(transaction, records, UNLESS_STORED).await
+}
+
+async fn insert(transaction: &Transaction<'_>, records: &[EventRecord], unless: &str) -> Result<u64, StoreError> {
     if records.is_empty() {
         return Ok(0);
     }
@@ -49,7 +54,7 @@ pub(crate) async fn insert_events(transaction: &Transaction<'_>, records: &[Even
     let causes: Vec<Option<&Value>> = records.iter().map(|record| record.error_causes.as_ref()).collect();
     transaction
         .execute(
-            INSERT,
+            &format!("{INSERT} {unless}"),
             &[
                 &ids,
                 &executions,
@@ -121,9 +126,16 @@ impl Store {
     /// # Errors
     /// When the database cannot be written.
     pub async fn events_insert(&self, records: &[EventRecord]) -> Result<u64, StoreError> {
+        match self.events_commit(records, "").await {
+            Err(StoreError::Conflict(_)) => self.events_commit(records, UNLESS_STORED).await,
+            outcome => outcome,
+        }
+    }
+
+    async fn events_commit(&self, records: &[EventRecord], unless: &str) -> Result<u64, StoreError> {
         let mut client = self.client().await?;
         let transaction = client.transaction().await.map_err(StoreError::reading)?;
-        let stored = insert_events(&transaction, records).await?;
+        let stored = insert(&transaction, records, unless).await?;
         transaction.commit().await.map_err(StoreError::writing)?;
         Ok(stored)
     }

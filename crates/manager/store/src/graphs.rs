@@ -7,7 +7,7 @@ use conclave_types::{EventRecord, ExecutionId, GraphId, OperationId, OperationSt
 use serde_json::Value;
 use uuid::Uuid;
 
-use crate::connection::Transaction;
+use crate::connection::{BATCH, Transaction};
 use crate::events::insert_events;
 use crate::journal::{ClaimedExecution, fence};
 use crate::{Store, StoreError};
@@ -136,7 +136,7 @@ impl Store {
         claim: &ClaimedExecution,
         id: GraphId,
         name: &str,
-        tasks: &[StoredOperation],
+        tasks: impl IntoIterator<Item = Result<StoredOperation, StoreError>>,
         failure: Option<&str>,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
@@ -148,7 +148,14 @@ impl Store {
             .await
             .map_err(StoreError::writing)?;
         if inserted > 0 {
-            let all = insert_operations(&transaction, id, 0, tasks).await?;
+            let (mut tasks, mut all) = (tasks.into_iter(), 0);
+            for before in (0..).step_by(BATCH) {
+                let batch = tasks.by_ref().take(BATCH).collect::<Result<Vec<_>, _>>()?;
+                all += insert_operations(&transaction, id, before, &batch).await?;
+                if batch.len() < BATCH {
+                    break;
+                }
+            }
             count_operations(&transaction, claim, all).await?;
         }
         transaction.commit().await.map_err(StoreError::writing)
@@ -184,7 +191,7 @@ impl Store {
         fence(&transaction, claim).await?;
         // A new task may have begun already.
         if !progress.retries.is_empty() {
-            let count = "SELECT count(*)::int FROM operations WHERE tasks_graph_id = $1";
+            let count = "SELECT coalesce(max(position), 0) FROM operations WHERE tasks_graph_id = $1";
             let row = transaction
                 .query_one(count, &[&graph.0])
                 .await

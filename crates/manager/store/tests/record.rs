@@ -219,7 +219,10 @@ async fn a_deposed_owner_writes_nothing() {
     let graph = GraphId(Uuid::now_v7());
     for _repetition in 0..2 {
         let tasks = std::slice::from_ref(&task);
-        store.graph_create(&first, graph, "install", tasks, None).await.unwrap();
+        store
+            .graph_create(&first, graph, "install", tasks.iter().cloned().map(Ok), None)
+            .await
+            .unwrap();
     }
     assert_eq!(free_of("node1").await, []);
     assert_eq!(free_of("node2").await, [free(1, Some("node1"))]);

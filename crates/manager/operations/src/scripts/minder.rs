@@ -12,11 +12,12 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -26,7 +27,7 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Gid, Pid, Uid};
 use serde::{Deserialize, Serialize};
 
-use crate::reach::Reach;
+use crate::reach::{Reach, Rules};
 
 /// The name that the program is called by when it is to be a minder.
 pub(crate) const NAME: &str = "conclave-minder";
@@ -34,6 +35,8 @@ pub(crate) const NAME: &str = "conclave-minder";
 const SERVICES_LOG: &str = "services.log";
 /// At this size it becomes `services.log.1`.
 const LARGEST_LOG: u64 = 4 * 1024 * 1024;
+/// How long the next scripts of a deployment get the rules of the one before.
+const RULES_LAST: Duration = Duration::from_secs(1);
 
 /// What the manager asks for.
 #[derive(Debug, Serialize, Deserialize)]
@@ -100,6 +103,15 @@ pub(crate) fn main() -> i32 {
 struct Minder {
     manager: UnixStream,
     children: SignalFd,
+    last: Option<LastRules>,
+}
+
+struct LastRules {
+    rules: Rules,
+    made: Instant,
+    reach: Reach,
+    /// The inode of the deployment's folder: a later deployment of its name has another one.
+    home: u64,
 }
 
 /// How the manager parted from a script.
@@ -118,7 +130,11 @@ impl Minder {
         mask.thread_block()?;
         let children = SignalFd::with_flags(&mask, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
         let manager = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-        Ok(Self { manager, children })
+        Ok(Self {
+            manager,
+            children,
+            last: None,
+        })
     }
 
     fn serve(mut self) -> io::Result<()> {
@@ -130,7 +146,7 @@ impl Minder {
                 break;
             }
             let started = as_account(assignment.ids, || save(&assignment.script, &text))
-                .and_then(|()| start(&assignment))
+                .and_then(|()| start(&assignment, self.rules(&assignment)?))
                 .map_err(|error| error.to_string());
             let parted = match started {
                 Ok(script) => self.mind(script, &assignment),
@@ -146,6 +162,23 @@ impl Minder {
             }
         }
         Ok(())
+    }
+
+    fn rules(&mut self, assignment: &Assignment) -> io::Result<Option<&Rules>> {
+        let Some(reach) = &assignment.reach else {
+            return Ok(None);
+        };
+        let home = assignment.home.metadata()?.ino();
+        let fits = |last: &LastRules| last.made.elapsed() < RULES_LAST && last.home == home && last.reach == *reach;
+        if !self.last.as_ref().is_some_and(fits) {
+            self.last = Some(LastRules {
+                rules: reach.rules()?,
+                made: Instant::now(),
+                reach: reach.clone(),
+                home,
+            });
+        }
+        Ok(self.last.as_ref().map(|last| &last.rules))
     }
 
     /// Watches over a script until the operation has ended or the manager is gone.
@@ -308,9 +341,9 @@ impl Minder {
     }
 }
 
-fn start(assignment: &Assignment) -> io::Result<Pid> {
+fn start(assignment: &Assignment, rules: Option<&Rules>) -> io::Result<Pid> {
     if assignment.is_plain
-        && let Ok(script) = launch(Command::new(&assignment.script), assignment)
+        && let Ok(script) = launch(Command::new(&assignment.script), assignment, rules)
     {
         return Ok(script);
     }
@@ -318,10 +351,10 @@ fn start(assignment: &Assignment) -> io::Result<Pid> {
     let mut shell = Command::new("/bin/sh");
     // The signal that asks for the end goes to the whole group: the shell waits for what the script makes of it.
     shell.arg("-c").arg(format!("trap : TERM\n{}", assignment.command));
-    launch(shell, assignment)
+    launch(shell, assignment, rules)
 }
 
-fn launch(mut command: Command, assignment: &Assignment) -> io::Result<Pid> {
+fn launch(mut command: Command, assignment: &Assignment, rules: Option<&Rules>) -> io::Result<Pid> {
     command.current_dir(&assignment.directory).env_clear();
     command.envs(&assignment.environment);
     command.stdin(Stdio::null()).process_group(0);
@@ -335,12 +368,8 @@ fn launch(mut command: Command, assignment: &Assignment) -> io::Result<Pid> {
         }
         command.uid(user).gid(group);
     }
-    let child = match &assignment.reach {
-        Some(reach) => {
-            let mut reach = reach.clone();
-            reach.open.extend(assignment.script.parent().map(Path::to_owned));
-            reach.within(|| command.spawn())?
-        }
+    let child = match rules {
+        Some(rules) => rules.within(assignment.script.parent(), || command.spawn())?,
         None => command.spawn()?,
     };
     i32::try_from(child.id()).map(Pid::from_raw).map_err(io::Error::other)

@@ -359,9 +359,15 @@ impl Engine {
             subgraph.failure.get_or_insert(why);
         }
         // What belongs to it and has not begun never does.
-        let members: HashSet<OperationId> = self.members.get(&parent).into_iter().flatten().copied().collect();
-        self.ready.retain(|ready| !members.contains(ready));
-        self.delayed.retain(|(_, delayed)| !members.contains(delayed));
+        for member in self.members.get(&parent).into_iter().flatten() {
+            let due = self.operation(*member).map(|call| call.execute_after_ms);
+            let is_delayed = due.is_some_and(|at| self.delayed.remove(&(at, *member)));
+            // Of thousands of subgraphs that fail, few have anything ready.
+            let may_be_ready = |entry: &Entry| entry.missing == 0 && entry.task.state != OperationState::Failed;
+            if !is_delayed && !self.running.contains(member) && self.tasks.get(member).is_some_and(may_be_ready) {
+                self.ready.retain(|ready| ready != member);
+            }
+        }
     }
 
     /// What is left of a subgraph that is passed over will never run; what waits for it from outside goes on.
