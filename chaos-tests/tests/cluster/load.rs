@@ -1,6 +1,8 @@
 //! Large requests keep every core busy: nobody may take that for a dead node, and one that does die is noticed all the same.
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -19,6 +21,10 @@ const LONG: Duration = Duration::from_secs(600);
 struct Load {
     templates: usize,
     rounds: usize,
+    /// At once, in each round.
+    executions: usize,
+    /// Of an archive that is uploaded meanwhile.
+    mebibytes: u64,
 }
 
 fn blueprint(templates: usize) -> BTreeMap<&'static str, String> {
@@ -40,6 +46,37 @@ async fn get(client: &RestClient, path: &str) -> Result<Value, String> {
     }
 }
 
+async fn installed(client: &RestClient, blueprint: &str, number: usize) -> Result<(), String> {
+    let execution = install(client, blueprint, &format!("{blueprint}-{number}")).await?;
+    let ended = || async {
+        let execution = get(client, &format!("/api/v3.1/executions/{execution}")).await.ok()?;
+        (execution["status"] == "terminated").then_some(())
+    };
+    Ok(within(LONG, ended).await.ok_or("the install does not end")?)
+}
+
+/// A blueprint with a file of noise, which no packing and no chunk of another makes smaller.
+async fn upload_archive(client: RestClient, mebibytes: u64) -> Result<(), String> {
+    let pack = move || {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(folder.path().join("blueprint.yaml"), &blueprint(1)["blueprint.yaml"]).unwrap();
+        let mut noise = File::open("/dev/urandom").unwrap().take(mebibytes << 20);
+        std::io::copy(&mut noise, &mut File::create(folder.path().join("noise")).unwrap()).unwrap();
+        let mut tar = std::process::Command::new("tar");
+        tar.args(["-c", "blueprint.yaml", "noise"])
+            .current_dir(&folder)
+            .output()
+            .unwrap()
+            .stdout
+    };
+    let archive = conclave_runtime::compute(pack).await.unwrap();
+    let answer = client
+        .call("PUT", "/api/v3.1/blueprints/archive", archive.into(), LONG)
+        .await;
+    let answer = answer.map_err(|error| error.to_string())?;
+    (answer.status == 201).then_some(()).ok_or(answer.body.to_string())
+}
+
 /// Uploads, installs and lists, round by round.
 async fn use_it(client: RestClient, node: u8, load: Load) -> Result<(), String> {
     for round in 0..load.rounds {
@@ -54,12 +91,8 @@ async fn use_it(client: RestClient, node: u8, load: Load) -> Result<(), String> 
         within(LONG, there).await.ok_or("the blueprint is not there")?;
         let small = format!("small{node}-{round}");
         upload(&client, &small, &blueprint(20)).await?;
-        let execution = install(&client, &small, &small).await?;
-        let ended = || async {
-            let execution = get(&client, &format!("/api/v3.1/executions/{execution}")).await.ok()?;
-            (execution["status"] == "terminated").then_some(())
-        };
-        within(LONG, ended).await.ok_or("the install does not end")?;
+        let installs = (0..load.executions).map(|number| installed(&client, &small, number));
+        futures::future::try_join_all(installs).await?;
         for list in [
             "nodes",
             "node-instances",
@@ -78,6 +111,7 @@ fn keep_busy(test: &TestCluster, tasks: &Tasks, load: Load) -> Vec<TaskHandle<Re
     let nodes = 1..=3;
     nodes
         .map(|node| tasks.spawn("user", use_it(test.client(node), node, load)))
+        .chain([tasks.spawn("user", upload_archive(test.client(1), load.mebibytes))])
         .collect()
 }
 
@@ -177,6 +211,8 @@ async fn a_busy_cluster_keeps_its_leader() {
     nobody_takes_work_for_death(Load {
         templates: 1000,
         rounds: 1,
+        executions: 3,
+        mebibytes: 4,
     })
     .await;
 }
@@ -187,6 +223,8 @@ async fn a_cluster_that_is_busy_for_minutes_keeps_its_leader() {
     nobody_takes_work_for_death(Load {
         templates: 10_000,
         rounds: 5,
+        executions: 67,
+        mebibytes: 1024,
     })
     .await;
 }

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use conclave_chaos_tests::{TestCluster, cached, call, program};
+use conclave_chaos_tests::{TestCluster, cached, call, program, wait_for};
 use serde_json::Value;
 
 const LONG: Duration = Duration::from_secs(120);
@@ -107,6 +107,11 @@ async fn the_database_is_brought_to_a_newer_postgresql() {
     for name in ["node3", "node2"] {
         conclave(1, &["cluster", "remove", name]);
     }
+    let is_alone = || async {
+        let status = test.client(1).get_status("/v1/cluster/status").await.ok()?;
+        (status["database"]["cohort"].as_array()?.len() == 1 && status["status"] == "healthy").then_some(())
+    };
+    wait_for("a cohort of one", LONG, is_alone).await;
     tenant(&test, 1, "POST", "alone").await.unwrap();
     test.stop(1).await;
     let version = conclave(1, &upgrade)["version"].to_string();

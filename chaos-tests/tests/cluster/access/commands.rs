@@ -45,7 +45,7 @@ fn arguments(help: &str, file: &str, token: &str) -> Vec<String> {
 }
 
 /// Holds them against the table of docs/security.md: what takes a node's configuration is refused to all but who runs the manager.
-pub fn are_for_operators(test: &TestCluster) {
+pub async fn are_for_operators(test: &TestCluster) {
     if !Uid::effective().is_root() {
         return;
     }
@@ -61,7 +61,7 @@ pub fn are_for_operators(test: &TestCluster) {
     test.conclave(1, &["cluster", "backup", &file]).unwrap();
     std::fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
     let token = test.conclave(1, &["cluster", "join-token", "create"]).unwrap();
-    let mut served = Vec::new();
+    let mut asked = Vec::new();
     for (words, help) in commands("") {
         let group = format!("`{}`", words.split(' ').next().unwrap());
         let row = table.lines().find(|row| row.starts_with('|') && row.contains(&group));
@@ -75,16 +75,26 @@ pub fn are_for_operators(test: &TestCluster) {
             command.arg("10").arg(&conclave).args(words.split(' '));
             command.args(arguments(&help, &file, token["token"].as_str().unwrap()));
             command.env("CONCLAVE_CONFIG", &config).current_dir("/");
-            let ended = command
-                .uid(account.uid.as_raw())
-                .gid(account.gid.as_raw())
-                .output()
-                .unwrap();
-            let said = String::from_utf8_lossy(&ended.stderr);
-            if ended.status.success() || !said.contains("ermission denied") {
-                served.push(format!("{words} as {name}: {}: {said}", ended.status));
-            }
+            command.uid(account.uid.as_raw()).gid(account.gid.as_raw());
+            asked.push((format!("{words} as {name}"), command));
         }
     }
-    assert!(served.is_empty(), "{}", served.concat());
+    // Some are for a node that does not run, and say that first.
+    asked.retain_mut(|(what, command)| refusal(what, command, &["already in use"]).contains("already in use"));
+    test.stop(1).await;
+    for (what, command) in &mut asked {
+        refusal(what, command, &["is restored on a new node"]);
+    }
+}
+
+/// What a command says that must fail for lack of rights, or with one of the `other` words.
+fn refusal(what: &str, command: &mut Command, other: &[&str]) -> String {
+    let ended = command.output().unwrap();
+    let said = String::from_utf8_lossy(&ended.stderr).into_owned();
+    let mut reasons = ["ermission denied", "not permitted"].iter().chain(other);
+    assert!(
+        !ended.status.success() && reasons.any(|words| said.contains(words)),
+        "{what}: {said}"
+    );
+    said
 }

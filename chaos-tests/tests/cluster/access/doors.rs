@@ -127,5 +127,5 @@ async fn no_port_and_no_command_serves_strangers() {
         assert!(is_closed, "{port}: {key:?}");
     }
 
-    super::commands::are_for_operators(&test);
+    super::commands::are_for_operators(&test).await;
 }
