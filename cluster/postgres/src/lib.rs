@@ -63,7 +63,7 @@ pub const DATABASE: &str = "conclave";
 /// Who may replicate: standbys, and base backups.
 pub const REPLICATION_USER: &str = "conclave_replication";
 
-/// The logins of the cluster itself. A removed node knows their passwords: nobody comes by them but the manager's account, on its machine.
+/// The logins of the cluster itself. A removed node knows their passwords: nobody comes by them but the accounts of manager and server, on their machine.
 const OWN_USERS: [&str; 3] = [SUPERUSER, USER, REPLICATION_USER];
 
 /// The password of [`REPLICATION_USER`].
@@ -159,7 +159,7 @@ impl Database {
             node_name: options.identity.name.clone(),
             data_dir: options.data_dir,
             bin_dir: options.bin_dir,
-            account: options.account,
+            account: options.account.clone(),
             segment_age: options.segment_age,
             password: superuser_password(&options.identity),
             replication_password: replication_password(&options.identity),
@@ -177,13 +177,15 @@ impl Database {
             password: password(&options.identity),
         });
         let clients = Clients::new();
+        let mut door = Door::new(&options.identity, OWN_USERS)?;
+        door.server_account = options.account.ids().map(|(user, _)| user);
         let network = Network {
             consensus: consensus.clone(),
             driver: driver.clone(),
             layout,
             connector: PeerConnector::new(&options.identity)?,
             tls: ServerTls::for_peers(&options.identity)?,
-            door: Door::new(&options.identity, OWN_USERS)?,
+            door,
             client_wait: options.client_wait,
             clients: clients.clone(),
         };

@@ -43,6 +43,8 @@ pub(crate) struct Door {
     own_users: Arc<[String]>,
     /// Whether clients on this machine get TLS. With it they say that they could bind their login, which a server behind TLS then demands.
     pub(crate) encrypts_nearby: bool,
+    /// The user id of this node's PostgreSQL, where it is not the manager's.
+    pub(crate) server_account: Option<u32>,
 }
 
 /// What a client says first.
@@ -79,12 +81,13 @@ impl Door {
             tls: ServerTls::for_database_clients(identity)?,
             own_users: own_users.into_iter().map(Into::into).collect(),
             encrypts_nearby: true,
+            server_account: None,
         })
     }
 
     /// Waits for a client's whole greeting. `None` when it is no client, does not begin, or is not let in, which it is told.
     pub(crate) async fn receive(&self, stream: TcpStream) -> Option<Greeted<TcpStream>> {
-        let origin = Origin::of(stream.peer_addr().ok()?, stream.local_addr().ok()?);
+        let origin = Origin::of(stream.peer_addr().ok()?, stream.local_addr().ok()?, self.server_account);
         let unknown =
             |error: &io::Error| tracing::warn!(%error, "a client of the database is refused: its account is not known");
         self.admit(stream, origin.inspect_err(unknown).ok()?).await

@@ -19,7 +19,7 @@ const ACCOUNT_AT: usize = 80;
 /// From near to far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// The manager's account, or root: they can read the cluster's keys.
+    /// Root, the manager's account, or the server's, under which backups are made: they can read the database's files.
     Operator,
     /// Another account of this machine, such as that of operations.
     ThisMachine,
@@ -27,14 +27,16 @@ pub(super) enum Origin {
 }
 
 impl Origin {
-    /// Of a connection that this process has accepted.
-    pub(super) fn of(from: SocketAddr, to: SocketAddr) -> io::Result<Self> {
+    /// Of a connection that this process has accepted. `server` is the account of PostgreSQL, where it has its own.
+    pub(super) fn of(from: SocketAddr, to: SocketAddr, server: Option<u32>) -> io::Result<Self> {
         // A machine that calls an address of its own does so from there.
         if !from.ip().to_canonical().is_loopback() && from.ip() != to.ip() {
             return Ok(Self::OtherMachine);
         }
         Ok(match account(from, to)? {
-            Some(account) if account.is_root() || account == Uid::effective() => Self::Operator,
+            Some(account) if account.is_root() || account == Uid::effective() || Some(account.as_raw()) == server => {
+                Self::Operator
+            }
             // A kernel that does not know our own end either tells nothing at all, and the manager has to get in.
             None if account(to, from)?.is_none() => Self::Operator,
             _ => Self::ThisMachine,
