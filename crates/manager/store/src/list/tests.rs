@@ -118,6 +118,7 @@ async fn no_list_reads_all_there_is() {
         }
     }
     assert!(dear.is_empty(), "{}", dear.join("\n"));
+    a_small_tenant_does_not_read_the_events_of_others(&store).await;
     far_pages_of_events_are_right_and_cheap(&store).await;
     who_reaches_the_end_is_told_the_true_total(&store).await;
 }
@@ -128,6 +129,19 @@ fn ten_from(offset: i64) -> ListQuery {
         offset,
         ..ListQuery::all(TenantScope::All)
     }
+}
+
+async fn a_small_tenant_does_not_read_the_events_of_others(store: &Store) {
+    let scope = TenantScope::Seen {
+        tenants: vec!["other".into()],
+        user: "ben".into(),
+    };
+    let query = ListQuery {
+        size: Some(10),
+        ..ListQuery::all(scope)
+    };
+    let (pages, plan) = cost(store, Resource::EVENTS, &query).await;
+    assert!(pages <= PAGES_MAX, "{plan}");
 }
 
 async fn far_pages_of_events_are_right_and_cheap(store: &Store) {

@@ -5,7 +5,7 @@ INSERT INTO tenants (name) VALUES ('other');
 INSERT INTO tenant_users (tenant_name, user_id, role) VALUES ('default_tenant', 7, 'user'), ('other', 8, 'user');
 
 INSERT INTO blueprints (tenant_name, id, created_by, created_at, plan, state, labels, visibility)
-SELECT CASE WHEN n % 10 = 0 THEN 'other' ELSE 'default_tenant' END, 'bp' || n, 7, now() - n * interval '1 minute', '{}', 'uploaded',
+SELECT CASE WHEN n % 10 = 5 THEN 'other' ELSE 'default_tenant' END, 'bp' || n, 7, now() - n * interval '1 minute', '{}', 'uploaded',
     jsonb_build_array(jsonb_build_object('key', 'number', 'value', n::text)),
     CASE WHEN n % 1000 = 1 THEN 'private' ELSE 'tenant' END
 FROM generate_series(1, 100000) n;
