@@ -6,10 +6,14 @@ client of Cloudify; each call on whichever node comes next.
 CLUSTER is as for `cloudify_finding.py`. There is a blueprint `garden` with an input `depth`, and no deployment.
 """
 
+import asyncio
 import json
 import sys
+import tempfile
 import time
+from pathlib import Path
 
+import requests
 from cloudify_nodes import Nodes, refused
 
 PARENT, ENVIRONMENT = "csys-obj-parent", {"csys-obj-type": "environment"}
@@ -107,6 +111,46 @@ def check_audit(admin):
     assert admin.next.auditlog.delete(before="2100-01-01").deleted == len(changes) + 1
 
 
+async def check_audit_stream(admin):
+    admin.next.sites.create("before")
+    async with admin.next.auditlog as log:
+        past, present = await log.stream(timeout=60, since="2001-01-01"), await log.stream(timeout=60, creator_name="admin")
+
+        async def following(stream):
+            record = json.loads(await stream.content.readuntil(b"\n\n"))
+            return record["operation"], record["ref_identifier"].get("id")
+
+        while await following(past) != ("create", "before"):
+            pass
+        admin.next.sites.delete("before")
+        assert await following(past) == await following(present) == ("delete", "before")
+        assert (await log.stream(since="spring")).status == 400
+
+
+def check_drafts(admin, folder):
+    draft, icon = folder / "blueprint.yaml", folder / "icon.png"
+    head = "tosca_definitions_version: cloudify_dsl_1_3\nimports: [cloudify/types/types.yaml]\n"
+    draft.write_text(head + "node_templates: {bed: {type: cloudify.nodes.Root}}")
+    admin.next.blueprints.validate(str(draft), "draft")
+    refused(404, "not_found_error", lambda: admin.next.blueprints.get("draft"))
+    draft.write_text(head + "node_templates: {bed: {type: Weed}}")
+    assert "Weed" in str(refused(400, "invalid_blueprint_error", lambda: admin.next.blueprints.validate(str(draft), "draft")))
+
+    client = admin.next
+    api = client.blueprints.api
+
+    def shown():
+        address = f"https://{api.host}:{api.port}/resources/blueprints/default_tenant/garden/icon.png"
+        return requests.get(address, headers=api.headers, verify=api.cert, timeout=30)
+
+    refused(400, "bad_parameters_error", lambda: client.blueprints.upload_icon("garden", str(draft)))
+    icon.write_bytes(b"\x89PNG\r\n\x1a\nrose")
+    client.blueprints.upload_icon("garden", str(icon))
+    assert shown().content == icon.read_bytes()
+    client.blueprints.remove_icon("garden")
+    assert shown().status_code == 404
+
+
 def main():
     cluster = json.loads(sys.argv[1])
     admin = Nodes(cluster, username=cluster["username"], password=cluster["password"])
@@ -115,6 +159,9 @@ def main():
     check_events(admin)
     check_upkeep(admin)
     check_audit(admin)
+    asyncio.run(check_audit_stream(admin))
+    with tempfile.TemporaryDirectory() as folder:
+        check_drafts(admin, Path(folder))
     admin.next.deployment_groups.delete("beds", delete_deployments=True)
     admin.next.deployments.delete("park", recursive=True)
 

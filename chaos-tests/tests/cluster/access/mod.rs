@@ -104,7 +104,13 @@ async fn routes_ask_for_roles(page: &Page, people: &[Person], differences: &mut 
             } else {
                 "nothing"
             };
-            let path = format!("/api/v3.1{}", filled(&route.path, id));
+            // A stream would never end.
+            let query = if route.path.ends_with("/stream") {
+                "?nothing=true"
+            } else {
+                ""
+            };
+            let path = format!("/api/v3.1{}{query}", filled(&route.path, id));
             let body = match route.path.as_str() {
                 "/tenants/users" => json!({"tenant_name": tenant, "username": "nobody"}),
                 "/tenants/user-groups" => json!({"tenant_name": tenant, "group_name": "nobody"}),
@@ -219,6 +225,7 @@ fn harmless(route: &Route) -> Option<Value> {
         (
             "PATCH",
             "/blueprints/{id}"
+            | "/blueprints/{id}/icon"
             | "/deployments/{id}"
             | "/secrets/{key}"
             | "/secrets-providers/{name}"
@@ -244,6 +251,7 @@ fn harmless(route: &Route) -> Option<Value> {
         (
             "PUT",
             "/blueprints/{id}"
+            | "/blueprints/{id}/validate"
             | "/deployments/{id}"
             | "/secrets/{key}"
             | "/deployment-groups/{id}"

@@ -3,6 +3,7 @@
 
 mod finding;
 mod gardens;
+mod ldap;
 mod secrets;
 
 use conclave_chaos_tests::{Cfy, TestCluster};
@@ -14,4 +15,5 @@ async fn resources_are_the_same_on_every_node() {
     finding::check(&test, &users);
     gardens::check(&test, &users);
     secrets::check(&test, &users).await;
+    ldap::check(&test, &users).await;
 }

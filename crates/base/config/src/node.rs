@@ -157,7 +157,7 @@ impl Default for Accounts {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Election {
-    /// Heartbeat 50 ms, election 150–300 ms.
+    /// Heartbeat 75 ms, election 150–300 ms.
     #[default]
     Lan,
     /// Heartbeat 100 ms, election 300–600 ms: for busy machines and slow disks.

@@ -37,4 +37,4 @@ pub use member_keys::{FIRST_GENERATION, Generation, Generations, MemberKeys};
 pub use probe::{ProbeClient, ProbeTls};
 pub use seal::SealKey;
 pub use server::{AcceptedStream, accept_peers, bind, serve};
-pub use tls::{ServerTls, install_crypto_provider, user_client};
+pub use tls::{ServerTls, install_crypto_provider, outside_client, user_client};

@@ -143,7 +143,10 @@ fn add_system_roots(roots: &mut RootCertStore) {
 }
 
 /// A client of servers that are not the cluster's: it trusts the authorities in `bundle` (PEM), or those of the system.
-pub(crate) fn outside_client(bundle: Option<&[u8]>) -> Result<ClientConfig, NetError> {
+///
+/// # Errors
+/// When the bundle holds no certificate.
+pub fn outside_client(bundle: Option<&[u8]>) -> Result<ClientConfig, NetError> {
     let mut roots = RootCertStore::empty();
     match bundle {
         Some(pem) => {

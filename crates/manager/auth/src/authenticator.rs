@@ -15,7 +15,7 @@ use crate::password::{hash_password, new_secret, secret_hash, verify_password};
 use crate::recent::Recent;
 use crate::source::source;
 use crate::together::Together;
-use crate::{AuthError, Principal};
+use crate::{AuthError, Ldap, LdapError, Principal};
 
 /// The client sends its password with every request; a check takes tens of milliseconds, so a good one is remembered.
 const REMEMBERED_FOR: Duration = Duration::from_secs(120);
@@ -33,13 +33,14 @@ static NOBODY: LazyLock<String> = LazyLock::new(|| hash_password(&new_secret(32)
 #[derive(Clone)]
 pub struct Authenticator {
     store: Store,
+    ldap: Option<Ldap>,
     checks: Arc<Semaphore>,
     passwords: Arc<Recent>,
     tokens_used: Arc<Recent>,
     users: Arc<Together<Option<UserRow>>>,
     tokens: Arc<Together<Option<TokenRow>>>,
     executions: Arc<Together<Option<(UserRow, ExecutionId, String)>>>,
-    guesses: Arc<Together<bool>>,
+    guesses: Arc<Together<Verdict>>,
     proxies: Arc<[IpAddr]>,
     tasks: Tasks,
 }
@@ -50,6 +51,7 @@ impl Authenticator {
     pub fn new(store: Store, tasks: &Tasks, proxies: Vec<IpAddr>) -> Self {
         let patience = store.patience();
         Self {
+            ldap: None,
             store,
             checks: Arc::new(Semaphore::new(CHECKS_AT_ONCE)),
             passwords: Arc::new(Recent::new(REMEMBERED_FOR)),
@@ -60,6 +62,15 @@ impl Authenticator {
             guesses: Arc::new(Together::new(patience)),
             proxies: proxies.into(),
             tasks: tasks.clone(),
+        }
+    }
+
+    /// Has it ask LDAP about users that have no password here.
+    #[must_use]
+    pub fn with_ldap(self, ldap: Ldap) -> Self {
+        Self {
+            ldap: Some(ldap),
+            ..self
         }
     }
 
@@ -109,15 +120,18 @@ impl Authenticator {
             AuthError::Unauthorized("Authentication failed for this user: wrong credentials or locked account");
         let (store, wanted) = (self.store.clone(), username.to_owned());
         let find = move || async move { store.user_find(&wanted).await };
-        let user = self.users.ask(username, find).await?;
-        let guess = Guess::new(user.as_ref(), password, from);
+        let mut user = self.users.ask(username, find).await?;
+        let guess = Guess::new(user.as_ref(), username, password, from);
         if !guess.is_known(&self.passwords) {
             let this = self.clone();
             // A client that logs in several times at once makes one guess.
             let key = format!("{from} {username} {}", guess.key);
             let check = move || async move { this.check(guess).await };
-            if !self.guesses.ask(&key, check).await? {
-                return Err(WRONG);
+            match self.guesses.ask(&key, check).await? {
+                Verdict::Right => {}
+                Verdict::VouchedFor(id) => user = self.store.user_find(username).await?.filter(|user| user.id == id),
+                Verdict::Wrong => return Err(WRONG),
+                Verdict::Undecided => return Err(AuthError::Undecided),
             }
         }
         let user = active(user.ok_or(WRONG)?)?;
@@ -126,9 +140,9 @@ impl Authenticator {
 
     /// Whether a guess is right. It is counted before it is looked at, so that many at once are not more than a few. One that does not
     /// count takes the same time, and so tells nobody whether there is such a user.
-    async fn check(&self, guess: Guess) -> Result<bool, StoreError> {
+    async fn check(&self, guess: Guess) -> Result<Verdict, StoreError> {
         if guess.is_known(&self.passwords) {
-            return Ok(true);
+            return Ok(Verdict::Right);
         }
         let counted = match &guess.user {
             Some((id, _)) => {
@@ -137,18 +151,47 @@ impl Authenticator {
             }
             None => false,
         };
-        let user = guess.user.filter(|_| counted);
+        if !guess.is_local && (counted || guess.user.is_none()) {
+            let verdict = self.ask_ldap(&guess).await?;
+            if verdict != Verdict::Wrong {
+                return Ok(verdict);
+            }
+        }
+        let user = guess.user.filter(|_| counted && guess.is_local);
         let stored = user.as_ref().map(|(_, hash)| hash.clone());
         let permit = self.checks.acquire().await;
         let verify = move || verify_password(&guess.password, stored.as_ref().unwrap_or(&NOBODY));
         let fits = permit.is_ok() && tokio::task::spawn_blocking(verify).await.unwrap_or(false);
         drop(permit);
         let Some((id, _)) = user.filter(|_| fits) else {
-            return Ok(false);
+            return Ok(Verdict::Wrong);
         };
         self.store.login_succeeded(id, guess.from).await?;
         self.passwords.insert(guess.key);
-        Ok(true)
+        Ok(Verdict::Right)
+    }
+
+    async fn ask_ldap(&self, guess: &Guess) -> Result<Verdict, StoreError> {
+        let Some(ldap) = &self.ldap else {
+            return Ok(Verdict::Wrong);
+        };
+        match ldap.log_in(&guess.username, &guess.password).await {
+            Ok(None) => Ok(Verdict::Wrong),
+            Ok(Some(id)) => {
+                self.store.login_succeeded(id, guess.from).await?;
+                self.passwords.insert(guess.key.clone());
+                Ok(Verdict::VouchedFor(id))
+            }
+            Err(LdapError::Store(error)) => Err(error),
+            Err(error) => {
+                tracing::warn!(%error, username = guess.username, "a login is not decided");
+                // A server that is down locks nobody out.
+                if let Some((id, _)) = guess.user {
+                    self.store.login_undecided(id, guess.from).await?;
+                }
+                Ok(Verdict::Undecided)
+            }
+        }
     }
 
     /// Beside the request, which neither waits for it nor fails with it.
@@ -165,10 +208,22 @@ impl Authenticator {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Right,
+    /// By LDAP: the user of this row id may be new, or have other groups now.
+    VouchedFor(i32),
+    Wrong,
+    Undecided,
+}
+
 /// A password that somebody shows.
 struct Guess {
     /// Row id and stored hash of the user, if there is one.
     user: Option<(i32, String)>,
+    /// Whether there is one with a password here. LDAP is never asked about those.
+    is_local: bool,
+    username: String,
     password: String,
     from: IpAddr,
     /// Whether wrong ones came from there lately.
@@ -178,11 +233,13 @@ struct Guess {
 }
 
 impl Guess {
-    fn new(user: Option<&UserRow>, password: &str, from: IpAddr) -> Self {
+    fn new(user: Option<&UserRow>, username: &str, password: &str, from: IpAddr) -> Self {
         let stored = user.map_or("", |user| &user.password_hash);
         let id = user.map(|user| user.id);
         Self {
             user: user.map(|user| (user.id, user.password_hash.clone())),
+            is_local: user.is_some_and(|user| !Ldap::has_password_of(user)),
+            username: username.to_owned(),
             password: password.to_owned(),
             from,
             doubted: user.is_some_and(|user| user.doubted_from.contains(&from)),

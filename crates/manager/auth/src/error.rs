@@ -9,6 +9,9 @@ pub enum AuthError {
     /// 403: known, and not allowed.
     #[error("{0}")]
     Forbidden(String),
+    /// 503: the password is neither right nor wrong. Strangers read this, so the cause is in the log.
+    #[error("the LDAP server cannot be asked about this password now: try again, or see the manager's log")]
+    Undecided,
     /// The record could not be asked.
     #[error(transparent)]
     Store(#[from] conclave_store::StoreError),

@@ -6,6 +6,7 @@
 mod authenticator;
 mod credentials;
 mod error;
+mod ldap;
 mod password;
 mod permissions;
 mod principal;
@@ -16,6 +17,7 @@ mod token;
 
 pub use authenticator::Authenticator;
 pub use error::AuthError;
+pub use ldap::{Ldap, LdapError, LdapSettings};
 pub use password::{hash_password, new_secret, secret_hash};
 pub use permissions::{PERMISSIONS, ROLES, Role};
 pub use principal::Principal;

@@ -61,6 +61,7 @@ impl FileServerError {
             Self::NotFound(_) | Self::IsFolder(_) | Self::Files(FileSyncError::NotFound(_)) => NOT_FOUND,
             Self::ReadOnly(_) | Self::Auth(AuthError::Forbidden(_)) => (StatusCode::FORBIDDEN, "forbidden_error"),
             Self::Auth(AuthError::Unauthorized(_)) => (StatusCode::UNAUTHORIZED, "unauthorized_error"),
+            Self::Auth(AuthError::Undecided) => UNAVAILABLE,
             Self::Auth(AuthError::Store(error)) | Self::Store(error) => match error {
                 StoreError::NotFound(_) => NOT_FOUND,
                 StoreError::Unavailable(_) | StoreError::UnknownOutcome => UNAVAILABLE,

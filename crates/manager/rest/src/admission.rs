@@ -10,7 +10,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::error::ApiError;
 
 /// Routes whose cost grows with a blueprint or an archive.
-const HEAVY: [(Method, &str); 10] = [
+const HEAVY: [(Method, &str); 11] = [
+    (Method::PUT, "/blueprints/{id}/validate"),
     (Method::PUT, "/blueprints/{id}"),
     (Method::PUT, "/deployments/{id}"),
     (Method::PUT, "/deployment-groups/{id}"),

@@ -170,6 +170,7 @@ impl From<AuthError> for ApiError {
         match error {
             AuthError::Unauthorized(_) => Self::new(StatusCode::UNAUTHORIZED, "unauthorized_error", message),
             AuthError::Forbidden(_) => Self::new(StatusCode::FORBIDDEN, "forbidden_error", message),
+            AuthError::Undecided => Self::unavailable(message),
             AuthError::Store(error) => error.into(),
         }
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use conclave_auth::Authenticator;
+use conclave_auth::{Authenticator, Ldap};
 use conclave_config::Workflows;
 use conclave_executor::{Executor, LogOutlet};
 use conclave_filesync::FileSync;
@@ -118,6 +118,8 @@ pub struct RestState {
     pub store: Store,
     /// Who is who.
     pub authenticator: Authenticator,
+    /// Who else knows users.
+    pub ldap: Ldap,
     /// Whose turn it is.
     pub admission: crate::Admission,
     /// Seals and opens secrets.
@@ -138,6 +140,8 @@ pub struct RestState {
     pub work_dir: std::path::PathBuf,
     /// Whether `GET /status` is 400 on all nodes but the leader (the 4.x contract).
     pub active_only: bool,
+    /// Ends the answers that would not end by themselves.
+    pub shutdown: conclave_runtime::Shutdown,
 }
 
 /// An object of the API.

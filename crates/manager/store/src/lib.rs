@@ -22,6 +22,7 @@ mod execution_groups;
 mod executions;
 mod filters;
 mod graphs;
+mod identity_providers;
 mod journal;
 mod json_text;
 mod list;
@@ -51,7 +52,7 @@ mod user_groups;
 mod users;
 
 pub use access::{Own, TenantScope, Visibility};
-pub use audit::AuditRecord;
+pub use audit::{AuditCursor, AuditRecord};
 pub use blueprints::{BlueprintChange, NewBlueprint, StoredBlueprint};
 pub use dependencies::NewDependency;
 pub use deployment_groups::{GroupChange, GroupMember, GroupMembers};

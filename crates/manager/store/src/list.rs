@@ -326,7 +326,7 @@ impl Store {
 }
 
 /// A value that the column's type cannot read is the client's mistake.
-fn bad_value(error: tokio_postgres::Error) -> StoreError {
+pub(crate) fn bad_value(error: tokio_postgres::Error) -> StoreError {
     match error.as_db_error() {
         Some(db) if db.code().code().starts_with("22") => StoreError::BadQuery(db.message().to_owned()),
         _ => StoreError::reading(error),

@@ -21,6 +21,16 @@ impl Store {
         Ok(counted.map_err(StoreError::writing)? > 0)
     }
 
+    /// Gives an attempt back whose password could not be looked at.
+    ///
+    /// # Errors
+    /// When the database cannot be written.
+    pub async fn login_undecided(&self, user: i32, from: IpAddr) -> Result<(), StoreError> {
+        let sql = "UPDATE login_attempts SET attempts_left = attempts_left + 1 WHERE user_id = $1 AND source = $2";
+        let given = self.client().await?.execute(sql, &[&user, &from]).await;
+        given.map(drop).map_err(StoreError::writing)
+    }
+
     /// Notes a good login.
     ///
     /// # Errors

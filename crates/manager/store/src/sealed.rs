@@ -13,11 +13,18 @@ pub enum SealedKind {
     ProviderOptions,
     /// How a provider is reached.
     ProviderConnection,
+    /// How an identity provider is asked.
+    IdentityProvider,
 }
 
 impl SealedKind {
     /// All there are.
-    pub const ALL: [Self; 3] = [Self::Value, Self::ProviderOptions, Self::ProviderConnection];
+    pub const ALL: [Self; 4] = [
+        Self::Value,
+        Self::ProviderOptions,
+        Self::ProviderConnection,
+        Self::IdentityProvider,
+    ];
 
     /// Table, column, and the column that names the row within its tenant.
     fn columns(self) -> (&'static str, &'static str, &'static str) {
@@ -25,6 +32,7 @@ impl SealedKind {
             Self::Value => ("secrets", "value", "key"),
             Self::ProviderOptions => ("secrets", "provider_options", "key"),
             Self::ProviderConnection => ("secrets_providers", "connection", "name"),
+            Self::IdentityProvider => ("identity_providers", "settings", "name"),
         }
     }
 }

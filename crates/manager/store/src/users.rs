@@ -12,7 +12,7 @@ pub struct UserRow {
     pub id: i32,
     /// As it was created.
     pub username: String,
-    /// PHC string.
+    /// PHC string, or the name of the identity provider that knows the password.
     pub password_hash: String,
     /// System roles: its own, and those of its groups.
     pub roles: Vec<String>,

@@ -23,7 +23,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use conclave_auth::Authenticator;
+use conclave_auth::{Authenticator, Ldap};
 use conclave_catalog::NodePorts;
 use conclave_config::{Election, NodeConfig, StatusContract};
 use conclave_consensus::{AdminClient, Consensus, Profile, StartOptions, identity_dir};
@@ -354,7 +354,9 @@ async fn start_node(
         },
         services,
     );
-    let authenticator = Authenticator::new(store.clone(), services, config.trusted_proxies.clone());
+    let ldap = Ldap::new(store.clone(), secrets.clone());
+    let authenticator =
+        Authenticator::new(store.clone(), services, config.trusted_proxies.clone()).with_ldap(ldap.clone());
     let file_server = conclave_fileserver::router(FileServer {
         files: files.clone(),
         store: store.clone(),
@@ -363,6 +365,7 @@ async fn start_node(
     });
     let rest = conclave_rest::router(RestState {
         authenticator,
+        ldap,
         admission: conclave_rest::Admission::default(),
         store: store.clone(),
         secrets,
@@ -380,6 +383,7 @@ async fn start_node(
         workflows: config.workflows.clone(),
         work_dir,
         active_only: config.status_contract == StatusContract::ActiveOnly,
+        shutdown: services.shutdown(),
     })
     .merge(file_server);
     let rest = requests.count(rest);

@@ -1,12 +1,19 @@
 //! The list of who has changed what.
 
+use std::convert::Infallible;
+use std::time::Duration;
+
 use axum::Json;
+use axum::body::Body;
 use axum::extract::{RawQuery, State};
-use axum::http::StatusCode;
-use conclave_store::{ListQuery, Resource, TenantScope};
+use axum::http::request::Parts;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use conclave_store::{AuditCursor, ListQuery, Resource, TenantScope};
 use serde_json::json;
 
 use crate::error::ApiError;
+use crate::guard::Caller;
 use crate::list::{envelope, pairs};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
@@ -14,10 +21,13 @@ use crate::table::Routes;
 /// As many come at once if nothing is said, and at most.
 const SIZE: i64 = 100;
 const SIZE_MAX: i64 = 100_000;
+/// How often a stream looks for new records.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/audit", "audit_log_view", list)
+        .get("/audit/stream", "audit_log_view", stream)
         .delete("/audit", "audit_log_truncate", truncate)
 }
 
@@ -83,4 +93,41 @@ async fn truncate(State(state): State<RestState>, RawQuery(query): RawQuery) -> 
     Ok(Json(
         json!({"deleted": state.store.audit_truncate(&asked.query).await?}),
     ))
+}
+
+/// Records as they come, with an empty line after each, until the node stops or the caller may see them no more.
+async fn stream(State(state): State<RestState>, request: Parts) -> Result<Response, ApiError> {
+    let (mut since, mut creator, mut execution) = (None, None, None);
+    for (name, value) in pairs(request.uri.query()) {
+        match name.as_str() {
+            "since" => since = Some(value),
+            "creator_name" => creator = Some(value),
+            "execution_id" => execution = Some(value),
+            _ => return Err(ApiError::bad(format!("this manager does not support {name} here"))),
+        }
+    }
+    let mut cursor = state.store.audit_cursor(since.as_deref()).await?;
+    (cursor.creator, cursor.execution) = (creator, execution);
+    let texts = futures::stream::unfold((state, request, cursor), |(state, request, mut cursor)| async move {
+        let text = state.shutdown.run_until(next(&state, &request, &mut cursor)).await??;
+        Some((Ok::<_, Infallible>(text), (state, request, cursor)))
+    });
+    Ok(([(header::CONTENT_TYPE, "text/event-stream")], Body::from_stream(texts)).into_response())
+}
+
+async fn next(state: &RestState, request: &Parts, cursor: &mut AuditCursor) -> Option<String> {
+    loop {
+        let look = async {
+            Caller::admit(request, state, "audit_log_view".into()).await?;
+            Ok::<_, ApiError>(state.store.audit_next(cursor).await?)
+        };
+        match look.await {
+            Ok(records) if !records.is_empty() => return Some(records.join("\n\n") + "\n\n"),
+            Err(error) if !error.is_passing() => {
+                tracing::info!(%error, "a stream of the audit log ends");
+                return None;
+            }
+            _ => tokio::time::sleep(LOOK_EVERY).await,
+        }
+    }
 }

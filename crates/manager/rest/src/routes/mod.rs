@@ -2,6 +2,7 @@
 
 mod agents;
 mod audit;
+mod blueprint_upload;
 mod blueprints;
 mod cluster;
 mod config;
@@ -55,6 +56,7 @@ pub(crate) fn api() -> Routes {
     Routes::default()
         .merge(agents::routes())
         .merge(audit::routes())
+        .merge(blueprint_upload::routes())
         .merge(blueprints::routes())
         .merge(deployments::routes())
         .merge(executions::routes())

@@ -1,6 +1,7 @@
 //! Users, groups of users, and tenants with their members (docs/reference/rest-api.md#roles).
 
 mod groups;
+mod ldap;
 mod tenants;
 mod users;
 
@@ -18,6 +19,10 @@ const IN_NAMED: &str = "in the tenant that the request names";
 pub(super) fn routes() -> Routes {
     let (add, update, remove) = (tenants::member_add, tenants::member_update, tenants::member_remove);
     Routes::default()
+        .get("/idp", "identity_provider_get", ldap::providers)
+        .get("/ldap", "ldap_status_get", ldap::status)
+        .post("/ldap", "ldap_set", ldap::enable)
+        .delete("/ldap", "ldap_set", ldap::disable)
         .get("/user", "user_get_self", users::me)
         .get("/users", "user_list", users::list)
         .put("/users", "user_create", users::create)

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
-use conclave_auth::hash_password;
+use conclave_auth::{Ldap, hash_password};
 use conclave_store::{Resource, StoreError, TenantScope, UserChange, UserRow};
 
 use super::{check_lettered_id, check_role, named};
@@ -80,6 +80,11 @@ pub(super) async fn update(
     body.only(&["password", "role", "show_getting_started"])?;
     let user = find(&state, &name).await?;
     let change = match (password, role, body.flag("show_getting_started")?) {
+        (Some(_), ..) if Ldap::has_password_of(&user) => {
+            return Err(ApiError::illegal(format!(
+                "the password of `{name}` is the LDAP server's: change it there"
+            )));
+        }
         (Some(password), None, None) => UserChange::Password(hashed(password).await?),
         (None, Some(role), None) => {
             check_role(role, "system_role")?;

@@ -1,0 +1,192 @@
+//! Users of Debian's slapd.
+
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::{Child, Command};
+
+use conclave_chaos_tests::{Cfy, TestCluster, call};
+use conclave_localcluster::{Admin, RestClient};
+use conclave_testkit::{free_port, wait_until};
+use serde_json::{Value, json};
+
+const CONFIG: &str = "include /etc/ldap/schema/core.schema
+include /etc/ldap/schema/cosine.schema
+allow bind_anon_dn
+TLSCertificateFile server.pem
+TLSCertificateKeyFile server.key
+database ldif
+suffix dc=example,dc=org
+directory entries
+access to * by users read by anonymous auth
+";
+
+struct Slapd(Child);
+
+impl Slapd {
+    /// With a group `gardeners` of one member, which is a member of `staff`.
+    fn start(folder: &Path, [plain, tls]: [u16; 2], gardener: &str) -> Self {
+        let base = "dc=example,dc=org";
+        let user = |name| {
+            format!(
+                "dn: uid={name},{base}\nobjectClass: account\nobjectClass: simpleSecurityObject\nuid: {name}\nuserPassword: of-{name}\n"
+            )
+        };
+        let group = |name, member| {
+            format!("dn: cn={name},{base}\nobjectClass: groupOfNames\ncn: {name}\nmember: {member},{base}\n")
+        };
+        let mut entries = vec![format!("dn: {base}\nobjectClass: domain\ndc: example\n")];
+        entries.extend(["lin", "max", "admin", "searcher"].map(user));
+        entries.extend([
+            group("gardeners", format!("uid={gardener}")),
+            group("staff", "cn=gardeners".into()),
+        ]);
+        std::fs::write(folder.join("entries.ldif"), entries.join("\n")).unwrap();
+        std::fs::write(folder.join("slapd.conf"), CONFIG).unwrap();
+        run(
+            folder,
+            "rm -rf entries && mkdir entries && /usr/sbin/slapadd -f slapd.conf -l entries.ldif",
+        );
+        let addresses = format!("ldap://127.0.0.1:{plain} ldaps://127.0.0.1:{tls}");
+        let mut command = Command::new("/usr/sbin/slapd");
+        command
+            .args(["-d", "0", "-f", "slapd.conf", "-h", &addresses])
+            .current_dir(folder);
+        let slapd = Self(command.spawn().unwrap());
+        wait_until("slapd listens", || TcpStream::connect(("127.0.0.1", tls)).is_ok());
+        slapd
+    }
+}
+
+impl Drop for Slapd {
+    fn drop(&mut self) {
+        self.0.kill().unwrap();
+        self.0.wait().unwrap();
+    }
+}
+
+fn run(folder: &Path, line: &str) {
+    let output = Command::new("sh")
+        .args(["-c", line])
+        .current_dir(folder)
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{line}: {output:?}");
+}
+
+fn client(test: &TestCluster, node: u8, username: &str, password: &str) -> RestClient {
+    let address = format!(
+        "https://{}:{}",
+        test.cluster.node(node).address,
+        test.cluster.rest_port()
+    );
+    let user = Admin {
+        username: username.into(),
+        password: password.into(),
+    };
+    RestClient::new(&address, &address, &test.cluster.ca_file(), &user).unwrap()
+}
+
+pub(crate) async fn check(test: &TestCluster, [one, two, _]: &[Cfy; 3]) {
+    let folder = tempfile::tempdir().unwrap();
+    let (folder, ports) = (folder.path(), [free_port(), free_port()]);
+    run(
+        folder,
+        "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=ldap -addext subjectAltName=IP:127.0.0.1 \
+        -addext basicConstraints=CA:FALSE -keyout server.key -out server.pem",
+    );
+    let slapd = Slapd::start(folder, ports, "lin");
+    let admin =
+        async |method, path: &str, body| call(&test.client(1), method, &format!("/api/v3.1/{path}"), body).await;
+    let status = async |node, name, password| {
+        client(test, node, name, password)
+            .get("/api/v3.1/sites")
+            .await
+            .unwrap()
+            .status
+    };
+    for (name, role) in [("gardeners", "viewer"), ("staff", "user")] {
+        let group = json!({"group_name": name, "ldap_group_dn": format!("CN={name}, dc=example, dc=org")});
+        admin("POST", "user-groups", group).await.unwrap();
+        let member = json!({"group_name": name, "tenant_name": "default_tenant", "role": role});
+        admin("PUT", "tenants/user-groups", member).await.unwrap();
+    }
+    assert_eq!(status(1, "lin", "of-lin").await, 401);
+
+    let server = format!("ldap://127.0.0.1:{}", ports[0]);
+    one.shows(&["ldap", "set", "-s", &server, "-d", "example.org"], &["successfully"]);
+    two.shows(&["ldap", "status"], &["enabled"]);
+    two.shows(&["idp", "get"], &["ldap"]);
+    for (name, password) in [
+        ("lin", ""),
+        ("lin", "of-max"),
+        ("l*", "of-lin"),
+        ("lin ", "of-lin"),
+        ("max", "of-max"),
+        ("admin", "of-admin"),
+    ] {
+        assert_eq!(status(2, name, password).await, 401, "{name}:{password}");
+    }
+    assert_eq!(status(2, "lin", "of-lin").await, 200);
+    let lin = client(test, 2, "lin", "of-lin");
+    assert!(
+        call(&lin, "PUT", "/api/v3.1/sites/shed", json!({}))
+            .await
+            .unwrap_err()
+            .contains("403")
+    );
+    let changed = call(&lin, "POST", "/api/v3.1/users/lin", json!({"password": "my-own"})).await;
+    assert!(changed.unwrap_err().contains("change it there"));
+
+    // Over TLS, with an account for searches, and with groups of groups.
+    let mut settings = json!({"ldap_server": format!("ldaps://127.0.0.1:{}", ports[1]), "ldap_domain": "example.org",
+        "ldap_username": "searcher", "ldap_password": "wrong", "ldap_nested_levels": "2"});
+    assert!(
+        admin("POST", "ldap", settings.clone())
+            .await
+            .unwrap_err()
+            .contains("certificate")
+    );
+    settings["ldap_ca_cert"] = std::fs::read_to_string(folder.join("server.pem")).unwrap().into();
+    assert!(
+        admin("POST", "ldap", settings.clone())
+            .await
+            .unwrap_err()
+            .contains("ldap_password")
+    );
+    settings["ldap_password"] = "of-searcher".into();
+    assert!(
+        !admin("POST", "ldap", settings)
+            .await
+            .unwrap()
+            .to_string()
+            .contains("of-searcher")
+    );
+    assert_eq!(status(3, "lin", "of-searcher").await, 401);
+    call(
+        &client(test, 3, "lin", "of-lin"),
+        "PUT",
+        "/api/v3.1/sites/shed",
+        json!({}),
+    )
+    .await
+    .unwrap();
+
+    // More often than would lock her out. Node 1 has not seen her password yet.
+    drop(slapd);
+    for _ in 0..6 {
+        assert_eq!(status(1, "lin", "of-lin").await, 503);
+    }
+    assert_eq!(
+        admin("GET", "users/lin", Value::Null).await.unwrap()["is_locked"],
+        false
+    );
+
+    let _slapd = Slapd::start(folder, ports, "max");
+    assert_eq!(
+        (status(1, "lin", "of-lin").await, status(1, "max", "of-max").await),
+        (401, 200)
+    );
+    assert_eq!(admin("GET", "users/lin", Value::Null).await.unwrap()["groups"], 0);
+    admin("DELETE", "ldap", Value::Null).await.unwrap();
+    assert_eq!(status(2, "max", "of-max").await, 401);
+}
