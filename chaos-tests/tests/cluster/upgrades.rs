@@ -104,6 +104,7 @@ async fn the_database_is_brought_to_a_newer_postgresql() {
     healthy(&test).await;
 
     conclave(1, &["cluster", "set-active", "node1"]);
+    // At once, while the database still counts on two of the three.
     for name in ["node3", "node2"] {
         conclave(1, &["cluster", "remove", name]);
     }

@@ -81,7 +81,7 @@ impl AdminClient {
     }
 
     /// Asks until `done`. Between two leaders nobody answers for a moment.
-    async fn wait(&self, done: impl Fn(&Inspection) -> bool) -> Result<Inspection, ConsensusError> {
+    pub(crate) async fn wait(&self, done: impl Fn(&Inspection) -> bool) -> Result<Inspection, ConsensusError> {
         let end = Instant::now() + MOVE_DEADLINE;
         loop {
             let last = match self.inspect().await {

@@ -36,6 +36,7 @@ mod peers;
 mod propose_lane;
 mod raft_service;
 mod recovery;
+mod removal;
 mod server;
 #[cfg(test)]
 mod simulation;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_catalog::{Command, NodeRecord, Refusal};
+use conclave_catalog::{NodeRecord, Refusal};
 use conclave_consensus::{AdminClient, Consensus, ConsensusError};
 use conclave_consul_api::{Feed, NodeStatus, collect};
 use conclave_executor::Resources;
@@ -52,7 +52,7 @@ fn failed(error: ConsensusError) -> ClusterError {
     let text = error.to_string();
     match error {
         ConsensusError::Refused(Refusal::UnknownNode(_)) => ClusterError::UnknownNode(text),
-        ConsensusError::Refused(_) => ClusterError::Refused(text),
+        ConsensusError::Refused(_) | ConsensusError::Setup(_) => ClusterError::Refused(text),
         _ => ClusterError::Unavailable(text),
     }
 }
@@ -142,8 +142,7 @@ impl ClusterView for RaftView {
     }
 
     async fn remove(&self, name: &str) -> Result<(), ClusterError> {
-        let removal = Command::RemoveNode(self.record(name)?.id);
-        self.consensus.propose(removal).await.map(drop).map_err(failed)
+        self.admin.remove(&self.record(name)?).await.map_err(failed)
     }
 
     async fn invite(&self) -> Result<Invitation, ClusterError> {

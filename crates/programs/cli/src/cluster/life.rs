@@ -99,7 +99,7 @@ pub(super) async fn leave(node: &Node) -> Result<()> {
         };
         admin.make_active(&successor).await?;
     }
-    admin.propose(Command::RemoveNode(own.id)).await?;
+    admin.remove(&own).await?;
     let text = format!(
         "{} has left the cluster and stops; wipe {} before it joins one again",
         own.name,
@@ -116,7 +116,7 @@ pub(super) async fn remove(node: &Node, name: &str) -> Result<()> {
     }
     let seen = admin.inspect().await?;
     let other = seen.node(name)?;
-    admin.propose(Command::RemoveNode(other.id)).await?;
+    admin.remove(other).await?;
     node.answer(
         &json!({"removed": name, "id": other.id}),
         &format!("{name} is no longer in the cluster; its certificate is refused"),
