@@ -1,6 +1,8 @@
 //! Upgrades of the program and of PostgreSQL. `deploy/test --extended` gets the other versions.
 
 use std::cell::Cell;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use conclave_chaos_tests::{TestCluster, cached, call, program, wait_for};
@@ -41,7 +43,16 @@ async fn healthy(test: &TestCluster) {
 async fn release_1_is_upgraded_node_by_node_while_clients_write() {
     let folder = tempfile::tempdir().unwrap();
     let installed = folder.path().join("conclave");
-    std::fs::copy(cached("release-1/conclave"), &installed).unwrap();
+    // Release 1 knows neither the key `operations` of local clusters, nor a token in the environment.
+    let starter = format!(
+        r#"#!/bin/sh
+for word; do case $word in *.yaml) sed -i '/^operations:/,+1d' "$word";; esac; done
+exec '{}' "$@" ${{CONCLAVE_JOIN_TOKEN:+--token "$CONCLAVE_JOIN_TOKEN"}}
+"#,
+        cached("release-1/conclave").display()
+    );
+    std::fs::write(&installed, starter).unwrap();
+    std::fs::set_permissions(&installed, Permissions::from_mode(0o755)).unwrap();
     let test = TestCluster::three_of(&installed).await;
     std::fs::remove_file(&installed).unwrap();
     std::fs::copy(program(), &installed).unwrap();
