@@ -91,7 +91,7 @@ pub struct NodeSection {
 pub struct Ports {
     /// REST over HTTPS.
     pub rest: u16,
-    /// Plain HTTP that only redirects to `rest`; absent: none.
+    /// Has no effect. It is read so that configurations of release 1 stay valid.
     pub redirect: Option<u16>,
     /// REST for agents and the file server.
     pub internal: u16,

@@ -339,6 +339,9 @@ async fn start_node(
         ServerTls::for_users_and_peers(&identity)?,
         consul_api.router(),
     );
+    if config.ports.redirect.is_some() {
+        tracing::warn!("ports.redirect has no effect: remove it from the configuration");
+    }
     let work_dir = config.data_dir.join("uploads");
     std::fs::create_dir_all(&work_dir).with_context(|| format!("create {}", work_dir.display()))?;
     folder::clear(&work_dir, services)?;
