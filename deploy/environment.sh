@@ -34,6 +34,14 @@ need_cargo() {
     command -v cargo >/dev/null 2>&1 || { say "cargo is missing: install Rust 1.95 or newer first"; exit 1; }
 }
 
+# The release build. The agent is linked statically, so that it runs on any Linux of this kind of machine.
+build_programs() {
+    say "building (the first time takes a quarter of an hour on two cores)"
+    local package=(--release --manifest-path "$repository/Cargo.toml" -p conclave-cli)
+    cargo build "${package[@]}" --bin conclave
+    cargo rustc "${package[@]}" --bin conclave-agent -- -C target-feature=+crt-static -C relocation-model=static -C strip=symbols
+}
+
 # A virtual environment below the cache, of $python if that is set: need_python NAME PACKAGE... A marker tells a whole one from one that was interrupted.
 need_python() {
     local dir="$cache/$1"

@@ -10,6 +10,7 @@ pub mod drill;
 pub mod frozen;
 pub mod hosts;
 pub mod ledger;
+pub mod machine;
 pub mod patroni;
 mod plugin;
 mod python;
@@ -33,7 +34,7 @@ use hosts::{FIRST_HOST, Hosts};
 pub use plugin::pack_plugin;
 pub use python::{cached, python_program, wagon};
 
-/// Where `cargo` has put the programs of this build: beside the test programs' folder.
+/// Where `cargo` has put the programs of this build: beside the test programs' folder. `CONCLAVE_PROGRAM` names another build's.
 ///
 /// # Panics
 /// When `conclave` has not been built.
@@ -44,7 +45,7 @@ pub fn program() -> PathBuf {
         .parent()
         .and_then(Path::parent)
         .expect("tests lie in target/<profile>/deps");
-    let program = folder.join("conclave");
+    let program = std::env::var_os("CONCLAVE_PROGRAM").map_or_else(|| folder.join("conclave"), PathBuf::from);
     assert!(
         program.exists(),
         "{} is not there: `cargo build --workspace --bins` first",
@@ -98,13 +99,14 @@ pub struct TestCluster {
     dir: tempfile::TempDir,
     disks: Vec<PathBuf>,
     /// Goes last.
-    _turn: TestTurn,
+    turn: TestTurn,
 }
 
 /// The right to run a cluster, which one test has at a time: two take as long as one after the other, and a busy machine makes
 /// them hold elections that no test expects.
+#[derive(Clone)]
 pub struct TestTurn {
-    _lock: std::fs::File,
+    _lock: std::sync::Arc<std::fs::File>,
 }
 
 impl TestTurn {
@@ -120,7 +122,7 @@ impl TestTurn {
             file
         });
         Self {
-            _lock: locking.await.expect("the lock's thread"),
+            _lock: locking.await.expect("the lock's thread").into(),
         }
     }
 }
@@ -191,6 +193,38 @@ impl TestCluster {
         .await
     }
 
+    /// So many nodes on the first of the machines.
+    ///
+    /// # Panics
+    /// When they do not come up.
+    pub async fn among(hosts: &Hosts, nodes: u8) -> Self {
+        Self::start(
+            &program(),
+            nodes,
+            FIRST_HOST,
+            &hosts.namespaces()[..nodes.into()],
+            None,
+            Map::new(),
+        )
+        .await
+    }
+
+    /// A second cluster, of one node, on one of the machines.
+    ///
+    /// # Panics
+    /// When it does not come up.
+    pub async fn another(&self, hosts: &Hosts, number: u8) -> Self {
+        let dir = open_folder();
+        let spec = Spec {
+            nodes: 1,
+            dir: dir.path().join("cluster"),
+            program: program(),
+            config: Map::new(),
+        };
+        let started = LocalCluster::up_in(&spec, hosts::address(number), &[hosts.namespace(number)], &Quiet).await;
+        Self::healthy(started, dir, Vec::new(), self.turn.clone()).await
+    }
+
     async fn start(
         program: &Path,
         nodes: u8,
@@ -245,7 +279,7 @@ impl TestCluster {
             cluster,
             dir,
             disks,
-            _turn: turn,
+            turn,
         };
         let deadline = Duration::from_secs(90);
         guard

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
 
 mod access;
+mod agents;
 mod aws;
 mod backup;
 mod bad_input;
@@ -39,6 +40,7 @@ mod rolling;
 mod schedules;
 mod slots;
 mod snapshots;
+mod spread;
 mod status;
 mod steering;
 mod updates;

@@ -115,6 +115,17 @@ async fn no_port_and_no_command_serves_strangers() {
             "peer" | "gossip" | "database" | "files" => is_refused(&stranger, 1, &host, port).await,
             "broker" => is_guest_refused(&member, &host, port).await,
             "database_proxy" => is_password_asked(&host, port).await,
+            "metrics" => {
+                status(
+                    &HttpsClient::for_outside(None, true).unwrap(),
+                    format!("http://{host}:{port}/query"),
+                )
+                .await
+                    == 401
+            }
+            "logs_probe" => std::io::read_to_string(std::net::TcpStream::connect((host.as_str(), port)).unwrap())
+                .unwrap()
+                .is_empty(),
             // It listens for this machine alone, which the node's address is here.
             "broker_distribution" => test
                 .cluster

@@ -8,6 +8,6 @@ mod node;
 
 pub use load::{ConfigError, DEFAULT_FILE, from_text, load};
 pub use node::{
-    Accounts, BackupSection, ConsulSection, DatabaseSection, Election, ExternalDatabaseSection, NodeConfig,
-    NodeSection, Operations, Ports, S3Section, StatusContract, Workflows,
+    Accounts, AgentsSection, BackupSection, ConsulSection, DatabaseSection, Election, ExternalDatabaseSection,
+    NodeConfig, NodeSection, Operations, Ports, Retention, S3Section, StatusContract, Workflows,
 };

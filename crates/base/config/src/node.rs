@@ -35,6 +35,12 @@ pub struct NodeConfig {
     /// What operations run in.
     #[serde(default)]
     pub operations: Operations,
+    /// How agents come to hosts.
+    #[serde(default)]
+    pub agents: AgentsSection,
+    /// How long what piles up is kept.
+    #[serde(default)]
+    pub retention: Retention,
     /// What `GET /status` answers on a node that does not lead.
     #[serde(default)]
     pub status_contract: StatusContract,
@@ -111,6 +117,10 @@ pub struct Ports {
     pub status: u16,
     /// File contents.
     pub files: u16,
+    /// Queries of metrics, on this machine alone.
+    pub metrics: u16,
+    /// Accepts connections from this machine while logs and events get through.
+    pub logs_probe: u16,
 }
 
 impl Default for Ports {
@@ -127,6 +137,8 @@ impl Default for Ports {
             gossip: 8301,
             status: 8500,
             files: 22000,
+            metrics: 8086,
+            logs_probe: 9999,
         }
     }
 }
@@ -139,6 +151,8 @@ pub struct Accounts {
     pub postgres: String,
     /// RabbitMQ's.
     pub rabbitmq: String,
+    /// InfluxDB's.
+    pub influxdb: String,
     /// What operations run under. The default one is made when it is missing.
     pub operations: String,
 }
@@ -148,6 +162,7 @@ impl Default for Accounts {
         Self {
             postgres: "postgres".into(),
             rabbitmq: "rabbitmq".into(),
+            influxdb: "influxdb".into(),
             operations: "conclave-operations".into(),
         }
     }
@@ -297,6 +312,8 @@ pub struct Workflows {
     pub subgraph_retries: i64,
     /// How many central operations run at once on this node.
     pub concurrent_operations: usize,
+    /// Whether the central operations of one execution run on all managers; those of one node instance stay together.
+    pub spread_operations: bool,
 }
 
 impl Default for Workflows {
@@ -306,6 +323,7 @@ impl Default for Workflows {
             task_retry_interval: 15.0,
             subgraph_retries: 0,
             concurrent_operations: 16,
+            spread_operations: false,
         }
     }
 }
@@ -338,6 +356,33 @@ impl Default for Operations {
             separate: true,
             process_memory: 4096,
             processes: 4096,
+        }
+    }
+}
+
+/// How agents come to hosts.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct AgentsSection {
+    /// Whether SSH goes only to hosts whose key the blueprint names. Otherwise a host's first key is believed, and no other after it.
+    pub require_host_keys: bool,
+}
+
+/// How long what piles up is kept, in days; 0 is for ever.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Retention {
+    /// Points of metrics.
+    pub metrics_days: u16,
+    /// Logs and events, from the end of their execution.
+    pub events_days: u16,
+}
+
+impl Default for Retention {
+    fn default() -> Self {
+        Self {
+            metrics_days: 30,
+            events_days: 0,
         }
     }
 }

@@ -29,6 +29,8 @@ const OUTSIDE_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// HTTP/2 pings notice a peer that vanished without a reset.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(1000);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Well below the 30 s after which a server closes a connection: a request that crosses the close is lost.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Largest answer that [`HttpsClient`] keeps in memory.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
@@ -244,7 +246,7 @@ impl HttpsClient {
             builder.https_only()
         };
         let inner = Client::builder(TokioExecutor::new())
-            .pool_idle_timeout(Duration::from_secs(30))
+            .pool_idle_timeout(IDLE_TIMEOUT)
             .build::<_, Full<Bytes>>(builder.enable_http1().wrap_connector(http));
         Ok(Self { inner })
     }
@@ -264,7 +266,7 @@ impl HttpsClient {
             .enable_http1()
             .wrap_connector(http);
         let inner = Client::builder(TokioExecutor::new())
-            .pool_idle_timeout(Duration::from_secs(30))
+            .pool_idle_timeout(IDLE_TIMEOUT)
             .build::<_, Full<Bytes>>(https);
         Ok(Self { inner })
     }

@@ -13,9 +13,11 @@ mod pipeline;
 mod posted;
 mod recent;
 mod record;
+mod retention;
 mod wire;
 
 pub use outlet::{EventOutlet, OutletStatus};
 pub use pipeline::{EventPipeline, PipelineOptions, PipelineStatus};
 pub use posted::{Poster, posted};
+pub use retention::expire;
 pub use wire::{Malformed, parse};

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use conclave_messaging::{Access, BrokerAddress, Consumer, ConsumerOptions, Delivery, topology};
+use conclave_messaging::{Access, BrokerAddress, Consumer, ConsumerOptions, Delivery, Queue};
 use conclave_runtime::{Shutdown, Tasks, clock};
 use conclave_store::Store;
 use conclave_types::{EventRecord, ExecutionId};
@@ -68,7 +68,7 @@ struct Counts {
 /// Stores what comes out of this node's broker. Cheap to clone.
 #[derive(Clone)]
 pub struct EventPipeline {
-    connected: watch::Receiver<bool>,
+    consumer: Consumer,
     counts: Arc<Counts>,
 }
 
@@ -78,7 +78,7 @@ impl EventPipeline {
         let consuming = ConsumerOptions {
             broker: options.broker,
             access: options.access,
-            queue: topology::LOGS_EVENTS_QUEUE,
+            queue: Queue::LogsEvents,
             prefetch: PREFETCH,
         };
         let (consumer, deliveries) = Consumer::start(consuming, tasks);
@@ -92,16 +92,13 @@ impl EventPipeline {
             shutdown: tasks.shutdown(),
         };
         tasks.spawn("event pipeline", task.run(deliveries, options.ready));
-        Self {
-            connected: consumer.connected(),
-            counts,
-        }
+        Self { consumer, counts }
     }
 
     /// How it is.
     pub fn status(&self) -> PipelineStatus {
         PipelineStatus {
-            consuming: *self.connected.borrow(),
+            consuming: !self.consumer.brokers().is_empty(),
             recorded: self.counts.recorded.load(Ordering::Relaxed),
             rejected: self.counts.rejected.load(Ordering::Relaxed),
             unknown: self.counts.unknown.load(Ordering::Relaxed),

@@ -116,10 +116,11 @@ fn foreign(execution: ExecutionId, text: &str) -> Message {
             "task_current_retries": 0, "task_total_retries": 60, "tenant": {"name": TENANT}},
     });
     Message {
-        exchange: topology::EVENTS,
-        routing_key: topology::EVENT_KEY,
+        exchange: topology::EVENTS.into(),
+        routing_key: topology::EVENT_KEY.into(),
         id: "not a uuid".into(),
         body: body.to_string().into_bytes(),
+        ..Message::default()
     }
 }
 

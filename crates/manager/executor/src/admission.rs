@@ -103,6 +103,15 @@ impl Admission {
         }
     }
 
+    /// How many operations run, and how many wait for their turn.
+    pub(crate) fn load(&self) -> (usize, usize) {
+        let turns = self.lock();
+        (
+            turns.running.values().sum(),
+            turns.waiting.iter().map(|(_, waiters)| waiters.len()).sum(),
+        )
+    }
+
     fn lock(&self) -> MutexGuard<'_, OperationTurns> {
         self.turns.lock().unwrap_or_else(PoisonError::into_inner)
     }

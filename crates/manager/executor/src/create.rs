@@ -55,7 +55,10 @@ impl Executor {
     }
 
     /// The execution that is wanted, with its parameters checked and evaluated. Nothing is stored.
-    pub(crate) async fn prepare(&self, request: NewRequest) -> Result<NewExecution, StartError> {
+    ///
+    /// # Errors
+    /// When the workflow or its parameters are not as the deployment has them.
+    pub async fn prepare(&self, request: NewRequest) -> Result<NewExecution, StartError> {
         let parameters = self.parameters(&request).await?;
         Ok(new_execution(request, parameters))
     }

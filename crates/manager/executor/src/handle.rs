@@ -22,6 +22,10 @@ pub struct ExecutorOptions {
     pub settings: Settings,
     /// How many operations run at once.
     pub concurrent_operations: usize,
+    /// Whether central operations go to all managers.
+    pub spread_operations: bool,
+    /// The agents.
+    pub fleet: Arc<conclave_fleet::Fleet>,
     /// The record.
     pub store: Store,
     /// What functions may read.
@@ -45,6 +49,9 @@ pub struct Executor {
 pub(crate) struct Inner {
     pub(crate) options: ExecutorOptions,
     pub(crate) admission: Admission,
+    pub(crate) started: std::time::Instant,
+    /// Operations whose remote task has changed.
+    pub(crate) remote_news: tokio::sync::broadcast::Sender<conclave_types::OperationId>,
     pub(crate) wake: Notify,
     pub(crate) plugins_news: Notify,
     /// What this manager runs, each with what tells it that somebody has changed its execution.
@@ -54,9 +61,10 @@ pub(crate) struct Inner {
 }
 
 impl Executor {
-    /// How many executions this manager runs.
-    pub fn running(&self) -> usize {
-        self.lock_running().len()
+    /// How many executions and operations this manager runs, and how many of those wait for their turn.
+    pub fn figures(&self) -> serde_json::Value {
+        let (operations, waiting) = self.inner.admission.load();
+        serde_json::json!({"running": self.lock_running().len(), "operations": operations, "waiting": waiting})
     }
 
     /// Something of an update of plugins may be to be done.

@@ -1,12 +1,14 @@
-//! One attempt at an operation.
+//! One attempt at an operation: who runs it, and its run on this manager.
 
 use std::sync::Arc;
 
+use conclave_fleet::Step;
 use conclave_operations::{OperationCall, OperationError, Outcome};
 use conclave_runtime::Shutdown;
 use conclave_store::{ClaimedExecution, Reader};
 use conclave_types::OperationId;
 use conclave_workflow::{OperationTask, Placement};
+use serde_json::Value;
 use tokio::sync::OnceCell;
 
 use crate::data::{DataError, DeploymentData};
@@ -28,41 +30,91 @@ pub(crate) struct Attempt {
     pub(crate) is_resumed: bool,
 }
 
+impl From<DataError> for OperationError {
+    fn from(error: DataError) -> Self {
+        match error {
+            DataError::Store(error) => Self::recoverable(error.to_string()),
+            error => Self::non_recoverable(error.to_string()),
+        }
+    }
+}
+
 impl Attempt {
-    /// Runs it until its end or until it is told to stop.
-    pub(crate) async fn run(self, stop: Shutdown) -> Outcome {
-        if let Placement::Host(host) = &self.task.placement {
-            return Outcome::Failed(OperationError::non_recoverable(format!(
-                "operation {} of {} belongs on its host {host}, where no agent runs: this manager does not install agents yet. \
-                 To run it on the manager, give it the executor central_deployment_agent",
-                self.task.operation, self.task.instance
-            )));
+    /// Has it run where it belongs, until its end or until it is told to stop.
+    pub(crate) async fn run(&self, stop: Shutdown) -> Outcome {
+        // Thousands may wait for their turn: boxes keep them small until then.
+        match &self.task.placement {
+            Placement::Host(host) => Box::pin(self.run_on_host(host, &stop)).await,
+            Placement::Central if self.executor.inner.options.spread_operations => {
+                Box::pin(self.run_on_ring(stop)).await
+            }
+            Placement::Central => self.run_here(stop).await,
         }
-        let options = &self.executor.inner.options;
-        let Some(call) = stop.run_until(patiently(|| self.call())).await else {
-            return Outcome::Cancelled;
-        };
-        let mut call = match call {
-            Ok(call) => call,
-            Err(DataError::Store(error)) => return Outcome::Failed(OperationError::recoverable(error.to_string())),
-            Err(error) => return Outcome::Failed(OperationError::non_recoverable(error.to_string())),
-        };
-        if self.is_resumed {
-            call.context.fields.insert("resume".into(), true.into());
-        }
-        let services = Services::new(&self.executor, &self.claim, self.id, &self.task, Arc::clone(&self.data));
-        let services = Arc::new(services);
-        options.runner.run(call, services, stop).await
     }
 
-    async fn call(&self) -> Result<OperationCall, DataError> {
+    /// Runs it on this manager, when it has its turn.
+    pub(crate) async fn run_here(&self, stop: Shutdown) -> Outcome {
+        let step = Step::of(&self.task.function);
+        let Some(turn) = stop
+            .run_until(self.executor.inner.admission.enter(&self.claim.tenant, self.claim.id))
+            .await
+        else {
+            return Outcome::Cancelled;
+        };
+        // To wait for a host that boots takes nothing of this manager.
+        let _turn = (step != Some(Step::Start)).then_some(turn);
+        Box::pin(self.carry_out(step, stop)).await
+    }
+
+    async fn carry_out(&self, step: Option<Step>, stop: Shutdown) -> Outcome {
+        let options = &self.executor.inner.options;
+        let call = match stop.run_until(patiently(|| self.call())).await {
+            None => return Outcome::Cancelled,
+            Some(Err(error)) => return Outcome::Failed(error.into()),
+            Some(Ok(call)) => call,
+        };
+        let services = Arc::new(self.services());
+        let Some(step) = step else {
+            return options.runner.run(call, services, stop).await;
+        };
+        match stop
+            .run_until(Box::pin(options.fleet.operate(
+                step,
+                &call,
+                &*services,
+                &options.runner,
+            )))
+            .await
+        {
+            None => Outcome::Cancelled,
+            Some(Err(error)) => Outcome::Failed(error.into()),
+            Some(Ok(())) => Outcome::Succeeded(Value::Null),
+        }
+    }
+
+    pub(crate) fn services(&self) -> Services {
+        Services::new(&self.executor, &self.claim, self.id, &self.task, Arc::clone(&self.data))
+    }
+
+    pub(crate) async fn data(&self) -> Result<&DeploymentData, DataError> {
         let options = &self.executor.inner.options;
         let reader = || Reader {
             tenant: self.claim.tenant.clone(),
             user: self.claim.creator.clone(),
         };
         let load = || DeploymentData::load(&options.store, &options.secrets, reader(), &self.claim.deployment);
-        let data = self.data.get_or_try_init(load).await?;
-        data.call(self.id, &self.task, &self.claim, &self.token).await
+        Ok(self.data.get_or_try_init(load).await?)
+    }
+
+    pub(crate) async fn call(&self) -> Result<OperationCall, DataError> {
+        let mut call = self
+            .data()
+            .await?
+            .call(self.id, &self.task, &self.claim, &self.token)
+            .await?;
+        if self.is_resumed {
+            call.context.fields.insert("resume".into(), true.into());
+        }
+        Ok(call)
     }
 }

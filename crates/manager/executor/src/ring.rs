@@ -15,11 +15,29 @@ pub(crate) fn is_for(free: &FreeExecution, me: &str, live: &[String]) -> bool {
 
 /// Whether `me` is the ring's choice for `id` among `live`.
 fn is_mine(id: ExecutionId, me: &str, live: &[String]) -> bool {
-    let mut ring: HashRing<(String, u32)> = HashRing::new();
-    for manager in live {
-        ring.batch_add((0..PLACES).map(|place| (manager.clone(), place)).collect());
+    Ring::of(live).first(&id.0.as_u128()) == Some(me)
+}
+
+/// Shares things out among managers. When one leaves, only its own move.
+pub struct Ring<'m>(HashRing<(&'m str, u32)>);
+
+impl<'m> Ring<'m> {
+    /// That of these managers.
+    pub fn of(managers: impl IntoIterator<Item = &'m String>) -> Self {
+        let mut ring = HashRing::new();
+        ring.batch_add(
+            managers
+                .into_iter()
+                .flat_map(|name| (0..PLACES).map(|place| (name.as_str(), place)))
+                .collect(),
+        );
+        Self(ring)
     }
-    ring.get(&id.0.as_u128()).is_some_and(|(manager, _)| manager == me)
+
+    /// Whose something is; nobody's when there are no managers.
+    pub fn first(&self, key: &impl std::hash::Hash) -> Option<&'m str> {
+        self.0.get(key).map(|(manager, _)| *manager)
+    }
 }
 
 #[cfg(test)]

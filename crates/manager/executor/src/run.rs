@@ -416,21 +416,10 @@ impl Run {
         let sender = self.ends.0.clone();
         let stop = self.operations.signal();
         self.tasks.spawn("operation", async move {
-            let Some(permit) = stop
-                .run_until(
-                    attempt
-                        .executor
-                        .inner
-                        .admission
-                        .enter(&attempt.claim.tenant, attempt.claim.id),
-                )
-                .await
-            else {
+            let outcome = attempt.run(stop).await;
+            if outcome == Outcome::Cancelled {
                 return;
-            };
-            // Thousands may wait for their turn: they are small until then.
-            let outcome = Box::pin(attempt.run(stop)).await;
-            drop(permit);
+            }
             // The run may have ended meanwhile; then nobody records it, and the next owner runs it again.
             let _ended = sender.send((id, outcome)).await;
         });

@@ -66,7 +66,17 @@ impl Services {
         Ok(None)
     }
 
-    fn line(&self, kind: EventKind, text: &str) -> EventRecord {
+    /// A log line of the operation; without a level, an event.
+    pub(crate) fn line(&self, level: Option<&str>, text: &str) -> EventRecord {
+        let kind = match level {
+            Some(level) => EventKind::Log {
+                logger: format!("ctx.{}", self.id),
+                level: level.to_owned(),
+            },
+            None => EventKind::Event {
+                event_type: "plugin_event".into(),
+            },
+        };
         let ends = self.task.relationship.as_ref();
         EventRecord {
             message: text.to_owned(),
@@ -119,18 +129,11 @@ fn places(claim: &ClaimedExecution, blueprint: &StoredBlueprint, path: &str, ori
 #[async_trait::async_trait]
 impl OperationServices for Services {
     async fn log(&self, level: &str, text: &str) {
-        let kind = EventKind::Log {
-            logger: format!("ctx.{}", self.id),
-            level: level.to_owned(),
-        };
-        self.logs.send(self.line(kind, text)).await;
+        self.logs.send(self.line(Some(level), text)).await;
     }
 
     async fn event(&self, text: &str) {
-        let kind = EventKind::Event {
-            event_type: "plugin_event".into(),
-        };
-        self.logs.send(self.line(kind, text)).await;
+        self.logs.send(self.line(None, text)).await;
     }
 
     async fn resource(&self, path: &str, origin: Origin) -> Result<Bytes, ServiceError> {

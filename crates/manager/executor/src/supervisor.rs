@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use conclave_auth::{new_secret, secret_hash};
 use conclave_runtime::{Backoff, Shutdown, Tasks};
-use conclave_store::StoreError;
+use conclave_store::{Announcement, StoreError};
 use futures::StreamExt;
 use tokio::sync::Notify;
 
@@ -24,6 +24,8 @@ impl Executor {
         let inner = Arc::new(Inner {
             admission: Admission::new(options.concurrent_operations),
             options,
+            started: Instant::now(),
+            remote_news: tokio::sync::broadcast::Sender::new(1024),
             wake: Notify::new(),
             plugins_news: Notify::new(),
             running: Mutex::default(),
@@ -32,6 +34,10 @@ impl Executor {
         let executor = Self { inner };
         tasks.spawn("execution announcements", executor.clone().listen(tasks.shutdown()));
         tasks.spawn("updates of plugins", executor.clone().update_plugins(tasks.shutdown()));
+        tasks.spawn(
+            "operations of other managers",
+            executor.clone().work_for_peers(tasks.clone()),
+        );
         tasks.spawn("schedules", executor.clone().run_schedules(tasks.shutdown()));
         tasks.spawn("execution supervisor", executor.clone().supervise(tasks.clone()));
         executor
@@ -41,16 +47,23 @@ impl Executor {
     async fn listen(self, shutdown: Shutdown) {
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
         while !shutdown.is_requested() {
-            if let Some(Ok(mut announced)) = shutdown.run_until(self.store().executions_listen()).await {
+            if let Some(Ok(mut announced)) = shutdown.run_until(self.store().listen()).await {
                 backoff.reset();
                 // Whatever was announced while nobody listened is looked for.
                 self.inner.wake.notify_one();
                 self.lock_running().values().for_each(|news| news.notify_one());
-                while let Some(Some(id)) = shutdown.run_until(announced.next()).await {
-                    if let Some(news) = self.lock_running().get(&id) {
-                        news.notify_one();
+                self.inner.options.fleet.wake();
+                while let Some(Some(announcement)) = shutdown.run_until(announced.next()).await {
+                    match announcement {
+                        Announcement::Execution(id) => {
+                            if let Some(news) = self.lock_running().get(&id) {
+                                news.notify_one();
+                            }
+                            self.inner.wake.notify_one();
+                        }
+                        Announcement::RemoteTask(id) => drop(self.inner.remote_news.send(id)),
+                        Announcement::Agents => self.inner.options.fleet.wake(),
                     }
-                    self.inner.wake.notify_one();
                 }
             }
             if !shutdown.sleep(backoff.next_delay()).await {

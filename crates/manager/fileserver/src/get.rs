@@ -38,7 +38,15 @@ pub(crate) async fn answer(
 ) -> Result<Response, FileServerError> {
     let (place, sight) = server.readable(encoded(&uri), &headers, from.ip()).await?;
     let missing = || FileServerError::NotFound(place.path.to_string());
-    let (path, found) = resolve(&server, &place).ok_or_else(missing)?;
+    // Agents ask for a deployment's folder before anything is in it.
+    let empty = || {
+        place
+            .is_deployment()
+            .then(|| (place.path.clone(), Entry::Directory { mode: 0o755 }))
+    };
+    let (path, found) = resolve(&server, &place)
+        .or_else(|| empty().filter(|_| sight.knows_any()))
+        .ok_or_else(missing)?;
     match (found, place.as_folder) {
         (Entry::Directory { .. }, true) if wanted.archive => folder::archive(&server, &path, &sight).await,
         (Entry::Directory { .. }, true) => folder::list(&server, &path, &sight),

@@ -64,6 +64,13 @@ impl Place {
         Self::at(FilePath::new(name).ok()?, as_folder)
     }
 
+    /// Whether the whole folder of one deployment is meant.
+    pub(crate) fn is_deployment(&self) -> bool {
+        self.as_folder
+            && matches!(self.readers, Readers::Of(Things::Deployments(_), _))
+            && self.path.as_bytes().split(|byte| *byte == b'/').count() == 3
+    }
+
     /// From a path of the tree.
     pub(crate) fn at(path: FilePath, as_folder: bool) -> Option<Self> {
         let mut parts = path.as_bytes().split(|byte| *byte == b'/');

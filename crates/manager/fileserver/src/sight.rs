@@ -22,6 +22,11 @@ pub(crate) struct Sight {
 }
 
 impl Sight {
+    /// Whether the record has something of what was asked for.
+    pub(crate) fn knows_any(&self) -> bool {
+        !self.known.is_empty()
+    }
+
     /// All that is there.
     pub(crate) fn whole() -> Self {
         Self {

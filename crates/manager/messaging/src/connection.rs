@@ -1,11 +1,14 @@
 //! One connection to one broker: opened with a time limit, its loss noticed at once.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
 use futures::StreamExt;
 use lapin::tcp::OwnedTLSConfig;
 use lapin::uri::{AMQPAuthority, AMQPQueryString, AMQPScheme, AMQPUri, AMQPUserInfo};
 use lapin::{Channel, Connection, ConnectionProperties, Event};
+use tokio::sync::watch;
 
 use crate::access::{Access, BrokerAddress};
 use crate::error::MessagingError;
@@ -101,8 +104,31 @@ impl Session {
         let connecting = Connection::connect_uri_with_config(uri, properties, tls, runtime);
         let connection = within_time("connect to the broker", CONNECT_TIMEOUT, connecting).await?;
         let channel = within("open a channel", connection.create_channel()).await?;
-        topology::declare(&channel).await?;
+        // Agents may not.
+        if access.username == crate::USER {
+            topology::declare(&channel).await?;
+        }
         Ok(Self { connection, channel })
+    }
+
+    /// For calls that may fail, which closes their channel. It is closed when it is dropped.
+    pub(crate) async fn side_channel(&self) -> Result<Channel, MessagingError> {
+        within("open a channel", self.connection.create_channel()).await
+    }
+
+    /// Consumes a queue; up to `prefetch` of its messages are unacknowledged.
+    pub(crate) async fn consume(&self, queue: &str, prefetch: u16) -> Result<lapin::Consumer, MessagingError> {
+        within(
+            "limit the prefetch",
+            self.channel.basic_qos(prefetch, Default::default()),
+        )
+        .await?;
+        within(
+            "consume",
+            self.channel
+                .basic_consume(queue.into(), "".into(), Default::default(), Default::default()),
+        )
+        .await
     }
 
     /// Resolves when the connection or its channel is no more.
@@ -148,4 +174,32 @@ impl Session {
             }
         }
     }
+}
+
+/// Keeps a task for each broker of a list that changes. That of one which has left is told to stop.
+pub(crate) fn for_each_broker<F: Future<Output = ()> + Send + 'static>(
+    mut brokers: watch::Receiver<Vec<BrokerAddress>>,
+    tasks: &Tasks,
+    work: impl Fn(BrokerAddress, Shutdown) -> F + Send + 'static,
+) {
+    let (owner, shutdown) = (tasks.clone(), tasks.shutdown());
+    tasks.spawn("brokers", async move {
+        let mut links: BTreeMap<BrokerAddress, ShutdownTrigger> = BTreeMap::new();
+        loop {
+            let wanted = brokers.borrow_and_update().clone();
+            links
+                .extract_if(.., |address, _| !wanted.contains(address))
+                .for_each(|(_, stop)| stop.fire());
+            for address in wanted {
+                links.entry(address.clone()).or_insert_with(|| {
+                    let stop = shutdown.child();
+                    owner.spawn("link to a broker", work(address, stop.signal()));
+                    stop
+                });
+            }
+            if !matches!(shutdown.run_until(brokers.changed()).await, Some(Ok(()))) {
+                return;
+            }
+        }
+    });
 }

@@ -57,6 +57,9 @@ pub enum MessagingError {
     /// It is started anew by intention.
     #[error("the members of the cluster have new keys, and the broker gets the password of them")]
     NewPassword,
+    /// It did not take the accounts of agents.
+    #[error("the broker's accounts were not changed: {0}")]
+    Accounts(String),
     /// It runs and did not answer.
     #[error("{what} took more than {seconds} s")]
     Timeout {

@@ -9,15 +9,21 @@
 //! the messages say. See docs/reference/messages.md#the-broker.
 
 mod access;
+mod agent_link;
+mod agent_route;
 mod broker;
 mod connection;
 mod consumer;
 mod error;
+mod message;
 mod publisher;
 pub mod topology;
 
 pub use access::{Access, BrokerAddress, Passwords, USER};
-pub use broker::{Broker, BrokerOptions, BrokerState, BrokerStatus};
-pub use consumer::{Consumer, ConsumerOptions, Delivery};
+pub use agent_link::AgentLink;
+pub use agent_route::AgentRoute;
+pub use broker::{AgentAccount, Broker, BrokerOptions, BrokerState, BrokerStatus};
+pub use consumer::{Consumer, ConsumerOptions, Delivery, Queue};
 pub use error::MessagingError;
-pub use publisher::{Message, Publisher};
+pub use message::Message;
+pub use publisher::Publisher;

@@ -10,35 +10,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use conclave_runtime::{Backoff, Shutdown, ShutdownTrigger, Tasks};
+use conclave_runtime::{Backoff, Shutdown, Tasks};
 use futures::future::join_all;
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
-use lapin::{BasicProperties, Channel, Confirmation};
+use lapin::{Channel, Confirmation};
 use tokio::sync::{Notify, watch};
 
 use crate::access::{Access, BrokerAddress};
-use crate::connection::{Session, within};
+use crate::connection::{Session, for_each_broker, within};
 use crate::error::MessagingError;
+use crate::message::Message;
 
 /// A broker that has not confirmed a batch by then is given up for the next one. Confirmed means on disk.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 const RECONNECT_FIRST: Duration = Duration::from_millis(100);
 const RECONNECT_MOST: Duration = Duration::from_secs(2);
-/// AMQP's number for "keep it on disk".
-const PERSISTENT: u8 = 2;
-
-/// A message to be published.
-#[derive(Debug, Clone)]
-pub struct Message {
-    /// Where to.
-    pub exchange: &'static str,
-    /// Empty for fanout exchanges.
-    pub routing_key: &'static str,
-    /// By which a repetition is told; at most 255 bytes.
-    pub id: String,
-    /// UTF-8 JSON.
-    pub body: Vec<u8>,
-}
 
 /// Publishes. Cheap to clone.
 #[derive(Clone)]
@@ -49,26 +35,21 @@ pub struct Publisher {
 struct Inner {
     access: Access,
     brokers: watch::Receiver<Vec<BrokerAddress>>,
-    links: Mutex<BTreeMap<BrokerAddress, Link>>,
+    links: Mutex<BTreeMap<BrokerAddress, Arc<Open>>>,
     /// Wakes whoever waits for a broker.
     changed: watch::Sender<()>,
 }
 
-struct Link {
-    open: watch::Receiver<Option<Arc<Open>>>,
-    stop: ShutdownTrigger,
-}
-
 /// An open connection of the publisher.
-struct Open {
-    session: Session,
+pub(crate) struct Open {
+    pub(crate) session: Session,
     /// Something went wrong on it: it is used no more, closed, and made anew.
     is_broken: AtomicBool,
     broken: Notify,
 }
 
 impl Open {
-    fn give_up(&self) {
+    pub(crate) fn give_up(&self) {
         self.is_broken.store(true, Ordering::Relaxed);
         self.broken.notify_one();
     }
@@ -85,7 +66,10 @@ impl Publisher {
             changed: watch::channel(()).0,
         });
         let publisher = Self { inner };
-        tasks.spawn("publisher", publisher.clone().keep_links(brokers, tasks.clone()));
+        let this = publisher.clone();
+        for_each_broker(brokers, tasks, move |address, stop| {
+            this.clone().keep_open(address, stop)
+        });
         publisher
     }
 
@@ -122,8 +106,15 @@ impl Publisher {
 
     /// Whether some broker is connected.
     pub fn is_connected(&self) -> bool {
+        !self.open_links().is_empty()
+    }
+
+    pub(crate) fn open_links(&self) -> Vec<Arc<Open>> {
         let order = self.inner.brokers.borrow().clone();
-        order.iter().any(|address| self.inner.open_link(address).is_some())
+        order
+            .iter()
+            .filter_map(|address| self.inner.open_link(address))
+            .collect()
     }
 
     /// Waits until some broker is connected.
@@ -137,39 +128,7 @@ impl Publisher {
         }
     }
 
-    /// Keeps one link a broker, as the list says.
-    async fn keep_links(self, mut brokers: watch::Receiver<Vec<BrokerAddress>>, tasks: Tasks) {
-        let shutdown = tasks.shutdown();
-        while !shutdown.is_requested() {
-            let wanted = brokers.borrow_and_update().clone();
-            {
-                let mut links = self.inner.lock_links();
-                links.retain(|address, link| {
-                    let stays = wanted.contains(address);
-                    if !stays {
-                        link.stop.fire();
-                    }
-                    stays
-                });
-                for address in wanted {
-                    links.entry(address.clone()).or_insert_with(|| {
-                        let (publish, open) = watch::channel(None);
-                        let stop = shutdown.child();
-                        tasks.spawn(
-                            "publisher link",
-                            self.clone().keep_open(address, publish, stop.signal()),
-                        );
-                        Link { open, stop }
-                    });
-                }
-            }
-            if !matches!(shutdown.run_until(brokers.changed()).await, Some(Ok(()))) {
-                break;
-            }
-        }
-    }
-
-    async fn keep_open(self, address: BrokerAddress, state: watch::Sender<Option<Arc<Open>>>, stop: Shutdown) {
+    async fn keep_open(self, address: BrokerAddress, stop: Shutdown) {
         let mut backoff = Backoff::new(RECONNECT_FIRST, RECONNECT_MOST);
         while !stop.is_requested() {
             match stop.run_until(connect(&address, &self.inner.access)).await {
@@ -184,14 +143,14 @@ impl Publisher {
                         is_broken: AtomicBool::new(false),
                         broken: Notify::new(),
                     });
-                    state.send_replace(Some(Arc::clone(&open)));
+                    self.inner.lock_links().insert(address.clone(), Arc::clone(&open));
                     self.inner.changed.send_replace(());
                     tokio::select! {
                         () = stop.requested() => {}
                         () = open.broken.notified() => {}
                         why = lost => tracing::info!(broker = %address, why, "publisher lost its connection"),
                     }
-                    state.send_replace(None);
+                    self.inner.lock_links().remove(&address);
                     open.session.close().await;
                 }
             }
@@ -203,12 +162,12 @@ impl Publisher {
 }
 
 impl Inner {
-    fn lock_links(&self) -> MutexGuard<'_, BTreeMap<BrokerAddress, Link>> {
+    fn lock_links(&self) -> MutexGuard<'_, BTreeMap<BrokerAddress, Arc<Open>>> {
         self.links.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn open_link(&self, address: &BrokerAddress) -> Option<Arc<Open>> {
-        let open = self.lock_links().get(address)?.open.borrow().clone();
+        let open = self.lock_links().get(address).cloned();
         open.filter(|open| !open.is_broken.load(Ordering::Relaxed) && !open.session.is_blocked())
     }
 }
@@ -222,25 +181,16 @@ async fn connect(address: &BrokerAddress, access: &Access) -> Result<Session, Me
 
 /// Sends the messages with these indices one after the other and waits for all confirms together. Returns the indices of
 /// those that are confirmed.
-async fn send(channel: &Channel, messages: &[Message], indices: &[usize]) -> Vec<usize> {
+pub(crate) async fn send(channel: &Channel, messages: &[Message], indices: &[usize]) -> Vec<usize> {
     let end = tokio::time::Instant::now() + CONFIRM_TIMEOUT;
     let mut confirms = Vec::with_capacity(indices.len());
     for index in indices {
         let message = &messages[*index];
-        let properties = BasicProperties::default()
-            .with_delivery_mode(PERSISTENT)
-            .with_message_id(message.id.as_str().into());
         let options = BasicPublishOptions {
             mandatory: true,
             ..BasicPublishOptions::default()
         };
-        let publishing = channel.basic_publish(
-            message.exchange.into(),
-            message.routing_key.into(),
-            options,
-            &message.body,
-            properties,
-        );
+        let publishing = message.publish(channel, options);
         match tokio::time::timeout_at(end, publishing).await {
             Ok(Ok(confirm)) => confirms.push((*index, confirm)),
             Ok(Err(error)) => {

@@ -6,8 +6,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use conclave_messaging::topology::{LOGS, LOGS_EVENTS_QUEUE};
-use conclave_messaging::{Access, BrokerAddress, BrokerState, Consumer, ConsumerOptions, Delivery, Message, Publisher};
+use conclave_messaging::topology::LOGS;
+use conclave_messaging::{
+    Access, BrokerAddress, BrokerState, Consumer, ConsumerOptions, Delivery, Message, Publisher, Queue,
+};
 use conclave_net::MemberKeys;
 use conclave_runtime::Tasks;
 use conclave_testkit::{TestBroker, free_port};
@@ -17,10 +19,11 @@ const DEADLINE: Duration = Duration::from_secs(60);
 
 fn message(number: usize) -> Message {
     Message {
-        exchange: LOGS,
-        routing_key: "",
+        exchange: LOGS.into(),
+        routing_key: "".into(),
         id: format!("id-{number}"),
         body: format!("{{\"number\": {number}}}").into_bytes(),
+        ..Message::default()
     }
 }
 
@@ -28,7 +31,7 @@ fn consume(broker: &TestBroker, tasks: &Tasks) -> mpsc::Receiver<Delivery> {
     let options = ConsumerOptions {
         broker: broker.address(),
         access: broker.access(),
-        queue: LOGS_EVENTS_QUEUE,
+        queue: Queue::LogsEvents,
         prefetch: 100,
     };
     Consumer::start(options, tasks).1
@@ -73,7 +76,7 @@ async fn messages_go_through_a_broker_and_survive_its_crash() {
 
     // What cannot be routed is not taken.
     let lost = Message {
-        exchange: "amq.direct",
+        exchange: "amq.direct".into(),
         ..message(2)
     };
     assert_eq!(sender.publish(&[lost]).await, [None]);

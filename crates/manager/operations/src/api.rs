@@ -21,12 +21,47 @@ const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'_'
 /// Where operations reach the manager's REST API and file server.
 #[derive(Debug, Clone)]
 pub struct ApiAccess {
-    /// This node's address: an operation that runs here asks here.
-    pub host: String,
+    /// In the order in which they are asked; clones share it. On a manager there is its own alone.
+    hosts: tokio::sync::watch::Sender<Vec<String>>,
     /// The port.
     pub port: u16,
     /// Whose certificates it is verified by.
     pub authorities: Authorities,
+}
+
+impl ApiAccess {
+    /// The API at these addresses.
+    #[must_use]
+    pub fn new(hosts: Vec<String>, port: u16, authorities: Authorities) -> Self {
+        Self {
+            hosts: tokio::sync::watch::Sender::new(hosts),
+            port,
+            authorities,
+        }
+    }
+
+    /// The addresses, the most promising first.
+    #[must_use]
+    pub fn hosts(&self) -> Vec<String> {
+        self.hosts.borrow().clone()
+    }
+
+    /// The cluster has other nodes now.
+    pub fn replace_hosts(&self, hosts: Vec<String>) {
+        self.hosts.send_replace(hosts);
+    }
+
+    /// Puts one last that has not answered.
+    pub fn pass_over(&self, host: &str) {
+        self.hosts.send_modify(|hosts| hosts.sort_by_key(|other| other == host));
+    }
+
+    /// The URL of a path at one of the addresses.
+    #[must_use]
+    pub fn url(&self, host: &str, path: &str) -> String {
+        let (open, close) = if host.contains(':') { ("[", "]") } else { ("", "") };
+        format!("https://{open}{host}{close}:{}{path}", self.port)
+    }
 }
 
 /// Asks for operations.
@@ -96,8 +131,9 @@ impl ManagerApi {
         let mut last = "no answer".to_owned();
         let asking = async {
             loop {
+                let host = self.access.hosts().into_iter().next().unwrap_or_default();
                 let request = self
-                    .request(call, &method, path, &content)
+                    .request(call, &method, &self.access.url(&host, path), &content)
                     .map_err(|error| failed(&error))?;
                 match client.send(request, TIMEOUT).await {
                     Ok(answer) => match answer.status {
@@ -109,6 +145,7 @@ impl ManagerApi {
                     },
                     Err(error) => last = error.to_string(),
                 }
+                self.access.pass_over(&host);
                 tokio::time::sleep(backoff.next_delay()).await;
             }
         };
@@ -122,18 +159,12 @@ impl ManagerApi {
         &self,
         call: &OperationCall,
         method: &Method,
-        path: &str,
+        url: &str,
         content: &Content,
     ) -> Result<Request<Full<Bytes>>, http::Error> {
-        let ApiAccess { host, port, .. } = &self.access;
-        let host = if host.contains(':') {
-            format!("[{host}]")
-        } else {
-            host.clone()
-        };
         Request::builder()
             .method(method)
-            .uri(format!("https://{host}:{port}{path}"))
+            .uri(url)
             .header(header::CONTENT_TYPE, &content.kind)
             .header("Execution-Token", &call.token)
             .header("Tenant", call.context.tenant.as_deref().unwrap_or("default_tenant"))

@@ -1,11 +1,12 @@
 //! What is to be run: the operation's context (docs/reference/operation-protocol.md#the-context), its inputs and its node instances.
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::PluginNeed;
 
 /// One attempt at an operation.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct OperationCall {
     /// Who asks, in which execution, what function.
     pub context: OperationContext,
@@ -20,7 +21,7 @@ pub struct OperationCall {
 }
 
 /// What an operation works on.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Subject {
     /// The deployment as a whole.
     Deployment,
@@ -67,7 +68,7 @@ pub enum EndOfRelationship {
 }
 
 /// A node instance with its node.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct End {
     /// The node.
     pub node: NodeView,
@@ -76,7 +77,7 @@ pub struct End {
 }
 
 /// What an operation sees of a node. Its properties are read-only.
-#[derive(Debug, Clone, PartialEq, Default)]
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct NodeView {
     /// The node's id, which is also its name.
     pub id: String,
@@ -91,7 +92,7 @@ pub struct NodeView {
 }
 
 /// What an operation sees of a node instance. Its runtime properties may be changed.
-#[derive(Debug, Clone, PartialEq, Default)]
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct InstanceView {
     /// Its id.
     pub id: String,
@@ -114,7 +115,7 @@ pub struct InstanceView {
 }
 
 /// The fields of `__cloudify_context` that decide something here; the rest is kept for `ctx` to read.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct OperationContext {
     /// The attempt's id.
     pub task_id: Option<String>,
@@ -224,6 +225,17 @@ impl OperationCall {
                 })
             }
         }
+    }
+
+    /// The `kwargs` of its message to a Python agent, which finds the managers at these addresses.
+    #[must_use]
+    pub fn to_kwargs(&self, hosts: &[String], port: u16) -> Value {
+        let context = crate::context::fields(self, &Map::new(), hosts, port);
+        self.inputs
+            .clone()
+            .into_iter()
+            .chain([("__cloudify_context".to_owned(), context.into())])
+            .collect()
     }
 
     /// The call of an operation's message: its `kwargs`, with the context among them as `__cloudify_context`.

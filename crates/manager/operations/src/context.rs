@@ -10,7 +10,7 @@ const MANAGEMENT: &str = "cloudify.management";
 
 /// The content of `input.json`.
 pub(crate) fn input(call: &OperationCall, installed: &Map<String, Value>, api: &ApiAccess, is_workflow: bool) -> Value {
-    let mut context = fields(call, installed, api);
+    let mut context = fields(call, installed, &api.hosts(), api.port);
     if is_workflow {
         context.insert("type".into(), "workflow".into());
     }
@@ -18,20 +18,29 @@ pub(crate) fn input(call: &OperationCall, installed: &Map<String, Value>, api: &
 }
 
 /// The fields; `installed` is what is known of the installed plugin.
-pub(crate) fn fields(call: &OperationCall, installed: &Map<String, Value>, api: &ApiAccess) -> Map<String, Value> {
+pub(crate) fn fields(
+    call: &OperationCall,
+    installed: &Map<String, Value>,
+    hosts: &[String],
+    port: u16,
+) -> Map<String, Value> {
     let mut fields = call.context.fields.clone();
+    for (name, central) in [
+        ("task_queue", MANAGEMENT),
+        ("task_target", MANAGEMENT),
+        ("executor", "central_deployment_agent"),
+    ] {
+        fields.entry(name).or_insert(central.into());
+    }
     let own = json!({
         "__cloudify_context": "0.3",
         "type": "operation",
         "local": false,
-        "task_queue": MANAGEMENT,
-        "task_target": MANAGEMENT,
-        "executor": "central_deployment_agent",
         "plugin": plugin(call, installed),
         "execution_token": call.token,
         "rest_token": call.token,
-        "rest_host": [api.host],
-        "rest_port": api.port,
+        "rest_host": hosts,
+        "rest_port": port,
         // They are evaluated by now.
         "has_intrinsic_functions": false,
     });
@@ -75,8 +84,6 @@ fn plugin(call: &OperationCall, installed: &Map<String, Value>) -> Map<String, V
 
 #[cfg(test)]
 mod tests {
-    use conclave_net::{Authorities, CertificateAuthority};
-
     use super::*;
     use crate::{InstanceView, NodeView, OperationContext, PluginNeed};
 
@@ -109,13 +116,7 @@ mod tests {
             token: "secret".into(),
         };
         let installed = json!({"package_version": "1.2"}).as_object().unwrap().clone();
-        let authority = CertificateAuthority::create("c").unwrap();
-        let api = ApiAccess {
-            host: "127.0.0.1".into(),
-            port: 53333,
-            authorities: Authorities::new(authority.certificate_pem()).unwrap(),
-        };
-        super::fields(&call, &installed, &api)
+        super::fields(&call, &installed, &["127.0.0.1".into()], 53333)
     }
 
     #[test]

@@ -55,6 +55,14 @@ impl Dispatcher {
         }
     }
 
+    /// A file of this machine, as a script of that context would find it.
+    ///
+    /// # Errors
+    /// When such a script could not read it.
+    pub async fn read_file(&self, context: &crate::OperationContext, path: &str) -> std::io::Result<Vec<u8>> {
+        self.scripts.read_file(context, path).await
+    }
+
     /// Runs the code of a plugin's workflow until its end, or until `shutdown` asks for that. Who holds the other ends of `talk` runs its
     /// operations.
     pub async fn run_workflow(

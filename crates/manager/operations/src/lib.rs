@@ -51,7 +51,7 @@ pub use dispatcher::{Dispatcher, SCRIPT_TASK};
 pub use download::{DownloadError, DownloadLimits, download};
 pub use environment::{Environment, Environments, PluginNeed};
 pub use outcome::{ErrorCause, ErrorKind, OperationError, Outcome};
-pub use python::{HandedOver, PythonOptions, Talk, Word};
+pub use python::{HandedOver, PythonOptions, Talk, Word, Worker};
 pub use reach::{ClosedFolder, Limits};
 pub use services::{OperationServices, Origin, ServiceError};
 pub use workplace::{WorkplaceError, WorkplaceOptions};

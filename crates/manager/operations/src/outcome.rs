@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::call::OperationContext;
 
 /// How an operation ended.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Outcome {
     /// Well, with this result (null when there is none).
     Succeeded(Value),

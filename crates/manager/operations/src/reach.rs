@@ -18,7 +18,7 @@ use tokio::process::{Child, Command};
 use tokio::runtime::Handle;
 
 /// How much one process of an operation takes, and all of them together.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// The memory of one process, in bytes.
     pub memory: u64,
@@ -53,9 +53,18 @@ pub(crate) struct Actor {
 }
 
 impl Limits {
+    /// Those of the machine alone.
+    pub const NONE: Self = Self {
+        memory: u64::MAX,
+        processes: u64::MAX,
+    };
+
     /// The command of a program that begins with them, and whose children have them. To limit a running process of another account takes a
     /// right that root lacks in containers.
     pub(crate) fn command(&self, program: &Path, account: &Account) -> Command {
+        if *self == Self::NONE {
+            return Command::new(program);
+        }
         // The machine may have lower ones.
         let allowed = |resource, most: u64| getrlimit(resource).maximum.map_or(most, |allowed| allowed.min(most));
         let mut command = Command::new("prlimit");

@@ -1,6 +1,7 @@
 //! What the outside world does for a running operation.
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::call::End;
@@ -20,7 +21,7 @@ pub enum ServiceError {
 }
 
 /// Whose file is meant.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
     /// The deployment's, else the blueprint's, else the manager's.
     Nearest,

@@ -140,12 +140,8 @@ impl Bench {
         let tasks = Tasks::new("test");
         let options = PythonOptions {
             environments: Arc::new(Fixed(python())),
-            api: ApiAccess {
-                host: "127.0.0.1".into(),
-                port: 1,
-                authorities: support::authorities(),
-            },
-            manager: "node1".into(),
+            api: ApiAccess::new(vec!["127.0.0.1".into()], 1, support::authorities()),
+            worker: conclave_operations::Worker::Manager("node1".into()),
             files: data(ground.path()).join("python"),
             tasks: tasks.clone(),
         };

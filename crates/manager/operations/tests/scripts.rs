@@ -89,12 +89,8 @@ impl Environments for NoEnvironments {
 fn python(ground: &Path) -> PythonOptions {
     PythonOptions {
         environments: Arc::new(NoEnvironments),
-        api: ApiAccess {
-            host: "127.0.0.1".into(),
-            port: 1,
-            authorities: support::authorities(),
-        },
-        manager: "node1".into(),
+        api: ApiAccess::new(vec!["127.0.0.1".into()], 1, support::authorities()),
+        worker: conclave_operations::Worker::Manager("node1".into()),
         files: data(ground).join("python"),
         tasks: Tasks::new("test"),
     }

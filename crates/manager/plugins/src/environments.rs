@@ -10,7 +10,7 @@ use conclave_filesync::FileSync;
 use conclave_operations::{Environment, Environments, OperationError, OperationServices, PluginNeed};
 use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
-use conclave_store::{PluginRow, Store};
+use conclave_store::Store;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use serde_json::{Map, Value, json};
@@ -22,7 +22,7 @@ use crate::interpreters;
 use crate::program::Place;
 use crate::recipes::{Base, Code, Made, Source, Workshop, describe, final_problem, interpreter_for, recoverable};
 use crate::stock::{Origin, Purpose, Stock};
-use crate::supplies::{ManagerSupplies, Supplies};
+use crate::supplies::{ManagerSupplies, Supplies, Wagon};
 
 /// How many environments are made at once: unpacking wheels keeps a processor and the disk busy, and both are the cluster's too.
 const AT_ONCE: usize = 2;
@@ -73,10 +73,7 @@ struct Inner {
 #[derive(Clone)]
 enum Recipe {
     Base,
-    Upload {
-        plugin: Box<PluginRow>,
-        arguments: Vec<String>,
-    },
+    Upload { plugin: Box<Wagon>, arguments: Vec<String> },
     Source(Source),
 }
 
@@ -92,10 +89,20 @@ impl PluginEnvironments {
         tasks: &Tasks,
     ) -> Result<Self, std::io::Error> {
         let me = options.me.clone();
-        Self::with_supplies(options, Arc::new(ManagerSupplies { store, files, me }), tasks)
+        let supplies = Arc::new(ManagerSupplies { store, files, me });
+        let this = Self::with_supplies(options, supplies.clone(), tasks)?;
+        let (environments, shutdown) = (this.clone(), tasks.shutdown());
+        tasks.spawn("plugins that users want installed", async move {
+            shutdown.run_until(supplies.install_wanted(&environments)).await;
+        });
+        Ok(this)
     }
 
-    pub(crate) fn with_supplies(
+    /// The same where the record and the resource files are out of reach.
+    ///
+    /// # Errors
+    /// When the folders can't be made.
+    pub fn with_supplies(
         options: EnvironmentsOptions,
         supplies: Arc<dyn Supplies>,
         tasks: &Tasks,
@@ -119,6 +126,47 @@ impl PluginEnvironments {
         });
         tasks.spawn("old plugin environments", Arc::clone(&inner).keep_clear());
         Ok(Self { inner })
+    }
+
+    /// Removes a plugin's environment, if there is one; it is made anew when it is needed.
+    ///
+    /// # Errors
+    /// When the plugin is not known, or the machine refuses.
+    pub async fn remove(&self, need: &PluginNeed) -> Result<(), OperationError> {
+        self.inner
+            .meant(need)
+            .await?
+            .map_or(Ok(()), |(purpose, ..)| self.unlink(&purpose))
+    }
+
+    /// Makes the environment of an upload before it is needed.
+    ///
+    /// # Errors
+    /// When it cannot be made here.
+    pub async fn install(&self, plugin: Wagon) -> Result<(), OperationError> {
+        let (making, _) = self.inner.make(
+            plugin.purpose(),
+            Recipe::Upload {
+                plugin: Box::new(plugin),
+                arguments: Vec::new(),
+            },
+        );
+        making.await.map(drop)
+    }
+
+    /// Removes that of an upload, if there is one.
+    ///
+    /// # Errors
+    /// When the machine refuses.
+    pub fn uninstall(&self, plugin: &Wagon) -> Result<(), OperationError> {
+        self.unlink(&plugin.purpose())
+    }
+
+    fn unlink(&self, purpose: &Purpose) -> Result<(), OperationError> {
+        let stock = &self.inner.stock;
+        stock.find(purpose).map_or(Ok(()), |_| {
+            stock.link(purpose).and_then(std::fs::remove_file).map_err(recoverable)
+        })
     }
 
     /// What `CFY_PLUGINS_ROOT` is to be for operations.
@@ -183,15 +231,10 @@ impl Inner {
             uploads.sort_by(|one, other| compare_versions(&other.package.version, &one.package.version));
             if !uploads.is_empty() {
                 let plugin = self.pick(uploads).await?;
-                let purpose = Purpose::Uploaded {
-                    id: plugin.id,
-                    tenant: plugin.tenant.clone(),
-                    package: plugin.package.name.clone(),
-                    version: plugin.package.version.clone(),
-                };
+                let purpose = plugin.purpose();
                 let shown = json!({
                     "package_name": plugin.package.name, "package_version": plugin.package.version,
-                    "visibility": plugin.visibility.as_str(), "tenant_name": plugin.tenant,
+                    "visibility": plugin.visibility, "tenant_name": plugin.tenant,
                 });
                 let plugin = Box::new(plugin);
                 return Ok(Some((purpose, Recipe::Upload { plugin, arguments }, object(shown))));
@@ -241,7 +284,7 @@ impl Inner {
     }
 
     /// The first upload that this machine has an interpreter for.
-    async fn pick(&self, mut uploads: Vec<PluginRow>) -> Result<PluginRow, OperationError> {
+    async fn pick(&self, mut uploads: Vec<Wagon>) -> Result<Wagon, OperationError> {
         if uploads.len() == 1 {
             return Ok(uploads.remove(0));
         }
@@ -395,7 +438,7 @@ impl Inner {
     }
 
     /// The base environment behind a plugin. One that brings Cloudify's library can do without.
-    async fn base_for(self: &Arc<Self>, plugin: &PluginRow, version: Version) -> Result<Option<Base>, OperationError> {
+    async fn base_for(self: &Arc<Self>, plugin: &Wagon, version: Version) -> Result<Option<Base>, OperationError> {
         if plugin
             .package
             .wheels

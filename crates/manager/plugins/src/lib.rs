@@ -20,4 +20,5 @@ mod supplies;
 mod upload;
 
 pub use environments::{EnvironmentsOptions, PluginEnvironments};
+pub use supplies::{Supplies, Wagon};
 pub use upload::{UploadError, UploadedPlugin, read_upload};

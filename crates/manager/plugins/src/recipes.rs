@@ -6,14 +6,13 @@ use std::time::{Duration, Instant};
 use conclave_archive::{Limits, unpack};
 use conclave_operations::{ErrorKind, OperationError};
 use conclave_runtime::account::Account;
-use conclave_store::PluginRow;
 use serde::Deserialize;
 
 use crate::choice::{Interpreter, Version, choose};
 use crate::ownership::take_over;
 use crate::program::{Place, ProgramError};
 use crate::stock::Draft;
-use crate::supplies::Supplies;
+use crate::supplies::{Supplies, Wagon};
 use crate::upload::wagon_root;
 
 /// Making an empty environment takes 0.1 s, and 4 s with a pip of its own.
@@ -181,7 +180,7 @@ impl<'a> Workshop<'a> {
     /// Installs a wagon, from itself alone. Where it brings Cloudify's library, that one counts.
     pub(crate) async fn install_wagon(
         &mut self,
-        plugin: &PluginRow,
+        plugin: &Wagon,
         supplies: &dyn Supplies,
         base: Option<&Base>,
         more: &[String],
@@ -326,7 +325,7 @@ pub(crate) enum Code {
 ///
 /// # Errors
 /// See [`choose`].
-pub(crate) fn interpreter_for(plugin: &PluginRow, there: &[Interpreter]) -> Result<Interpreter, OperationError> {
+pub(crate) fn interpreter_for(plugin: &Wagon, there: &[Interpreter]) -> Result<Interpreter, OperationError> {
     choose(&plugin.package, there).cloned().map_err(final_problem)
 }
 

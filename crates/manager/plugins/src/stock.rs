@@ -147,7 +147,7 @@ impl Stock {
     }
 
     /// Where the link for a purpose is. Names come from blueprints.
-    fn link(&self, purpose: &Purpose) -> std::io::Result<PathBuf> {
+    pub(crate) fn link(&self, purpose: &Purpose) -> std::io::Result<PathBuf> {
         let mut path = self.root.clone();
         for part in purpose.link() {
             let mut components = Path::new(&part).components();

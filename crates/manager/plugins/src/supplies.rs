@@ -3,21 +3,56 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::time::Duration;
 
 use conclave_filesync::{Entry, FilePath, FileSync, FileSyncError};
 use conclave_operations::OperationError;
-use conclave_runtime::Backoff;
-use conclave_store::{PluginHost, PluginRow, Store, StoreError};
+use conclave_store::{Package, PluginHost, PluginRow, Store, patiently};
 use futures::StreamExt;
 use tokio::io::AsyncWriteExt;
 use uuid::Uuid;
 
+use crate::PluginEnvironments;
+use crate::stock::Purpose;
+
+/// Between two looks for plugins that users want installed.
+const POLL: std::time::Duration = std::time::Duration::from_secs(3);
+
+/// An uploaded plugin, as far as its installation has to know.
+#[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
+pub struct Wagon {
+    pub(crate) id: Uuid,
+    pub(crate) tenant: String,
+    pub(crate) visibility: String,
+    pub(crate) package: Package,
+}
+
+impl Wagon {
+    pub(crate) fn purpose(&self) -> Purpose {
+        Purpose::Uploaded {
+            id: self.id,
+            tenant: self.tenant.clone(),
+            package: self.package.name.clone(),
+            version: self.package.version.clone(),
+        }
+    }
+}
+
+impl From<PluginRow> for Wagon {
+    fn from(row: PluginRow) -> Self {
+        Self {
+            id: row.id,
+            tenant: row.tenant,
+            visibility: row.visibility.as_str().to_owned(),
+            package: row.package,
+        }
+    }
+}
+
 /// Asked while environments are made. A database that is away is waited for, not reported.
 #[async_trait::async_trait]
-pub(crate) trait Supplies: Send + Sync {
+pub trait Supplies: Send + Sync {
     /// The uploads of a package that a tenant may use, its own first.
-    async fn plugins(&self, tenant: &str, package: &str) -> Result<Vec<PluginRow>, OperationError>;
+    async fn plugins(&self, tenant: &str, package: &str) -> Result<Vec<Wagon>, OperationError>;
 
     /// The row of a deployment.
     async fn deployment(&self, tenant: &str, id: &str) -> Result<i64, OperationError>;
@@ -43,30 +78,16 @@ pub(crate) struct ManagerSupplies {
     pub(crate) me: String,
 }
 
-async fn patiently<T, F, Fut>(look: F) -> Result<T, StoreError>
-where
-    F: Fn() -> Fut,
-    Fut: Future<Output = Result<T, StoreError>>,
-{
-    let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
-    loop {
-        match look().await {
-            Err(StoreError::Unavailable(_) | StoreError::UnknownOutcome) => {}
-            other => return other,
-        }
-        tokio::time::sleep(backoff.next_delay()).await;
-    }
-}
-
 fn recoverable(error: impl std::fmt::Display) -> OperationError {
     OperationError::recoverable(error.to_string())
 }
 
 #[async_trait::async_trait]
 impl Supplies for ManagerSupplies {
-    async fn plugins(&self, tenant: &str, package: &str) -> Result<Vec<PluginRow>, OperationError> {
+    async fn plugins(&self, tenant: &str, package: &str) -> Result<Vec<Wagon>, OperationError> {
         patiently(|| self.store.plugins_usable(tenant, Some(package)))
             .await
+            .map(|rows| rows.into_iter().map(Wagon::from).collect())
             .map_err(recoverable)
     }
 
@@ -119,6 +140,24 @@ impl Supplies for ManagerSupplies {
 }
 
 impl ManagerSupplies {
+    pub(crate) async fn install_wanted(&self, environments: &PluginEnvironments) {
+        loop {
+            tokio::time::sleep(POLL).await;
+            let wanted = self
+                .store
+                .plugins_pending(&self.me)
+                .await
+                .inspect_err(|error| tracing::debug!(%error, "plugins are looked for later"));
+            for plugin in wanted.unwrap_or_default() {
+                let id = plugin.id;
+                match environments.install(plugin.into()).await {
+                    Ok(()) => self.tell(id, "installed", None).await,
+                    Err(error) => self.tell(id, "error", Some(&error.message)).await,
+                }
+            }
+        }
+    }
+
     async fn copy(&self, path: &FilePath, into: &Path) -> Result<(), FileSyncError> {
         let reader = self.files.open(path).await?;
         let system = |source| FileSyncError::System {

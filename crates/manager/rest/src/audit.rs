@@ -32,8 +32,11 @@ impl Pending {
             Access::Permission(name) | Access::Handler(name, _) => name,
             Access::Open | Access::Login => "",
         };
-        // Searches are asked by POST.
-        let reads = parts.method.is_safe() || path.starts_with("/searches/") || OF_EXECUTIONS.contains(&permission);
+        // Searches and queries are asked by POST.
+        let reads = parts.method.is_safe()
+            || path.starts_with("/searches/")
+            || path.contains("/query")
+            || OF_EXECUTIONS.contains(&permission);
         let execution = caller.principal.execution.as_ref().map(|(id, _)| *id);
         if reads || execution.is_some() && permission == "node_instance_update" {
             return None;

@@ -7,6 +7,7 @@ use conclave_auth::AuthError;
 use conclave_blueprint::{Class, Fault};
 use conclave_executor::{DataError, RecordError, StartError, UpdateError};
 use conclave_filesync::{FileSyncError, ReceiveError};
+use conclave_fleet::FleetError;
 use conclave_runtime::TaskFailed;
 use conclave_secrets::SecretError;
 use conclave_snapshots::SnapshotError;
@@ -172,6 +173,19 @@ impl From<AuthError> for ApiError {
             AuthError::Forbidden(_) => Self::new(StatusCode::FORBIDDEN, "forbidden_error", message),
             AuthError::Undecided => Self::unavailable(message),
             AuthError::Store(error) => error.into(),
+        }
+    }
+}
+
+impl From<FleetError> for ApiError {
+    fn from(error: FleetError) -> Self {
+        let message = error.to_string();
+        match error {
+            FleetError::Refused(_) => Self::bad(message),
+            FleetError::Unknown => Self::new(StatusCode::UNAUTHORIZED, "unauthorized_error", message),
+            FleetError::Unreachable(_) | FleetError::Failed(_) | FleetError::Service(_) => Self::unavailable(message),
+            FleetError::Store(error) => error.into(),
+            FleetError::Secret(error) => error.into(),
         }
     }
 }

@@ -12,6 +12,7 @@ mod exact;
 mod expiry;
 mod faults;
 mod fetch;
+mod for_agents;
 mod guard;
 mod labels;
 mod list;
@@ -26,6 +27,8 @@ mod table;
 mod visibility;
 
 pub use admission::Admission;
+pub use for_agents::for_agents;
+pub use routes::metrics::as_influxdb;
 pub use state::{BrokerView, ClusterError, ClusterView, Invitation, LogLine, NodeChecks, NodeView, RestState};
 pub use table::{Access, Route};
 

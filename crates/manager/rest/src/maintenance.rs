@@ -8,7 +8,7 @@ use conclave_auth::Principal;
 use crate::error::ApiError;
 
 /// First parts of paths that are served all the time.
-const ALWAYS: [&str; 15] = [
+const ALWAYS: [&str; 16] = [
     "brokers",
     "cluster",
     "cluster-status",
@@ -19,6 +19,7 @@ const ALWAYS: [&str; 15] = [
     "license-check",
     "maintenance",
     "managers",
+    "metrics",
     "ok",
     "snapshot-status",
     "snapshots",

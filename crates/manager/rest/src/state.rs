@@ -126,6 +126,10 @@ pub struct RestState {
     pub secrets: Secrets,
     /// Runs executions.
     pub executor: Executor,
+    /// The agents.
+    pub fleet: Arc<conclave_fleet::Fleet>,
+    /// What hosts and managers have measured.
+    pub metrics: Arc<conclave_metrics::Metrics>,
     /// Where posted log lines go.
     pub logs: Arc<dyn LogOutlet>,
     /// Resource files.

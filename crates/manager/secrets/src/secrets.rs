@@ -26,6 +26,7 @@ fn place_bytes(place: &SealedPlace) -> Vec<u8> {
         SealedKind::ProviderOptions => "provider options",
         SealedKind::ProviderConnection => "provider connection",
         SealedKind::IdentityProvider => "identity provider",
+        SealedKind::AgentSettings => "agent",
     };
     // Names of tenants and keys hold no zero byte.
     [kind, &place.tenant, &place.name].join("\0").into_bytes()
@@ -36,7 +37,7 @@ fn describe(place: &SealedPlace) -> String {
     match place.kind {
         SealedKind::Value => format!("the value of the secret `{name}` of tenant `{tenant}`"),
         SealedKind::ProviderOptions => format!("the provider options of the secret `{name}` of tenant `{tenant}`"),
-        SealedKind::IdentityProvider => format!("the settings of `{name}`"),
+        SealedKind::IdentityProvider | SealedKind::AgentSettings => format!("the settings of `{name}`"),
         SealedKind::ProviderConnection => {
             format!("the connection of the secrets provider `{name}` of tenant `{tenant}`")
         }

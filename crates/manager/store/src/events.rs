@@ -140,6 +140,21 @@ impl Store {
         Ok(stored)
     }
 
+    /// Deletes a batch of the records of executions that have ended more than so many days ago. Returns how many.
+    ///
+    /// # Errors
+    /// When the database cannot be written.
+    pub async fn events_expire(&self, days: u16) -> Result<u64, StoreError> {
+        let sql = "DELETE FROM events WHERE storage_id = ANY(ARRAY(SELECT v.storage_id FROM events v JOIN executions e ON e.id = v.execution_id
+            WHERE v.reported_timestamp < now() - make_interval(days => $1) AND e.ended_at < now() - make_interval(days => $1)
+            ORDER BY v.reported_timestamp LIMIT 10000 FOR UPDATE OF v SKIP LOCKED))";
+        self.client()
+            .await?
+            .execute(sql, &[&i32::from(days)])
+            .await
+            .map_err(StoreError::writing)
+    }
+
     /// Which of these executions exist.
     ///
     /// # Errors

@@ -167,7 +167,8 @@ impl Store {
             .execute(reset, &[&id.0, &states])
             .await
             .map_err(StoreError::writing)?;
-        let go_on = "UPDATE tasks_graphs SET failure = NULL WHERE execution_id = $1";
+        let go_on = "WITH anew AS (DELETE FROM remote_tasks WHERE execution_id = $1)
+            UPDATE tasks_graphs SET failure = NULL WHERE execution_id = $1";
         transaction
             .execute(go_on, &[&id.0])
             .await

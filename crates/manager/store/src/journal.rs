@@ -90,6 +90,38 @@ const FORMER: &str = "(SELECT f.id FROM deployment_updates x JOIN blueprints f O
 /// Whether somebody is to run the execution `e`.
 const ACTIVE: &str = "e.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')";
 
+const CLAIMED: &str = "e.tenant_name, d.id, b.id, e.workflow_id, e.parameters, e.status, e.resume, e.is_dry_run, e.wait_after_fail, u.username";
+
+/// What has changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Announcement {
+    /// This execution.
+    Execution(ExecutionId),
+    /// The remote task of this operation.
+    RemoteTask(conclave_types::OperationId),
+    /// Which agents there are.
+    Agents,
+}
+
+fn claimed(id: ExecutionId, row: &tokio_postgres::Row) -> Result<ClaimedExecution, StoreError> {
+    Ok(ClaimedExecution {
+        id,
+        owner_epoch: row.get(0),
+        tenant: row.get(1),
+        deployment: row.get(2),
+        blueprint: row.get(3),
+        workflow: row.get(4),
+        parameters: row.get(5),
+        status: status(row.get(6))?,
+        resume: row.get(7),
+        is_dry_run: row.get(8),
+        wait_after_fail: row.get(9),
+        creator: row.get(10),
+        former_blueprint: row.get(11),
+        deployment_number: row.get(12),
+    })
+}
+
 impl Store {
     /// Active executions that none of these managers owns, the oldest first; none while a snapshot is being restored.
     ///
@@ -129,32 +161,31 @@ impl Store {
             FROM deployments d, blueprints b, users u
             WHERE e.id = $1 AND e.owner_epoch = $2 AND {ACTIVE} AND d.row_id = e.deployment_row_id
                 AND b.row_id = d.blueprint_row_id AND u.id = e.created_by
-            RETURNING e.owner_epoch, e.tenant_name, d.id, b.id, e.workflow_id, e.parameters, e.status, e.resume, e.is_dry_run,
-                e.wait_after_fail, u.username, {FORMER}, d.row_id"
+            RETURNING e.owner_epoch, {CLAIMED}, {FORMER}, d.row_id"
         );
         let row = client
             .query_opt(&sql, &[&id.0, &seen, &me, &token_hash])
             .await
             .map_err(StoreError::writing)?;
-        row.map(|row| {
-            Ok(ClaimedExecution {
-                id,
-                owner_epoch: row.get(0),
-                tenant: row.get(1),
-                deployment: row.get(2),
-                blueprint: row.get(3),
-                workflow: row.get(4),
-                parameters: row.get(5),
-                status: status(row.get(6))?,
-                resume: row.get(7),
-                is_dry_run: row.get(8),
-                wait_after_fail: row.get(9),
-                creator: row.get(10),
-                former_blueprint: row.get(11),
-                deployment_number: row.get(12),
-            })
-        })
-        .transpose()
+        row.map(|row| claimed(id, &row)).transpose()
+    }
+
+    /// An execution as its owner sees it, for who runs one of its operations. No write holds under this claim.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`].
+    pub async fn execution_as_claimed(&self, id: ExecutionId) -> Result<ClaimedExecution, StoreError> {
+        let sql = format!(
+            "SELECT -1::bigint, {CLAIMED}, {FORMER}, d.row_id FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
+            JOIN blueprints b ON b.row_id = d.blueprint_row_id JOIN users u ON u.id = e.created_by WHERE e.id = $1"
+        );
+        let row = self
+            .client()
+            .await?
+            .query_opt(&sql, &[&id.0])
+            .await
+            .map_err(StoreError::reading)?;
+        claimed(id, &row.ok_or_else(|| StoreError::unknown("Execution", id))?)
     }
 
     /// The blueprint that the deployment of an execution has, and the one that it had before the execution has changed it.
@@ -278,7 +309,10 @@ impl Store {
     /// When the database cannot be read.
     pub async fn topology_get(&self, claim: &ClaimedExecution) -> Result<[Vec<JsonText>; 2], StoreError> {
         let nodes = "SELECT to_json(n) FROM (SELECT id, type_hierarchy, host_id, operations, relationships, number_of_instances,
-            min_number_of_instances, max_number_of_instances FROM nodes WHERE deployment_row_id = $1) n";
+            min_number_of_instances, max_number_of_instances, CASE WHEN host_id = id THEN jsonb_build_object(
+                'install_agent', properties -> 'install_agent',
+                'agent_config', jsonb_build_object('install_method', properties #> '{agent_config,install_method}')) END AS properties
+            FROM nodes WHERE deployment_row_id = $1) n";
         let instances = "SELECT to_json(i) FROM (SELECT id, node_id, state, host_id, relationships, system_properties
             FROM node_instances WHERE deployment_row_id = $1 ORDER BY node_id, index) i";
         let client = self.client().await?;
@@ -344,13 +378,11 @@ impl Store {
         transaction.commit().await.map_err(StoreError::writing)
     }
 
-    /// Ids of executions that changed, as they are announced. It ends when the connection is lost.
+    /// What changes, as it is announced. It ends when the connection is lost.
     ///
     /// # Errors
     /// [`StoreError::Unavailable`] while there is no primary.
-    pub async fn executions_listen(
-        &self,
-    ) -> Result<impl Stream<Item = ExecutionId> + Send + Unpin + 'static, StoreError> {
+    pub async fn listen(&self) -> Result<impl Stream<Item = Announcement> + Send + Unpin + 'static, StoreError> {
         use futures::StreamExt;
         let (client, mut connection) = self
             .config()
@@ -360,7 +392,7 @@ impl Store {
         let mut messages = Box::pin(futures::stream::poll_fn(move |context| {
             connection.poll_message(context)
         }));
-        let listening = format!("LISTEN {CHANNEL}");
+        let listening = format!("LISTEN {CHANNEL}; LISTEN conclave_remote_tasks; LISTEN conclave_agents");
         {
             // The connection works only while its messages are read.
             let mut listen = std::pin::pin!(client.batch_execute(&listening));
@@ -378,7 +410,11 @@ impl Store {
             .filter_map(move |message| {
                 let _keeps_the_session = &client;
                 let id = match message {
-                    Ok(AsyncMessage::Notification(notification)) => notification.payload().parse().ok(),
+                    Ok(AsyncMessage::Notification(notification)) => match notification.channel() {
+                        CHANNEL => notification.payload().parse().ok().map(Announcement::Execution),
+                        "conclave_agents" => Some(Announcement::Agents),
+                        _ => notification.payload().parse().ok().map(Announcement::RemoteTask),
+                    },
                     _ => None,
                 };
                 futures::future::ready(id)

@@ -8,6 +8,7 @@
 //! success or a failure. It knows nothing of HTTP, workflows or Raft.
 
 mod access;
+mod agents;
 mod audit;
 mod blueprints;
 mod children;
@@ -33,12 +34,14 @@ mod node_instances;
 mod plugin_graphs;
 mod plugins;
 mod plugins_updates;
+mod policies;
 mod pool;
 mod progress;
 mod provider_context;
 mod queue;
 mod record_load;
 mod record_read;
+mod remote_tasks;
 mod schedules;
 mod sealed;
 mod secrets;
@@ -52,6 +55,7 @@ mod user_groups;
 mod users;
 
 pub use access::{Own, TenantScope, Visibility};
+pub use agents::{AgentChange, AgentRow};
 pub use audit::{AuditCursor, AuditRecord};
 pub use blueprints::{BlueprintChange, NewBlueprint, StoredBlueprint};
 pub use dependencies::NewDependency;
@@ -63,7 +67,7 @@ pub use execution_groups::{ExecutionGroupChange, GroupPart, GroupProgress, NewEx
 pub use executions::{ExecutionRow, NewExecution};
 pub use filters::NewFilter;
 pub use graphs::{Finding, InstanceChange, Progress, StoredGraph, StoredOperation, Transition};
-pub use journal::{ClaimedExecution, DeclaredWorkflow, DeploymentRows, FreeExecution};
+pub use journal::{Announcement, ClaimedExecution, DeclaredWorkflow, DeploymentRows, FreeExecution};
 pub use json_text::JsonText;
 pub use list::{LabelOperator, ListQuery, Operator, Page, Part, Resource, Rule};
 pub use maintenance::Door;
@@ -72,9 +76,11 @@ pub use node_instances::InstancePatch;
 pub use plugin_graphs::{RecordedOperation, Unstored};
 pub use plugins::{NewPlugin, Package, PluginHost, PluginPatch, PluginRow};
 pub use plugins_updates::{NewPluginsUpdate, OpenPluginsUpdate, PartState};
-pub use pool::{Store, StoreOptions};
+pub use policies::{Measured, Restraints, Watched};
+pub use pool::{Store, StoreOptions, patiently};
 pub use record_load::TableRows;
 pub use record_read::{RecordReader, RecordedThing, TableShape};
+pub use remote_tasks::{Offer, RemoteTask};
 pub use schedules::{Occurrence, ScheduleTerms, StoredSchedule};
 pub use sealed::{SealedKind, SealedPlace};
 pub use secrets::{NewSecret, SecretChange, SecretRow};

@@ -34,7 +34,7 @@ pub struct PluginRow {
 }
 
 /// What a wagon says of itself.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Package {
     /// Its name.
     pub name: String,
@@ -306,6 +306,25 @@ impl Store {
             0 => Err(StoreError::unknown("Plugin", id)),
             _ => Ok(()),
         }
+    }
+
+    /// Those that users want a manager to install.
+    ///
+    /// # Errors
+    /// When the database cannot be read.
+    pub async fn plugins_pending(&self, manager: &str) -> Result<Vec<PluginRow>, StoreError> {
+        let sql = format!(
+            "SELECT {COLUMNS} FROM plugins p WHERE id IN (SELECT plugin_id FROM plugin_states WHERE host = $1 AND NOT is_agent AND state = 'pending-install')"
+        );
+        Ok(self
+            .client()
+            .await?
+            .query(&sql, &[&manager])
+            .await
+            .map_err(StoreError::reading)?
+            .iter()
+            .map(plugin)
+            .collect())
     }
 
     /// Which rows of deployments are still there: a deployment that was deleted and made again has another one.

@@ -172,3 +172,22 @@ impl Store {
         &self.config
     }
 }
+
+/// Repeats what the database could not answer, for as long as it takes. A repetition must change nothing.
+///
+/// # Errors
+/// All but those of a database that is away.
+pub async fn patiently<T, F, Fut>(look: F) -> Result<T, StoreError>
+where
+    F: Fn() -> Fut,
+    Fut: Future<Output = Result<T, StoreError>>,
+{
+    let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+    loop {
+        match look().await {
+            Err(StoreError::Unavailable(_) | StoreError::UnknownOutcome) => {}
+            other => return other,
+        }
+        tokio::time::sleep(backoff.next_delay()).await;
+    }
+}

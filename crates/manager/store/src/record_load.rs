@@ -183,6 +183,9 @@ async fn finish(transaction: &Transaction<'_>, job: &SnapshotJob, before: Before
         .execute(SETTLE, &[&before.owner_epoch])
         .await
         .map_err(write)?;
+    // They may work for another cluster, and are not to be healed for their silence here.
+    let restored = "UPDATE agents SET state = 'restored' WHERE state = 'started'";
+    transaction.execute(restored, &[]).await.map_err(write)?;
     // Its tenant may be none of the copy's.
     let keep = "INSERT INTO executions SELECT e.* FROM (SELECT name FROM tenants
             ORDER BY name <> $1::jsonb ->> 'tenant_name', name <> 'default_tenant', name LIMIT 1) t

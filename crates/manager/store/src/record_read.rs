@@ -7,7 +7,7 @@ use futures::{Stream, TryStreamExt};
 use crate::{Store, StoreError};
 
 /// What belongs to this cluster, not to what its users have made: no copy has it, and none replaces it. Events count themselves.
-const OF_THE_CLUSTER: [&str; 11] = [
+const OF_THE_CLUSTER: [&str; 12] = [
     "audit_log",
     "event_counts",
     "identity_providers",
@@ -17,6 +17,7 @@ const OF_THE_CLUSTER: [&str; 11] = [
     "plugin_states",
     "provider_context",
     "refinery_schema_history",
+    "remote_tasks",
     "restoration",
     "snapshots",
 ];

@@ -15,11 +15,14 @@ pub enum SealedKind {
     ProviderConnection,
     /// How an identity provider is asked.
     IdentityProvider,
+    /// What an agent is told at its set-up.
+    AgentSettings,
 }
 
 impl SealedKind {
     /// All there are.
-    pub const ALL: [Self; 4] = [
+    pub const ALL: [Self; 5] = [
+        Self::AgentSettings,
         Self::Value,
         Self::ProviderOptions,
         Self::ProviderConnection,
@@ -32,6 +35,7 @@ impl SealedKind {
             Self::Value => ("secrets", "value", "key"),
             Self::ProviderOptions => ("secrets", "provider_options", "key"),
             Self::ProviderConnection => ("secrets_providers", "connection", "name"),
+            Self::AgentSettings => ("agents", "settings", "name"),
             Self::IdentityProvider => ("identity_providers", "settings", "name"),
         }
     }

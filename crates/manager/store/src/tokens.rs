@@ -118,7 +118,8 @@ impl Store {
         let client = self.client().await?;
         let sql = format!(
             "SELECT {USER}, e.id, e.tenant_name FROM executions e JOIN users u ON u.id = e.created_by
-             WHERE e.token_hash = $1 AND e.status NOT IN ('terminated', 'failed', 'cancelled')"
+             WHERE (e.token_hash = $1 OR e.id = (SELECT execution_id FROM remote_tasks WHERE token_hash = $1 AND reply IS NULL))
+                AND e.status NOT IN ('terminated', 'failed', 'cancelled')"
         );
         let row = client.query_opt(&sql, &[&hash]).await;
         let row = row.map_err(StoreError::reading)?;

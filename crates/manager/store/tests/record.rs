@@ -532,13 +532,13 @@ async fn events_are_stored_once_and_listeners_are_woken() {
     let server = TestPostgres::start().await;
     let store = store(&server).await;
     deployed(&store).await;
-    let mut announced = store.executions_listen().await.unwrap();
+    let mut announced = store.listen().await.unwrap();
     let id = ExecutionId(Uuid::now_v7());
     store.execution_create(&new_execution(id)).await.unwrap();
     let heard = tokio::time::timeout(Duration::from_secs(10), announced.next())
         .await
         .unwrap();
-    assert_eq!(heard, Some(id));
+    assert_eq!(heard, Some(conclave_store::Announcement::Execution(id)));
     let record = event(id, "nul \0 byte");
     let unknown = event(ExecutionId(Uuid::now_v7()), "nobody's");
     assert_eq!(store.events_insert(&[record.clone(), unknown]).await.unwrap(), 1);
@@ -547,6 +547,35 @@ async fn events_are_stored_once_and_listeners_are_woken() {
         0,
         "a redelivered message is stored once"
     );
+
+    let address = format!(
+        "postgres://{}:{}@127.0.0.1:{}/postgres",
+        TestPostgres::USER,
+        TestPostgres::PASSWORD,
+        server.port
+    );
+    let (client, connection) = tokio_postgres::connect(&address, tokio_postgres::NoTls).await.unwrap();
+    let aging = async move {
+        for (set, days, gone) in [
+            ("events SET reported_timestamp", 2, 0),
+            ("executions SET ended_at", 4, 0),
+            ("executions SET ended_at", 2, 1),
+        ] {
+            let which = if set.starts_with("events") {
+                "execution_id"
+            } else {
+                "id"
+            };
+            client
+                .batch_execute(&format!(
+                    "UPDATE {set} = now() - interval '3 days' WHERE {which} = '{id}'"
+                ))
+                .await
+                .unwrap();
+            assert_eq!(store.events_expire(days).await.unwrap(), gone, "{set}");
+        }
+    };
+    tokio::join!(aging, connection).1.unwrap();
 }
 
 #[tokio::test]

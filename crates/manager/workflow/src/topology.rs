@@ -151,6 +151,21 @@ impl Topology {
         self.types_of(instance).any(|name| name == COMPUTE)
     }
 
+    /// How a host gets its agent; none for what is no host. Where a function decides, the agent's operations look.
+    pub(crate) fn install_method(&self, instance: &str) -> Option<&str> {
+        let properties = &self.node(instance)["properties"];
+        self.is_host(instance).then(|| {
+            match (
+                properties["install_agent"].as_bool(),
+                &properties["agent_config"]["install_method"],
+            ) {
+                (Some(false), _) => "none",
+                (None, Value::String(method)) => method,
+                _ => "remote",
+            }
+        })
+    }
+
     /// In the order of the text; two relationships to one node's instances stay apart.
     pub(crate) fn relationships(&self, instance: &str) -> Vec<Related<'_>> {
         let declared = self.node(instance)["relationships"].as_array();

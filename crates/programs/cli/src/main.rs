@@ -40,6 +40,8 @@ enum Command {
         #[arg(long, env = "CONCLAVE_CONFIG", default_value = conclave_config::DEFAULT_FILE)]
         config: PathBuf,
     },
+    /// Run the operations of a host.
+    Agent(conclave_agent::AgentCommand),
     /// Found, join and look at a cluster.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
@@ -74,6 +76,9 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    if std::env::current_exe().is_ok_and(|own| own.ends_with(conclave_agent::protocol::PROGRAM)) {
+        return conclave_agent::main();
+    }
     if let Some(code) = conclave_operations::run_as_command() {
         return ExitCode::from(u8::try_from(code).unwrap_or(1));
     }
@@ -88,6 +93,7 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> Result<ExitCode> {
     match command {
+        Command::Agent(command) => Ok(conclave_agent::run(command)?),
         Command::Blueprint(command) => Ok(blueprint::run(&command)),
         Command::Completion { shell } => {
             let mut script = Vec::new();

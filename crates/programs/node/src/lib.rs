@@ -11,6 +11,7 @@ mod disk;
 mod folder;
 mod links;
 mod listeners;
+mod loopback;
 mod messages;
 mod operations;
 mod report;
@@ -32,9 +33,11 @@ use conclave_consul_api::{ConsulApi, ConsulApiOptions};
 use conclave_executor::{Executor, ExecutorOptions, clear_leftovers};
 use conclave_fileserver::FileServer;
 use conclave_filesync::{FileSync, FileSyncOptions};
+use conclave_fleet::{Fleet, FleetOptions};
 use conclave_gossip::detector::Facts;
 use conclave_gossip::{Gossip, GossipOptions};
-use conclave_messaging::Broker;
+use conclave_messaging::{Access, Broker};
+use conclave_metrics::{Metrics, MetricsOptions};
 use conclave_net::{NodeIdentity, ServerTls, serve};
 use conclave_rest::RestState;
 use conclave_runtime::{Lane, Shutdown, StopReport, Tasks};
@@ -321,12 +324,40 @@ async fn start_node(
     services.spawn("secrets", secrets.clone().keep(consensus.clone(), services.shutdown()));
     let messages = Messages::start(config, &identity, &store, &schema, stores, services);
     let live = live_managers(&consensus, services);
+    let brokers = view::brokers(&consensus, services);
+    // Without the static one, this program is the agent's too, for hosts with as new a C library.
+    let agent = Some(program.with_file_name(conclave_agent::protocol::PROGRAM)).filter(|agent| agent.exists());
+    let fleet = FleetOptions {
+        store: store.clone(),
+        secrets: secrets.clone(),
+        broker: messages.broker.clone(),
+        brokers: brokers.clone(),
+        access: Access::of_managers(&identity),
+        rest_port: config.ports.internal,
+        program: agent.unwrap_or_else(|| program.to_owned()),
+        require_host_keys: config.agents.require_host_keys,
+    };
+    let fleet = Fleet::start(fleet, services);
     let executor = start_executor(
-        config, &identity, program, &store, &secrets, &files, &live, &messages, services,
+        config, &identity, program, &store, &secrets, &files, &live, &messages, &fleet, services,
     )?;
+    let metrics = MetricsOptions {
+        identity: identity.clone(),
+        folder: config.data_dir.join("influxdb"),
+        account: config.accounts.influxdb.clone(),
+        days: config.retention.metrics_days,
+        store: store.clone(),
+        ready: schema.clone(),
+        executor: executor.clone(),
+        resources: Arc::new(FileResources(files.clone())),
+        brokers,
+        status_port: config.ports.status,
+        live: live.clone(),
+    };
+    let metrics = Metrics::start(metrics, services);
     let reporting = Reporter::start(
-        config, &identity, &consensus, &database, archive, &files, &gossip, &messages, &secrets, &executor, schema,
-        &store, services,
+        config, &identity, &consensus, &database, archive, &files, &gossip, &messages, &secrets, &executor, &metrics,
+        schema, &store, services,
     );
     let requests = reporting.requests.clone();
     // It is set once, here.
@@ -366,7 +397,9 @@ async fn start_node(
         authenticator: authenticator.clone(),
         work_dir: work_dir.clone(),
     });
-    let rest = conclave_rest::router(RestState {
+    let state = RestState {
+        metrics,
+        fleet,
         authenticator,
         ldap,
         admission: conclave_rest::Admission::default(),
@@ -387,8 +420,19 @@ async fn start_node(
         work_dir,
         active_only: config.status_contract == StatusContract::ActiveOnly,
         shutdown: services.shutdown(),
-    })
-    .merge(file_server);
+    };
+    let rest = conclave_rest::router(state.clone()).merge(file_server);
+    let local = |port| std::net::SocketAddr::new(config.loopback(), port);
+    let influxdb = conclave_rest::as_influxdb(state.clone());
+    services.spawn(
+        "queries of metrics",
+        loopback::metrics(local(config.ports.metrics), influxdb, services.shutdown()),
+    );
+    let gets_through = move || reporter.get().is_some_and(Reporter::lines_get_through);
+    services.spawn(
+        "probe of logs",
+        loopback::logs_probe(local(config.ports.logs_probe), gets_through, services.shutdown()),
+    );
     let rest = requests.count(rest);
     let console = ConsoleOptions {
         rest: rest.clone(),
@@ -404,7 +448,13 @@ async fn start_node(
         user_tls.clone(),
         rest.clone().merge(pages),
     );
-    serve(services, "internal rest", listeners.internal, user_tls, rest);
+    serve(
+        services,
+        "internal rest",
+        listeners.internal,
+        user_tls,
+        rest.merge(conclave_rest::for_agents(state)),
+    );
     services.spawn(
         "folders of operations",
         clear_leftovers(
@@ -442,6 +492,7 @@ fn start_executor(
     files: &FileSync,
     live: &watch::Receiver<Vec<String>>,
     messages: &Messages,
+    fleet: &Arc<Fleet>,
     services: &Tasks,
 ) -> Result<Executor> {
     let options = ExecutorOptions {
@@ -453,6 +504,8 @@ fn start_executor(
             wait_after_fail: 600.0,
             is_dry_run: false,
         },
+        spread_operations: config.workflows.spread_operations,
+        fleet: Arc::clone(fleet),
         concurrent_operations: config.workflows.concurrent_operations,
         store: store.clone(),
         secrets: secrets.clone(),

@@ -43,6 +43,10 @@ impl Messages {
         let broker = Broker::start(options, stores);
         let access = Access::of_managers(identity);
         let outlet = EventOutlet::start(store.clone(), services);
+        services.spawn(
+            "old events",
+            conclave_events::expire(store.clone(), config.retention.events_days, services.shutdown()),
+        );
         let options = PipelineOptions {
             broker: broker.address().clone(),
             access,

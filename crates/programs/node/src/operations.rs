@@ -56,12 +56,12 @@ pub(crate) fn dispatcher(
     };
     let python = PythonOptions {
         environments: Arc::new(environments),
-        api: ApiAccess {
-            host: config.node.address.to_string(),
-            port: config.ports.internal,
-            authorities: identity.authorities.clone(),
-        },
-        manager: config.node.name.clone(),
+        api: ApiAccess::new(
+            vec![config.node.address.to_string()],
+            config.ports.internal,
+            identity.authorities.clone(),
+        ),
+        worker: conclave_operations::Worker::Manager(config.node.name.clone()),
         files: config.data_dir.join("python"),
         tasks: tasks.clone(),
     };

@@ -1,7 +1,7 @@
 //! This node's report of its own health: cheap, from memory, true.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use conclave_config::NodeConfig;
@@ -11,6 +11,7 @@ use conclave_executor::Executor;
 use conclave_filesync::FileSync;
 use conclave_gossip::Gossip;
 use conclave_gossip::detector::PeerView;
+use conclave_metrics::Metrics;
 use conclave_net::{Credentials, NodeIdentity};
 use conclave_runtime::{Tasks, clock};
 use conclave_secrets::Secrets;
@@ -42,6 +43,7 @@ pub(crate) struct Reporter {
     messages: Messages,
     secrets: Secrets,
     executor: Executor,
+    metrics: Arc<Metrics>,
     schema: watch::Receiver<bool>,
     store_answers: watch::Receiver<bool>,
     room: watch::Receiver<Option<Room>>,
@@ -67,6 +69,7 @@ impl Reporter {
         messages: &Messages,
         secrets: &Secrets,
         executor: &Executor,
+        metrics: &Arc<Metrics>,
         schema: watch::Receiver<bool>,
         store: &Store,
         tasks: &Tasks,
@@ -95,6 +98,7 @@ impl Reporter {
             messages: messages.clone(),
             secrets: secrets.clone(),
             executor: executor.clone(),
+            metrics: Arc::clone(metrics),
             schema,
             store_answers,
             room: disk::watch(config.data_dir.clone(), tasks),
@@ -119,6 +123,7 @@ impl Reporter {
             ("disk".to_owned(), self.disk()),
             ("links".to_owned(), self.links()),
             ("broker".to_owned(), self.broker()),
+            ("metrics".to_owned(), self.metrics()),
             ("store".to_owned(), self.store()),
             (
                 "requests".to_owned(),
@@ -128,7 +133,7 @@ impl Reporter {
             ("certificate".to_owned(), self.certificate()),
             (
                 "executor".to_owned(),
-                self.part("executor", None, json!({"running": self.executor.running()})),
+                self.part("executor", None, self.executor.figures()),
             ),
         ])
     }
@@ -257,6 +262,16 @@ impl Reporter {
                 "expires_in_seconds": validity.until.duration_since(clock::now()).as_secs(),
             }),
         )
+    }
+
+    fn metrics(&self) -> Part {
+        let (cause, details) = self.metrics.health();
+        self.part("metrics", cause, details)
+    }
+
+    /// Whether logs and events come from the broker into the record.
+    pub(crate) fn lines_get_through(&self) -> bool {
+        self.broker().healthy && self.store().healthy
     }
 
     fn broker(&self) -> Part {

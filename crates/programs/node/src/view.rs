@@ -9,6 +9,7 @@ use conclave_consensus::{AdminClient, Consensus, ConsensusError};
 use conclave_consul_api::{Feed, NodeStatus, collect};
 use conclave_executor::Resources;
 use conclave_filesync::{FileSync, FileSyncError};
+use conclave_messaging::BrokerAddress;
 use conclave_net::Authorities;
 use conclave_operations::ServiceError;
 use conclave_rest::{BrokerView, ClusterError, ClusterView, Invitation, LogLine, NodeChecks, NodeView};
@@ -200,4 +201,25 @@ pub(crate) fn live_managers(consensus: &Consensus, tasks: &Tasks) -> watch::Rece
         }
     });
     live
+}
+
+/// The brokers of all nodes, alive or not: one runs on when its manager is killed.
+pub(crate) fn brokers(consensus: &Consensus, tasks: &Tasks) -> watch::Receiver<Vec<BrokerAddress>> {
+    let (mut state, shutdown) = (consensus.state(), tasks.shutdown());
+    let (publish, brokers) = watch::channel(Vec::new());
+    tasks.spawn("brokers of the cluster", async move {
+        loop {
+            let broker = |node: &NodeRecord| BrokerAddress {
+                name: node.name.clone(),
+                host: node.address.clone(),
+                port: node.ports.broker,
+            };
+            let now: Vec<_> = state.borrow_and_update().nodes().values().map(broker).collect();
+            publish.send_if_modified(|old| std::mem::replace(old, now) != *old);
+            if !matches!(shutdown.run_until(state.changed()).await, Some(Ok(()))) {
+                return;
+            }
+        }
+    });
+    brokers
 }

@@ -83,12 +83,6 @@ impl Handover {
         if let Some(reply) = stored.as_ref().and_then(known_reply) {
             return Ok(Some(reply));
         }
-        let Some(permit) = stop
-            .run_until(self.executor.inner.admission.enter(&self.claim.tenant, self.claim.id))
-            .await
-        else {
-            return Ok(None);
-        };
         self.begin(id, &task, stored.as_ref(), stop).await?;
         let attempt = Attempt {
             executor: self.executor.clone(),
@@ -102,7 +96,6 @@ impl Handover {
                 .is_some_and(|stored| stored.state == OperationState::Started),
         };
         let outcome = attempt.run(stop.clone()).await;
-        drop(permit);
         if outcome == Outcome::Cancelled {
             return Ok(None);
         }

@@ -6,6 +6,7 @@
 //!
 //! Nothing waits for the broker. Whatever is wrong with it is in its [`BrokerStatus`], with the cause.
 
+mod accounts;
 mod layout;
 mod process;
 mod programs;
@@ -29,6 +30,7 @@ use crate::access::{Access, BrokerAddress, USER, password};
 use crate::connection::Session;
 use crate::error::MessagingError;
 use crate::topology;
+pub use accounts::AgentAccount;
 use layout::Layout;
 use process::{Server, Step};
 use programs::Programs;
@@ -103,6 +105,7 @@ pub struct BrokerStatus {
 /// This node's broker. Cheap to clone.
 #[derive(Clone)]
 pub struct Broker {
+    options: Arc<BrokerOptions>,
     status: watch::Receiver<BrokerStatus>,
     address: BrokerAddress,
     kept: Arc<AtomicBool>,
@@ -132,11 +135,16 @@ impl Broker {
             layout: Layout::new(&options.data_dir),
             access: Access::of_managers(&options.identity),
             address: address.clone(),
-            options,
+            options: options.clone(),
             status: publish,
         };
         tasks.spawn("broker", task.run(tasks.shutdown()));
-        Self { status, address, kept }
+        Self {
+            options: Arc::new(options),
+            status,
+            address,
+            kept,
+        }
     }
 
     /// Leaves the server running when the tasks stop: the next manager, which is about to start, adopts it unless its settings or

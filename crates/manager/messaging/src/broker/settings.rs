@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 
 use super::layout::Layout;
 use super::programs::Programs;
-use crate::topology::LOGS_EVENTS_QUEUE;
+use crate::topology::{AGENT_PREFIX, LOGS_EVENTS_QUEUE, METRICS_PREFIX};
 
 /// The broker's name in Erlang. Every node's is the same: they never speak to each other, and data that are named after an
 /// address would be lost with it.
@@ -173,13 +173,17 @@ fn definitions(user: &str, password: &str, salt: [u8; 4]) -> Value {
             "vhost": "/", "name": "bounded logs and events", "pattern": format!("^{LOGS_EVENTS_QUEUE}$"),
             "apply-to": "queues", "priority": 0,
             "definition": {"max-length-bytes": QUEUE_BYTES_MAX, "overflow": "drop-head"},
+        }, {
+            "vhost": "/", "name": "bounded queues of agents and of metrics", "pattern": format!("^({AGENT_PREFIX}|{METRICS_PREFIX})"),
+            "apply-to": "queues", "priority": 0,
+            "definition": {"max-length-bytes": 64 << 20, "overflow": "drop-head", "expires": 3_600_000},
         }],
         "queues": [], "exchanges": [], "bindings": [], "parameters": [], "global_parameters": [],
     })
 }
 
 /// As RabbitMQ stores passwords: the salt and the hash of salt and password, in base 64.
-fn password_hash(password: &str, salt: [u8; 4]) -> String {
+pub(super) fn password_hash(password: &str, salt: [u8; 4]) -> String {
     let hash = Sha256::new().chain_update(salt).chain_update(password).finalize();
     base64::engine::general_purpose::STANDARD.encode([salt.as_slice(), hash.as_slice()].concat())
 }

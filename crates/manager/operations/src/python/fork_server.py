@@ -51,6 +51,8 @@ PR_SET_PDEATHSIG = 1
 PR_SET_NO_NEW_PRIVS = 38
 MARK = 'CONCLAVE_OPERATION'
 FOLDER = os.path.dirname(os.path.abspath(__file__))
+# What stands in for modules of the original's manager.
+MODULES = os.path.join(FOLDER, 'modules')
 # Takes a tenth of a second, and operations don't need it.
 WORKFLOW_CONTEXT = 'cloudify.workflows.workflow_context'
 
@@ -290,6 +292,7 @@ class Server(object):
                 write_input(order, order['workflow'])
                 program = [os.path.join(FOLDER, 'conclave_workflow.py')] if order['workflow'] else ['-m', 'cloudify.dispatch']
                 command = [sys.executable, '-u'] + program + [order['directory']]
+                order['environment']['PYTHONPATH'] = ':'.join(filter(None, [MODULES, order['environment'].get('PYTHONPATH')]))
                 os.execve(sys.executable, command, order['environment'])
             os.environ.clear()
             os.environ.update(order['environment'])
@@ -348,7 +351,7 @@ def main():
     os.dup2(nothing, 0)
     os.close(nothing)
     # This file's folder is no place for modules.
-    del sys.path[0]
+    sys.path[0] = MODULES
     gc.disable()
     server = Server(orders, answers)
     server.freeze()

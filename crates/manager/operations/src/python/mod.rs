@@ -35,14 +35,22 @@ const LINK_VARIABLE: &str = "CONCLAVE_WORKFLOW";
 /// The manager is verified by what is in it.
 const CERTIFICATES: &str = "certificates.pem";
 
+/// Who runs operations.
+pub enum Worker {
+    /// The manager of this name.
+    Manager(String),
+    /// A host's agent.
+    Agent,
+}
+
 /// What Python code needs.
 pub struct PythonOptions {
     /// Provides interpreters.
     pub environments: Arc<dyn Environments>,
     /// For the library's own calls.
     pub api: ApiAccess,
-    /// This manager's name, for log lines.
-    pub manager: String,
+    /// Who runs it.
+    pub worker: Worker,
     /// A folder of the manager's own, for files that interpreters read. Their account must be able to enter it.
     pub files: PathBuf,
     /// Own the fork servers.
@@ -81,6 +89,9 @@ impl PythonRunner {
         let program = publish(&options.files, "fork_server.py", include_str!("fork_server.py"))?;
         let workflow = include_str!("conclave_workflow.py");
         publish(&options.files, "conclave_workflow.py", workflow)?;
+        let package = options.files.join("modules/cloudify_agent");
+        publish(&package, "__init__.py", "")?;
+        publish(&package.join("installer"), "script.py", include_str!("agent_script.py"))?;
         let certificates = options.api.authorities.pem();
         publish(&options.files, CERTIFICATES, &certificates)?;
         let template = ServerSpec {
@@ -248,17 +259,18 @@ impl Inner {
     fn variables(&self, call: &OperationCall, python: &Path, directory: &Path) -> BTreeMap<String, String> {
         let text = |path: &Path| path.to_string_lossy().into_owned();
         let (api, work) = (&self.options.api, text(self.workplace.directory()));
-        let own = [
+        let mut own = vec![
             ("CLOUDIFY_DISPATCH", "true".to_owned()),
             ("LOCAL_REST_CERT_FILE", text(&self.certificates())),
-            ("REST_HOST", api.host.clone()),
+            ("REST_HOST", api.hosts().join(",")),
             ("REST_PORT", api.port.to_string()),
-            ("MANAGER_NAME", self.options.manager.clone()),
-            ("MGMTWORKER_HOME", work.clone()),
             ("AGENT_WORK_DIR", work.clone()),
             ("CFY_RESOURCES_ROOT", format!("{work}/resources")),
             ("CFY_EXEC_TEMP", text(directory)),
         ];
+        if let Worker::Manager(name) = &self.options.worker {
+            own.extend([("MANAGER_NAME", name.clone()), ("MGMTWORKER_HOME", work)]);
+        }
         let own = own.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
         let mut variables = self.workplace.environment(&call.context, directory, &own);
         variables

@@ -51,6 +51,24 @@ pub(super) fn judge(code: i32, output: &[u8]) -> Result<Value, OperationError> {
     }
 }
 
+impl crate::Outcome {
+    /// What the reply of a Python agent means (docs/reference/operation-protocol.md#replies).
+    #[must_use]
+    pub fn from_reply(body: &[u8]) -> Self {
+        let reply: Value = serde_json::from_slice(body).unwrap_or_default();
+        if reply["ok"] == true {
+            return Self::Succeeded(reply["result"].clone());
+        }
+        let own = |_| {
+            OperationError::recoverable(format!(
+                "the agent has failed: {}",
+                python_text::display(&reply["error"])
+            ))
+        };
+        Self::Failed(Raised::deserialize(&reply["error"]).map_or_else(own, Raised::into_error))
+    }
+}
+
 impl Raised {
     fn into_error(self) -> OperationError {
         let kind = match self.known_exception_type.as_str() {

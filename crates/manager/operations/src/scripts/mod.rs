@@ -95,6 +95,16 @@ impl ScriptRunner {
         self.inner.fetch(call, url).await
     }
 
+    /// A file of this machine, read with the rights of a script.
+    pub(crate) async fn read_file(&self, context: &OperationContext, path: &str) -> std::io::Result<Vec<u8>> {
+        let home = self.inner.workplace.deployment_directory(context)?;
+        files::read(
+            &self.inner.workplace.actor(&[&home])?,
+            &home.join(path.trim_start_matches("~/")),
+        )
+        .await
+    }
+
     /// Runs one attempt at an operation until its end, its timeout, or until `shutdown` asks for its end.
     pub(crate) async fn run(
         &self,
@@ -128,7 +138,7 @@ impl Inner {
             .actor(&[&directory])
             .map_err(|error| local_failure(&error))?;
         let mut call = call;
-        call.context.fields = context::fields(&call, &Map::new(), self.api.access());
+        call.context.fields = context::fields(&call, &Map::new(), &self.api.access().hosts(), self.api.access().port);
         let outside = Outside {
             services: Arc::clone(&services),
             api: Arc::clone(&self.api),

@@ -47,7 +47,7 @@ fn zipped<N: AsRef<str>, C: AsRef<[u8]>>(files: &[(N, C)]) -> Vec<u8> {
 
 #[derive(Default)]
 struct Shelf {
-    plugins: Vec<PluginRow>,
+    plugins: Vec<Wagon>,
     files: HashMap<String, Vec<(String, Vec<u8>)>>,
     told: Mutex<Vec<String>>,
 }
@@ -72,23 +72,18 @@ impl Shelf {
         );
         self.files
             .insert(format!("plugins/{id}/a.wgn"), vec![(String::new(), zipped(&files))]);
-        self.plugins.push(PluginRow {
+        self.plugins.push(Wagon {
             id,
             tenant: "default_tenant".into(),
-            visibility: conclave_store::Visibility::TENANT,
-            title: String::new(),
+            visibility: "tenant".into(),
             package,
-            yaml_files: Vec::new(),
-            labels: None,
-            blueprint_labels: None,
-            resource_tags: None,
         });
     }
 }
 
 #[async_trait::async_trait]
 impl Supplies for Shelf {
-    async fn plugins(&self, _: &str, package: &str) -> Result<Vec<PluginRow>, OperationError> {
+    async fn plugins(&self, _: &str, package: &str) -> Result<Vec<Wagon>, OperationError> {
         Ok(self
             .plugins
             .iter()

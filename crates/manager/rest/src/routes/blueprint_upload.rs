@@ -267,7 +267,24 @@ fn take_apart<R: Resolver>(
     let resolver = resolver(&root);
     let plan = parse(main, &resolver)
         .map_err(|found| invalid(found.to_string()).with("faults", faults(&found.0, &resolver)))?;
-    Ok((kind, root, plan.to_stored()))
+    let plan = plan.to_stored();
+    check_policies(&root, &plan)?;
+    Ok((kind, root, plan))
+}
+
+/// Refuses a policy that could never act.
+fn check_policies(root: &FilePath, plan: &Value) -> Result<(), ApiError> {
+    let read = |source: &str| {
+        let file = root.join(source).canonicalize().ok()?;
+        let is_fit = file.starts_with(root.canonicalize().ok()?) && file.metadata().ok()?.len() < 1 << 20;
+        conclave_yaml::decode(is_fit.then(|| std::fs::read(file))?.ok()?).ok()
+    };
+    let files = conclave_policies::sources(plan)
+        .into_iter()
+        .filter_map(|source| Some((source, read(source)?)))
+        .collect();
+    let mut policies = conclave_policies::read(plan, None, &files).into_iter();
+    policies.try_for_each(|policy| policy.map(drop).map_err(|error| invalid(error.to_string())))
 }
 
 fn invalid(why: String) -> ApiError {

@@ -3,13 +3,14 @@
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use conclave_executor::{OperationUpdate, WorkflowRecord};
-use conclave_store::{Resource, StoredOperation};
+use conclave_store::{AgentChange, Resource, StoredOperation};
 use conclave_types::{ExecutionStatus, GraphId, OperationId, OperationState};
 use serde_json::Value;
 
 use crate::error::ApiError;
+use crate::for_agents::AtWork;
 use crate::guard::Caller;
 use crate::list::{Asked, listed, shown};
 use crate::state::{Object, RestState};
@@ -63,7 +64,13 @@ async fn operation(
     State(state): State<RestState>,
     caller: Caller,
     Path(id): Path<String>,
+    headers: HeaderMap,
 ) -> Result<Json<Object>, ApiError> {
+    // A Python agent holds one that has started for interrupted.
+    let at_work = AtWork::of(&state, &headers).await?;
+    if at_work.is_some_and(|AtWork { task, .. }| task.taken_by.is_none() && task.offer.id.to_string() == id) {
+        return Ok(Json(serde_json::json!({"id": id, "state": "sent", "parameters": {}})));
+    }
     shown(&state, &caller, Resource::OPERATIONS, &id, None).await
 }
 
@@ -163,8 +170,27 @@ async fn operation_update(
     State(state): State<RestState>,
     caller: Caller,
     Path(path): Path<String>,
+    headers: HeaderMap,
     Json(mut body): Json<Value>,
 ) -> Result<StatusCode, ApiError> {
+    // So a Python agent takes its task. The end is in its reply.
+    if let Some(AtWork { agent, task, .. }) = AtWork::of(&state, &headers).await? {
+        let (hash, life) = (&task.offer.token_hash, agent.life.as_deref().unwrap_or("python"));
+        if body["state"] == "started" && !state.store.remote_task_take(hash, hash, life).await? {
+            return Err(ApiError::conflict(format!("operation {path} is not wanted any more")));
+        }
+        state
+            .store
+            .agent_update(
+                &agent.queue,
+                AgentChange {
+                    is_seen: true,
+                    ..AgentChange::default()
+                },
+            )
+            .await?;
+        return Ok(StatusCode::NO_CONTENT);
+    }
     let record = record(&state, &caller, &body)?;
     let given = |value: Value| Some(value).filter(|value| !value.is_null());
     let update = OperationUpdate {

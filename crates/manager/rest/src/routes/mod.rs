@@ -20,8 +20,10 @@ mod graphs;
 mod identity;
 mod labels;
 mod maintenance;
+pub(crate) mod metrics;
 mod modifications;
 mod named;
+mod plugin_hosts;
 mod plugins;
 mod plugins_updates;
 mod records;
@@ -56,6 +58,7 @@ pub(crate) fn api() -> Routes {
     Routes::default()
         .merge(agents::routes())
         .merge(audit::routes())
+        .merge(metrics::routes())
         .merge(blueprint_upload::routes())
         .merge(blueprints::routes())
         .merge(deployments::routes())
@@ -83,6 +86,7 @@ pub(crate) fn api() -> Routes {
         .merge(snapshots::routes())
         .merge(summary::routes())
         .merge(plugins::routes())
+        .merge(plugin_hosts::routes())
         .merge(plugins_updates::routes())
         .merge(cluster::routes())
         .merge(formation::routes())

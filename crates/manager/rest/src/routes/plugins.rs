@@ -1,4 +1,4 @@
-//! Plugins: upload, lists, files, labels, and where their environments are (docs/plugins.md).
+//! Plugins: upload, lists, files and labels (docs/plugins.md).
 
 use axum::Json;
 use axum::body::Bytes;
@@ -7,7 +7,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use conclave_filesync::Expected;
 use conclave_plugins::{UploadError, UploadedPlugin, read_upload};
-use conclave_store::{NewPlugin, PluginHost, PluginPatch, PluginRow, Resource, StoreError, Visibility};
+use conclave_store::{NewPlugin, PluginPatch, PluginRow, Resource, StoreError, Visibility};
 use serde_json::json;
 use uuid::Uuid;
 
@@ -17,19 +17,8 @@ use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{envelope, flag, listed, pairs, shown};
 use crate::state::{Object, RestState};
-use crate::table::{Access, Routes};
+use crate::table::Routes;
 use crate::visibility;
-
-/// What a host may say of a plugin's environment.
-const STATES: [&str; 7] = [
-    "pending-install",
-    "installing",
-    "installed",
-    "error",
-    "pending-uninstall",
-    "uninstalling",
-    "uninstalled",
-];
 
 pub(super) fn routes() -> Routes {
     Routes::default()
@@ -39,12 +28,6 @@ pub(super) fn routes() -> Routes {
         .get("/plugins/{id}", "plugin_get", one)
         .delete("/plugins/{id}", "plugin_delete", delete)
         .patch("/plugins/{id}", "plugin_upload", change)
-        .post("/plugins/{id}", "plugin_upload", act)
-        .put(
-            "/plugins/{id}",
-            Access::Handler("plugin_upload", "not for executions"),
-            set_state,
-        )
         .get("/plugins/{id}/archive", "plugin_download", archive)
         .get("/plugins/{id}/yaml", "plugin_download", yaml)
         .patch(
@@ -72,7 +55,7 @@ async fn one(
 }
 
 /// The plugin of a path, if the caller sees it.
-async fn found(state: &RestState, caller: &Caller, id: &str) -> Result<PluginRow, ApiError> {
+pub(super) async fn found(state: &RestState, caller: &Caller, id: &str) -> Result<PluginRow, ApiError> {
     let id = Uuid::parse_str(id).map_err(|_| StoreError::unknown("Plugin", id))?;
     Ok(state.store.plugin_get(&caller.reader()?, id).await?)
 }
@@ -208,6 +191,7 @@ async fn delete(
         }
     }
     let object = shown(&state, &caller, Resource::PLUGINS, &id, None).await?;
+    super::plugin_hosts::uninstall(&state, &plugin, &object).await?;
     state.store.plugin_delete(&own).await?;
     remove_files(&state, plugin.id).await;
     Ok(object)
@@ -296,45 +280,6 @@ async fn set_visibility(
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
     visibility::set(&state, &caller, Resource::PLUGINS, &id, &body).await
-}
-
-/// What an agent, or another program that installs plugins, says of its environment.
-async fn set_state(
-    State(state): State<RestState>,
-    caller: Caller,
-    Path(id): Path<String>,
-    body: Body,
-) -> Result<Json<Object>, ApiError> {
-    let permission = if caller.principal.execution.is_some() {
-        "plugin_get"
-    } else {
-        "plugin_upload"
-    };
-    caller.may(permission)?;
-    body.only(&["state", "agent", "manager", "error"])?;
-    let text = |key: &str| Ok::<_, ApiError>(body.text(key)?.filter(|text| !text.is_empty()).map(str::to_owned));
-    let host = match (text("manager")?, text("agent")?) {
-        (Some(manager), None) => PluginHost::Manager(manager),
-        (None, Some(agent)) => PluginHost::Agent(agent),
-        (Some(_), Some(_)) => return Err(ApiError::conflict("Expected agent or manager, got both")),
-        (None, None) => return Err(ApiError::conflict("Expected agent or manager, got none")),
-    };
-    let now = text("state")?.filter(|state| STATES.contains(&state.as_str()));
-    let now = now.ok_or_else(|| ApiError::bad(format!("state: one of {} is expected", STATES.join(", "))))?;
-    let plugin = found(&state, &caller, &id).await?;
-    state
-        .store
-        .plugin_state_set(plugin.id, &host, &now, text("error")?.as_deref())
-        .await?;
-    shown(&state, &caller, Resource::PLUGINS, &id, None).await
-}
-
-/// `cfy plugins install`.
-async fn act() -> Result<Json<Object>, ApiError> {
-    Err(ApiError::illegal(
-        "this manager does not support the installation of plugins in advance: each manager installs a plugin when an operation first \
-         needs it",
-    ))
 }
 
 impl From<UploadError> for ApiError {

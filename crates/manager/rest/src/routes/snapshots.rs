@@ -88,7 +88,7 @@ async fn create(
     body.number("listener_timeout")?;
     if body.flag("include_metrics")? == Some(true) {
         return Err(ApiError::bad(
-            "this manager does not support include_metrics: it keeps no metrics of deployments",
+            "this manager does not support include_metrics: they stay on the nodes, where a query exports them",
         ));
     }
     let new = NewSnapshot {

@@ -63,6 +63,12 @@ impl Resource {
         large Some(&[])
     );
     resource!(
+        /// Agents, without their credentials.
+        AGENTS, "Agent", "api_agents", search "name", order "created_at, tenant_name, name", seen by Guard::Own,
+        ["name", "id", "tenant_name", "created_at", "visibility", "created_by", "state", "install_method", "ip", "system", "version",
+            "last_seen", "node_instance_id", "node_id", "deployment_id"]
+    );
+    resource!(
         /// Executions.
         EXECUTIONS, "Execution", "api_executions", search "id", order "created_at, id", seen by Guard::Execution("id"),
         ["id", "tenant_name", "workflow_id", "status", "status_display", "created_at", "started_at", "ended_at",

@@ -3,6 +3,7 @@
 //! What comes next depends on nothing but how the phases before have ended. So a manager that takes an execution over runs the program again,
 //! finds the phases that are stored, and goes on in the one that has not ended.
 
+mod agents;
 mod check;
 mod execute;
 mod heal;
@@ -115,6 +116,8 @@ enum Kind {
     Rollback,
     Scale,
     Update,
+    ValidateAgents,
+    InstallNewAgents,
 }
 
 /// A built-in workflow on its way.
@@ -142,6 +145,8 @@ impl Program {
             "auto_heal_reinstall_node_subgraph" => Kind::Heal,
             "rollback" => Kind::Rollback,
             "scale_entity" | "scale" => Kind::Scale,
+            "validate_agents" => Kind::ValidateAgents,
+            "install_new_agents" => Kind::InstallNewAgents,
             _ => return None,
         };
         Some(Self { kind, call })
@@ -244,6 +249,8 @@ impl Program {
                 Next::Graph(name) => update::graph(&name, parameters, past, topology, ids),
                 _ => Ok(Graph::default()),
             },
+            Kind::ValidateAgents => agents::graph(false, parameters, topology, ids),
+            Kind::InstallNewAgents => agents::graph(true, parameters, topology, ids),
             Kind::CheckStatus => check::status(parameters, &chosen(), topology, ids),
             Kind::CheckDrift => check::drift(parameters, &chosen(), topology, ids),
             Kind::ExecuteOperation => execute::named(parameters, &chosen(), topology, ids),

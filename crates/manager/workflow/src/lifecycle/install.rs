@@ -55,7 +55,7 @@ pub(super) fn elements(steps: Steps<'_>) -> Vec<Element> {
     );
     let before = vec![steps.state("starting"), steps.event("Starting node instance")];
     let start = steps.operation(LIFECYCLE, "start", before, Vec::new());
-    let host = host_started(steps);
+    let host = [host_started(steps), super::agent::after_start(steps)].concat();
     let before = vec![steps.event("Poststarting node instance")];
     let after = vec![steps.event("Node instance poststarted")];
     let poststart = steps.operation(LIFECYCLE, "poststart", before, after);

@@ -1,6 +1,7 @@
 //! What is done for one node instance, and how instances wait for each other (docs/reference/executions.md#the-lifecycle).
 
 mod again;
+mod agent;
 mod heal;
 mod install;
 mod rollback;
@@ -17,6 +18,7 @@ use crate::order::Order;
 use crate::topology::Topology;
 
 pub(crate) use again::{again, clean_up, half_done};
+pub(crate) use agent::AGENT;
 pub(crate) use heal::heal;
 pub(crate) use install::install;
 pub(crate) use rollback::{HALF_WAY, rollback};

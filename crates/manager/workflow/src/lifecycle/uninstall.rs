@@ -52,6 +52,7 @@ pub(super) fn stop(steps: Steps<'_>) -> Vec<Element> {
         steps.or_say(validation, NO_VALIDATION),
         steps.operation(MONITORING, "stop", Vec::new(), Vec::new()),
         prestop,
+        super::agent::before_stop(steps),
         steps.or_say(stop, "Stopped node instance: nothing to do"),
     ]
     .concat()

@@ -18,6 +18,23 @@ node_templates:
     properties: {ip: 127.0.0.1, agent_config: {install_method: none}}
     interfaces:
       cloudify.interfaces.lifecycle: {create: *run, start: *run, stop: *run, delete: *run}
+  shed: &shed
+    type: cloudify.nodes.Compute
+    properties: {agent_config: {install_method: remote}}
+    interfaces:
+      cloudify.interfaces.cloudify_agent:
+        create: &central {implementation: golden.golden_operations.run, executor: central_deployment_agent}
+        start: *central
+        stop: *central
+        stop_amqp: *central
+        delete: *central
+        validate_amqp: *central
+        create_amqp: *central
+      cloudify.interfaces.monitoring_agent: {install: *run, start: *run, stop: *run, uninstall: *run}
+      cloudify.interfaces.monitoring: {start: *run, stop: *run}
+  barn:
+    <<: *shed
+    properties: {agent_config: {install_method: init_script}}
   well:
     type: cloudify.nodes.Root
     interfaces:

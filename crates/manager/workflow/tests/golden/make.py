@@ -21,6 +21,8 @@ sys.path.insert(0, HERE)
 import golden_operations  # noqa: E402
 
 RUNS = 5
+# The library refuses hosts with agents where there is no manager; their operations do nothing here.
+local._validate_node = lambda node: None
 LIFECYCLE = 'cloudify.interfaces.lifecycle.'
 # Workflow, parameters, states that instances have before, operations that fail so many times.
 SCENARIOS = [
@@ -39,6 +41,8 @@ SCENARIOS = [
     ('execute_operation', {'operation': LIFECYCLE + 'create', 'run_by_dependency_order': True}, 'started', {}),
     ('check_status', {}, 'started', {}),
     ('check_drift', {}, 'started', {}),
+    ('validate_agents', {}, 'started', {}),
+    ('install_new_agents', {'install_methods': ['remote']}, 'started', {}),
     ('rollback', {}, {'vm': 'started', 'well': 'configuring', 'bed': 'starting', 'fence': 'creating'}, {}),
 ]
 
@@ -150,6 +154,7 @@ def rows(nodes):
                 for name, operation in operations.items() if operation['operation'].startswith('golden') and '.' in name}
     return [{
         'id': node['id'], 'host_id': node.get('host_id'), 'type_hierarchy': node['type_hierarchy'], 'operations': called(node['operations']),
+        'properties': {'agent_config': node['properties'].get('agent_config')},
         'relationships': [{
             'type': relation['type'], 'type_hierarchy': relation['type_hierarchy'], 'target_id': relation['target_id'],
             'properties': relation['properties'], 'source_operations': called(relation['source_operations']),

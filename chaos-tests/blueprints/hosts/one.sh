@@ -1,0 +1,2 @@
+#!/bin/sh -e
+ctx instance runtime-properties agent "$AGENT_NAME"

@@ -1,0 +1,189 @@
+//! Metrics, as dashboards ask for them.
+
+use std::process::Command;
+
+use conclave_chaos_tests::{call, package_dir};
+use serde_json::{Value, json};
+
+use super::{Site, text};
+
+/// Status and answer of a request that is made on a manager's own machine.
+fn curl(site: &Site, node: u8, url: &str, form: &[(&str, &str)]) -> (u16, Value) {
+    let mut command = Command::new("nsenter");
+    command.arg(format!("--net={}", site.hosts.namespace(node).display()));
+    command
+        .args(["curl", "-s", "--noproxy", "*", "-w", "%{http_code}", url, "--cacert"])
+        .arg(site.test.cluster.ca_file());
+    command.args(
+        form.iter()
+            .flat_map(|(name, value)| ["--data-urlencode".to_owned(), format!("{name}={value}")]),
+    );
+    let output = String::from_utf8(command.output().unwrap().stdout).unwrap();
+    let (body, status) = output.split_at(output.len() - 3);
+    (status.parse().unwrap(), serde_json::from_str(body).unwrap_or_default())
+}
+
+fn queries(dashboard: &str, key: &str) -> Vec<String> {
+    let dashboard: Value = serde_json::from_slice(
+        &std::fs::read(package_dir().join(format!("../deploy/grafana/{dashboard}.json"))).unwrap(),
+    )
+    .unwrap();
+    dashboard["panels"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|panel| text(&panel["targets"][0][key]))
+        .collect()
+}
+
+pub(super) async fn are_on_every_node(site: &Site) {
+    let password = &site.test.cluster.admin().password;
+    let ask = |node, login: &str, db: &str, q: &str| {
+        curl(
+            site,
+            node,
+            &format!("http://127.0.0.1:8086/query?{login}"),
+            &[("db", db), ("q", q)],
+        )
+    };
+    let admin = format!("u=admin&p={password}");
+    let series = |node, q: &str| {
+        ask(node, &admin, "cloudify", q).1["results"][0]["series"]
+            .get(0)
+            .cloned()
+    };
+    let host = text(&site.instance("shop", "application_host").await["id"]);
+    for node in 1..=3 {
+        let query = format!("SELECT last(value) FROM \"shop.application_host.{host}.example_my_example_metric\"");
+        assert_eq!(
+            site.until("a heartbeat", async || series(node, &query)).await["values"][0][1],
+            42
+        );
+        assert_eq!(
+            site.until("a plugin's point", async || series(
+                node,
+                "SELECT value FROM /till_takings/"
+            ))
+            .await["values"][0][1],
+            7
+        );
+    }
+    assert_eq!(
+        series(1, "SHOW RETENTION POLICIES on \"cloudify\"").unwrap()["values"][0][1],
+        "720h0m0s"
+    );
+    for query in queries("hosts", "query") {
+        let query = query
+            .replace("$timeFilter", "time > now() - 5m")
+            .replace("$__interval", "10s")
+            .replace("${deployment:regex}", "shop");
+        site.until(&query, async || series(1, &query)).await;
+    }
+
+    site.ask("POST", "tenants/others", json!({})).await;
+    site.ask(
+        "PUT",
+        "users",
+        json!({"username": "eve", "password": "of-others-1", "role": "default"}),
+    )
+    .await;
+    site.ask(
+        "PUT",
+        "tenants/users",
+        json!({"username": "eve", "tenant_name": "others", "role": "viewer"}),
+    )
+    .await;
+    let eve = |db, q| ask(1, "u=eve&p=of-others-1", db, q);
+    assert_eq!(
+        eve("others", "SELECT * FROM /.*/"),
+        (200, json!({"results": [{"statement_id": 0}]}))
+    );
+    assert_eq!(
+        eve("others", "SHOW DATABASES").1["results"][0]["series"][0]["values"],
+        json!([["others"]])
+    );
+    for (db, query) in [
+        ("default_tenant", "SHOW MEASUREMENTS"),
+        ("others", "SHOW USERS"),
+        ("others", "DELETE FROM a"),
+        ("others", "SELECT * FROM default_tenant..a"),
+    ] {
+        assert_eq!(eve(db, query).0, 403, "{query}");
+    }
+    assert_eq!(ask(1, "", "cloudify", "SHOW MEASUREMENTS").0, 401);
+}
+
+/// Every panel of the managers' dashboard shows something.
+pub(super) async fn managers_measure_themselves(site: &Site) {
+    let rest = site
+        .test
+        .cluster
+        .node(1)
+        .rest
+        .replace("://", &format!("://admin:{}@", site.test.cluster.admin().password));
+    let now = conclave_runtime::clock::now().as_second();
+    let (start, end) = ((now - 900).to_string(), (now + 900).to_string());
+    for query in queries("managers", "expr") {
+        let form = [
+            ("query", query.as_str()),
+            ("start", &start),
+            ("end", &end),
+            ("step", "20"),
+        ];
+        let (status, answer) = curl(site, 1, &format!("{rest}/api/v3.1/metrics/api/v1/query_range"), &form);
+        assert!(
+            status == 200 && answer["data"]["result"][0]["values"][0][1].is_string(),
+            "{query}: {answer}"
+        );
+    }
+    let get = async |path: &str| {
+        call(
+            &site.test.client(1),
+            "GET",
+            &format!("/api/v3.1/metrics/api/v1/{path}"),
+            Value::Null,
+        )
+        .await
+    };
+    assert_eq!(
+        get("query?query=up").await.unwrap()["data"]["result"]
+            .as_array()
+            .unwrap()
+            .len(),
+        3
+    );
+    assert_eq!(get("query?query=1%2B1&time=4").await.unwrap()["data"]["result"][1], "2");
+    assert!(
+        get("label/__name__/values").await.unwrap()["data"]
+            .as_array()
+            .unwrap()
+            .contains(&json!("conclave_ready"))
+    );
+    assert!(
+        get("query?query=sum(up)")
+            .await
+            .unwrap_err()
+            .contains("let a Prometheus scrape")
+    );
+}
+
+pub(super) fn a_program_is_no_policy(site: &Site) {
+    let folder = site.test.dir().join("policy");
+    std::fs::create_dir(&folder).unwrap();
+    let blueprint = json!({
+        "tosca_definitions_version": "cloudify_dsl_1_3", "node_types": {"t": {}}, "node_templates": {"n": {"type": "t"}},
+        "policy_types": {"own": {"source": "own.clj"}}, "groups": {"g": {"members": ["n"], "policies": {"p": {"type": "own"}}}},
+    });
+    std::fs::write(folder.join("blueprint.yaml"), blueprint.to_string()).unwrap();
+    std::fs::write(folder.join("own.clj"), "\n(throttle 1 60 process-policy-triggers)").unwrap();
+    site.cfy.refuses(
+        &[
+            "blueprints",
+            "upload",
+            "-b",
+            "policy",
+            folder.join("blueprint.yaml").to_str().unwrap(),
+        ],
+        "groups.g.policies.p: own.clj: line 2: `throttle` is not translated here. Give the type one of",
+    );
+}

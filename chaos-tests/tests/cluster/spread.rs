@@ -1,0 +1,81 @@
+//! The central operations of one execution on all managers.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use conclave_chaos_tests::{TestCluster, call, install, upload, wait_for};
+use conclave_localcluster::Signal;
+use serde_json::{Map, Value, json};
+
+const LONG: Duration = Duration::from_secs(120);
+const BLUEPRINT: &str = "tosca_definitions_version: cloudify_dsl_1_5
+imports: [cloudify/types/types.yaml]
+node_templates:
+  a:
+    type: cloudify.nodes.Root
+    capabilities: {scalable: {properties: {default_instances: 40}}}
+    interfaces:
+      cloudify.interfaces.lifecycle: {create: {implementation: wait.sh, executor: central_deployment_agent, max_retries: 0}}
+";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_what_ran_on_a_dead_manager_is_run_again() {
+    let config = Map::from_iter([(
+        "workflows".to_owned(),
+        json!({"spread_operations": true, "concurrent_operations": 64}),
+    )]);
+    let test = TestCluster::three_with(config).await;
+    let script = format!(
+        "#!/bin/sh -e\nof={}/$(ctx deployment id)\necho $(ctx instance id) $(pwd | grep -o '/node./') >> $of\n\
+         until [ -e $of.go ]; do sleep 1; done\nctx instance runtime-properties done yes",
+        test.dir().display()
+    );
+    upload(
+        &test.client(1),
+        "wide",
+        &BTreeMap::from([("blueprint.yaml", BLUEPRINT.to_owned()), ("wait.sh", script)]),
+    )
+    .await
+    .unwrap();
+    let get = async |node, path: String| {
+        call(&test.client(node), "GET", &format!("/api/v3.1/{path}"), Value::Null)
+            .await
+            .ok()
+    };
+    for (deployment, after_owner) in [("owner", 0), ("helper", 1)] {
+        let execution = install(&test.client(1), "wide", deployment).await.unwrap();
+        let begun = || std::fs::read_to_string(test.dir().join(deployment)).unwrap_or_default();
+        let all = async |count| {
+            wait_for("scripts", LONG, || async {
+                (begun().lines().count() >= count).then_some(())
+            })
+            .await
+        };
+        all(40).await;
+        let on = |node: u8| begun().matches(&format!("/node{node}/")).count();
+        assert!((1..=3).all(|node| on(node) > 0), "{}", begun());
+        let first = get(
+            1,
+            format!("events?execution_id={execution}&event_type=workflow_started"),
+        )
+        .await
+        .unwrap();
+        let owner: u8 = first["items"][0]["manager_name"].as_str().unwrap()[4..]
+            .parse()
+            .unwrap();
+        let victim = (owner + after_owner - 1) % 3 + 1;
+        let (expected, other) = (40 + on(victim), victim % 3 + 1);
+        test.cluster.manager(victim).unwrap().signal(Signal::SIGKILL);
+        all(expected).await;
+        std::fs::write(test.dir().join(format!("{deployment}.go")), "").unwrap();
+        let ended = || async {
+            get(other, format!("executions/{execution}"))
+                .await
+                .filter(|one| !one["ended_at"].is_null())
+        };
+        assert_eq!(wait_for("the end", LONG, ended).await["status"], "terminated");
+        assert_eq!(begun().lines().count(), expected, "{}", begun());
+        test.cluster.start(victim).await.unwrap();
+        test.cluster.wait_healthy(victim, LONG).await.unwrap();
+    }
+}

@@ -1,0 +1,164 @@
+//! From a policy that fires to the executions of its triggers.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use conclave_auth::Principal;
+use conclave_executor::{NewRequest, StartError};
+use conclave_runtime::clock;
+use conclave_store::{Restraints, StoreError, Watched};
+use conclave_types::{EventKind, EventRecord, ExecutionId};
+use tokio::sync::mpsc;
+use uuid::Uuid;
+
+use crate::Metrics;
+use crate::watch::{Fired, POLL};
+
+/// Seconds within which the two watchers of a deployment mean the same occasion.
+const INTERVAL_MIN: f64 = 5.0;
+
+impl Metrics {
+    pub(crate) async fn fire(&self, mut firings: mpsc::Receiver<Fired>) {
+        while let Some(fired) = firings.recv().await {
+            match self.start_workflows(&fired).await {
+                // If it is still so afterwards, it fires again.
+                Ok(())
+                | Err(
+                    StartError::Running(_) | StartError::Store(StoreError::Unavailable(_) | StoreError::UnknownOutcome),
+                ) => {}
+                Err(error) => {
+                    let policy = &fired.firing.policy;
+                    self.complain(
+                        &fired.deployment,
+                        format!(
+                            "Trigger failed: groups.{}.policies.{}: {error}",
+                            policy.group, policy.name
+                        ),
+                    )
+                    .await;
+                }
+            }
+        }
+    }
+
+    async fn start_workflows(
+        &self,
+        Fired {
+            deployment,
+            firing,
+            is_doubtful,
+        }: &Fired,
+    ) -> Result<(), StartError> {
+        let (store, policy, (creator, username)) = (&self.options.store, &firing.policy, &deployment.creator);
+        // Heartbeats take another way than points.
+        if *is_doubtful {
+            let agent = store
+                .agent_get(&deployment.tenant, &firing.host)
+                .await?
+                .filter(|agent| agent.life.is_some());
+            if agent
+                .is_none_or(|agent| agent.silence.unwrap_or_default().as_secs_f64() < 2.0 * f64::from(agent.heartbeat))
+            {
+                return Ok(());
+            }
+        }
+        let user = store
+            .user_find(username)
+            .await?
+            .filter(|user| user.active)
+            .map(|user| Principal { user, execution: None });
+        if user.is_none_or(|user| user.authorize("execution_start", Some(&deployment.tenant)).is_err()) {
+            return Err(StartError::Illegal(format!(
+                "{username}, who owns the deployment, may not start workflows: give it another owner"
+            )));
+        }
+        let mut event = firing.event.clone();
+        event["deployment_id"] = deployment.id.as_str().into();
+        let (mut executions, mut events) = (Vec::new(), Vec::new());
+        for trigger in &policy.triggers {
+            let request = NewRequest {
+                tenant: deployment.tenant.clone(),
+                deployment: deployment.id.clone(),
+                workflow: trigger.workflow.clone(),
+                parameters: trigger.parameters(&event),
+                creator: *creator,
+                username: username.clone(),
+                is_dry_run: false,
+                allow_custom_parameters: trigger.allow_custom_parameters,
+                force: trigger.force,
+                queue: !executions.is_empty(),
+                scheduled_for: None,
+                wait_after_fail: 600,
+            };
+            let execution = self.options.executor.prepare(request).await?;
+            let what = match firing.silence {
+                Some(seconds) => format!("nothing was heard for {seconds} s"),
+                None => format!("{} is {}", event["service"], event["metric"]),
+            };
+            let why = format!("{}: {what}", event["diagnose"].as_str().unwrap_or("fired"));
+            let processing = format!(
+                "Processing trigger {} of policy {} of group {} ({why})",
+                trigger.name, policy.name, policy.group
+            );
+            for (kind, text) in [
+                ("processing_trigger", processing),
+                ("trigger_succeeded", "Trigger succeeded".to_owned()),
+            ] {
+                events.push(EventRecord {
+                    node_instance_id: Some(firing.instance.clone()),
+                    ..self.event(Uuid::now_v7(), execution.id, kind, text)
+                });
+            }
+            executions.push(execution);
+        }
+        let restraints = Restraints {
+            subject: &firing.subject,
+            interval: policy.interval.max(INTERVAL_MIN),
+            started: policy.needs_started.then_some(&firing.instance),
+            // The watchers may not have seen yet what a workflow has changed.
+            calm: (2 * POLL).as_secs_f64(),
+        };
+        if store.policy_fire(restraints, &executions, &events).await? {
+            tracing::info!(
+                deployment = deployment.id,
+                policy = policy.name,
+                instance = firing.instance,
+                "a policy has started a workflow"
+            );
+        }
+        Ok(())
+    }
+
+    fn event(&self, id: Uuid, execution: ExecutionId, kind: &str, message: String) -> EventRecord {
+        let record = EventRecord::new(
+            id,
+            execution,
+            EventKind::Event {
+                event_type: kind.into(),
+            },
+            clock::now(),
+        );
+        EventRecord {
+            message,
+            manager_name: Some(self.options.identity.name.clone()),
+            ..record
+        }
+    }
+
+    /// Among the deployment's events; the same words once an hour, whoever says them.
+    pub(crate) async fn complain(&self, deployment: &Watched, text: String) {
+        let Some(creation) = deployment.creation else {
+            return tracing::warn!(deployment = deployment.id, text);
+        };
+        let mut hasher = DefaultHasher::new();
+        (creation, &text).hash(&mut hasher);
+        let id = Uuid::from_u64_pair(clock::now().as_second().unsigned_abs() / 3600, hasher.finish());
+        if let Err(error) = self
+            .options
+            .store
+            .events_insert(&[self.event(id, creation, "trigger_failed", text.clone())])
+            .await
+        {
+            tracing::warn!(%error, deployment = deployment.id, text);
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! What the parts share.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use conclave_executor::{Executor, Resources};
+use conclave_messaging::{Access, BrokerAddress};
+use conclave_net::NodeIdentity;
+use conclave_runtime::Tasks;
+use conclave_store::Store;
+use serde_json::{Value, json};
+use tokio::sync::{mpsc, watch};
+
+use crate::influx::{Influx, MetricsError};
+use crate::watch::Watches;
+use crate::writer::Pending;
+
+/// Firings that wait for the record. What goes on being so fires again.
+const FIRINGS: usize = 1024;
+
+/// What metrics need.
+pub struct MetricsOptions {
+    /// Who this node is.
+    pub identity: NodeIdentity,
+    /// For InfluxDB alone.
+    pub folder: PathBuf,
+    /// What it runs under when this process is root's.
+    pub account: String,
+    /// For how many days points are kept; 0 is for ever.
+    pub days: u16,
+    /// The record.
+    pub store: Store,
+    /// Whether it is as this program needs it.
+    pub ready: watch::Receiver<bool>,
+    /// Starts workflows.
+    pub executor: Executor,
+    /// Where policies' sources are.
+    pub resources: Arc<dyn Resources>,
+    /// One on each node.
+    pub brokers: watch::Receiver<Vec<BrokerAddress>>,
+    /// Where nodes show their own metrics.
+    pub status_port: u16,
+    /// Names of the managers that are alive.
+    pub live: watch::Receiver<Vec<String>>,
+}
+
+/// Whose metrics are meant.
+#[derive(Debug, Clone, Copy)]
+pub enum Whose<'a> {
+    /// Those of a tenant's deployments.
+    Tenant(&'a str),
+    /// The managers' own.
+    Managers,
+}
+
+/// The metrics of this node.
+pub struct Metrics {
+    pub(crate) options: MetricsOptions,
+    pub(crate) influx: Influx,
+    pub(crate) pending: Pending,
+    pub(crate) watches: Mutex<Watches>,
+    /// Points, since the start.
+    pub(crate) stored: AtomicU64,
+    pub(crate) dropped: AtomicU64,
+    /// Messages that are malformed, and points of nothing that is known.
+    pub(crate) rejected: AtomicU64,
+    /// Deployments whose policies are at work here.
+    pub(crate) watched: AtomicU64,
+}
+
+pub(crate) fn lock<T>(what: &Mutex<T>) -> MutexGuard<'_, T> {
+    what.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Metrics {
+    /// Starts InfluxDB and the tasks.
+    pub fn start(options: MetricsOptions, tasks: &Tasks) -> Arc<Self> {
+        let metrics = Arc::new(Self {
+            influx: Influx::new(&options),
+            options,
+            pending: Pending::default(),
+            watches: Mutex::default(),
+            stored: AtomicU64::new(0),
+            dropped: AtomicU64::new(0),
+            rejected: AtomicU64::new(0),
+            watched: AtomicU64::new(0),
+        });
+        let (this, owner) = (Arc::clone(&metrics), tasks.clone());
+        tasks.spawn("metrics", async move {
+            let working = async {
+                drop(this.options.ready.clone().wait_for(|ready| *ready).await);
+                let (fired, firings) = mpsc::channel(FIRINGS);
+                let access = Access::of_managers(&this.options.identity);
+                tokio::join!(
+                    this.keep_server(),
+                    this.take_in(access, fired, &owner),
+                    this.write(),
+                    this.keep_watches(),
+                    this.fire(firings),
+                    this.scrape()
+                );
+            };
+            // The server ends with its future; its log has all that it has acknowledged.
+            owner.shutdown().run_until(Box::pin(working)).await;
+        });
+        metrics
+    }
+
+    /// Asks InfluxDB with the parameters of its `/query`, as somebody who reads one database and nothing else. Answers status and JSON.
+    ///
+    /// # Errors
+    /// When it does not run, or the tenant is unknown.
+    pub async fn query(
+        &self,
+        whose: Whose<'_>,
+        parameters: &[(String, String)],
+    ) -> Result<(u16, String), MetricsError> {
+        let mark = match whose {
+            Whose::Tenant(name) => self.options.store.tenant_mark(name).await?,
+            Whose::Managers => crate::managers::MARK.to_owned(),
+        };
+        self.influx.query(&mark, parameters).await
+    }
+
+    /// What is wrong, and figures. A node without InfluxDB is well: its policies work.
+    pub fn health(&self) -> (Option<String>, Value) {
+        let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let state = self.influx.state.borrow().clone();
+        let details = json!({
+            "influxdb": state.to_string(), "stored": count(&self.stored), "dropped": count(&self.dropped),
+            "rejected": count(&self.rejected), "watched": count(&self.watched),
+        });
+        (
+            matches!(state, crate::server::State::Failed(_)).then(|| state.to_string()),
+            details,
+        )
+    }
+}

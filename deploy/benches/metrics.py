@@ -1,0 +1,145 @@
+"""A day of 1,000 series into a node and out again, the same in a table of PostgreSQL, and searches in two million log lines."""
+import json
+import pathlib
+import random
+import re
+import ssl
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.parse
+
+import pika
+import scripts
+from manager import HEAD, HELLO, latency, timed
+
+SERIES, STEP, DAY = 1000, 10, 85000
+SINGLY = 50000
+LINES = 2000000
+HOST = HEAD + '  host: {type: cloudify.nodes.Compute, properties: {agent_config: {install_method: provided}}}\n'
+SILENCE = 10
+WATCHED = HOST + '''policy_types:
+  silent: {source: 'conclave:host_failure', properties: {service: {default: [beat]}, timeout: {default: %d}}}
+groups:
+  all:
+    members: [host]
+    policies:
+      silent:
+        type: silent
+        triggers: {heal: {type: cloudify.policies.triggers.execute_workflow, parameters: {workflow: heal}}}
+''' % SILENCE
+TABLE = f'''CREATE TABLE points (series int, time timestamptz, value float8, PRIMARY KEY (series, time));
+\\timing
+\\echo storing
+INSERT INTO points SELECT s, to_timestamp(t), round(random() * 1000) / 10
+  FROM (SELECT t, generate_series(1, {SERIES}) s FROM generate_series(1, {DAY}, {STEP}) t) day;
+\\timing
+VACUUM ANALYZE; SELECT pg_size_pretty(pg_total_relation_size('points')) || ' on disk, buffers ' || current_setting('shared_buffers');
+\\timing
+''' + ''.join(2 * f'''SELECT count(DISTINCT series) || ' series' FROM
+  (SELECT series, date_bin('5m', time, 'epoch'), avg(value) FROM points WHERE series <= {count} GROUP BY 1, 2) means;
+''' for count in (1, 10, 1000))
+
+
+def usage(data: str) -> dict[str, tuple[float, int]]:
+    """Seconds of processor time and resident MiB of the node's manager, broker and InfluxDB."""
+    found = {}
+    for process in pathlib.Path('/proc').glob('[0-9]*'):
+        try:
+            name, fields = re.findall(r'\((.*)\) (.*)', (process / 'stat').read_text())[0]
+            places = (process / 'cmdline').read_text() + str((process / 'cwd').readlink())
+        except OSError:
+            continue
+        if name in ('conclave', 'beam.smp', 'influxd') and str(pathlib.Path(data).parent) in places:
+            numbers = fields.split()
+            found[name] = ((int(numbers[11]) + int(numbers[12])) / 100, int(numbers[21]) // 256)
+    return found
+
+
+def path(query: str) -> str:
+    return '/metrics/query?' + urllib.parse.urlencode({'q': query, 'epoch': 'ms'})
+
+
+class Host:
+    """Publishes as an agent does."""
+
+    def __init__(self, manager: scripts.Manager, facts: dict, name: str, blueprint: str) -> None:
+        manager.upload_files(name, {'blueprint.yaml': blueprint})
+        manager.create(name, name)
+        self.manager, self.data = manager, facts['nodes'][0]['data_dir']
+        self.instance = manager.call('GET', f'/node-instances?deployment_id={name}')['items'][0]['id']
+        agent = manager.call('PUT', f'/agents/{name}', {'node_instance_id': self.instance, 'state': 'created'})
+        self.channel = pika.BlockingConnection(pika.ConnectionParameters(
+            manager.connection.host, 5671, connection_attempts=30, heartbeat=0,
+            credentials=pika.PlainCredentials(agent['rabbitmq_username'], agent['rabbitmq_password']),
+            ssl_options=pika.SSLOptions(ssl.create_default_context(cafile=facts['ca_cert'])))).channel()
+
+    def point(self, name: str, number: int) -> dict:
+        return {'node_id': self.instance, 'name': name, 'path': f'{number:03}', 'metric': random.randrange(1000) / 10, 'time': 'TIME'}
+
+    def stored(self, name: str) -> int:
+        result = self.manager.call('GET', path(f'SELECT count(value) FROM "day.host.{self.instance}.{name}_000"'))['results'][0]
+        return result['series'][0]['values'][0][1] if 'series' in result else 0
+
+    def publish(self, name: str, each: int, count: int, step: int) -> None:
+        """So many messages of `each` points, never more ahead of the node than its queue holds."""
+        bodies = [json.dumps([self.point(name, number) for number in range(each)]) for _ in range(97)]
+        before, began, first, window = usage(self.data), time.perf_counter(), int(time.time()) - DAY, min(10000, 200000 // each)
+        for sent in range(1, count + 1):
+            self.channel.basic_publish('cloudify-monitoring', 'day', random.choice(bodies).replace('"TIME"', str(first + sent * step)))
+            while (sent % (window // 2) == 0 or sent == count) and self.stored(name) < (count if sent == count else sent - window):
+                if time.perf_counter() - began > 900:
+                    sys.exit('points were lost')
+                time.sleep(0.1)
+        print(f'{count * each} points, {each} a message: {count * each / (time.perf_counter() - began):.0f} a second')
+        for process, (seconds, memory) in usage(self.data).items():
+            print(f'  {process:9} {(seconds - before[process][0]) / (count * each) * 1e5:.2f} cores at 100,000 a second, {memory} MiB')
+
+
+def metrics(manager: scripts.Manager, facts: dict) -> None:
+    host = Host(manager, facts, 'day', HOST)
+    host.publish('single', 1, SINGLY, 1)
+    host.publish('load', SERIES, DAY // STEP, STEP)
+    for count, pattern in ((1, '000'), (10, '00.'), (1000, '...')):
+        query = path(f'SELECT mean(value) FROM /load_{pattern}$/ WHERE time > now() - 1d GROUP BY time(5m)')
+        assert len(manager.call('GET', query)['results'][0]['series']) == count
+        print(f'the day of {count} of these series, by five minutes: {latency(manager, query):.0f} ms')
+    files = [file for ending in ('tsm', 'wal') for file in pathlib.Path(host.data).rglob(f'autogen/*/*.{ending}')]
+    print(f'{sum(file.stat().st_size for file in files) >> 20} MiB on disk')
+
+
+def healing(manager: scripts.Manager, facts: dict) -> None:
+    host = Host(manager, facts, 'watched', WATCHED)
+    manager.call('PATCH', f'/node-instances/{host.instance}?force=true', {'version': 1, 'state': 'started'})
+    for _ in range(SILENCE):
+        time.sleep(1)
+        host.channel.basic_publish('cloudify-monitoring', 'watched', json.dumps({'node_id': host.instance, 'service': 'beat'}))
+    last = time.perf_counter()
+    while not any(heal['started_at'] for heal in manager.call('GET', '/executions?workflow_id=heal')['items']):
+        if time.perf_counter() - last > 6 * SILENCE:
+            sys.exit('nothing heals')
+        time.sleep(0.02)
+    print(f'from the last point to the start of heal: {time.perf_counter() - last:.2f} s, of which the policy asks for {SILENCE}')
+
+
+def logs(manager: scripts.Manager) -> None:
+    manager.upload_files('talk', {'blueprint.yaml': HELLO, 'hello.sh': f'#!/bin/sh\nseq -f "request %.0f was served" {LINES // 20}\nctx logger error needle'})
+    print(f'{LINES} log lines: {timed(lambda: [manager.install("talk", f"talk{number}") for number in range(20)]):.0f} s')
+    recent = time.strftime('%FT%TZ', time.gmtime(time.time() - 2))
+    for search in ('message=%25needle%25', 'message=%25needle%25&deployment_id=talk7', 'level=error', 'operation=%25.start', f'_range=reported_timestamp,{recent},'):
+        page = f'/events?_size=100&{search}'
+        print(f'{search:52}{manager.call("GET", page)["metadata"]["pagination"]["total"]:8} found {latency(manager, page):6.0f} ms')
+
+
+def main() -> None:
+    with tempfile.TemporaryDirectory(dir=scripts.PLACE) as folder, scripts.cluster(sys.argv[1], folder) as facts:
+        metrics(scripts.Manager(facts), facts)
+        healing(scripts.Manager(facts), facts)
+        logs(scripts.Manager(facts))
+    print('the same day in a table', flush=True)
+    subprocess.run(['pg_virtualenv', '-t', 'psql', '-qAt'], input=TABLE, text=True, check=True, cwd='/')
+
+
+if __name__ == '__main__':
+    main()
