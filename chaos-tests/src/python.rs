@@ -51,10 +51,14 @@ impl TestCluster {
     /// When it fails.
     pub fn run_client(&self, script: &str) {
         let addresses: Vec<_> = self.cluster.nodes().into_iter().map(|node| node.address).collect();
+        let managers: Vec<_> = (1..)
+            .take(addresses.len())
+            .map(|number| self.cluster.manager(number).map(|manager| manager.pid))
+            .collect();
         let admin = self.cluster.admin();
         let cluster = json!({
             "addresses": addresses, "port": self.cluster.rest_port(), "ca": self.cluster.ca_file(),
-            "username": admin.username, "password": admin.password,
+            "username": admin.username, "password": admin.password, "managers": managers,
         });
         let output = Command::new(python_program("cloudify-7.0.5", "python"))
             .arg(package_dir().join("clients").join(script))

@@ -5,7 +5,7 @@ use std::process::Command;
 use conclave_chaos_tests::{TestCluster, python_program};
 
 /// What would end the test, never end, or call on other machines.
-const EXCLUDED: &str = "/maintenance/activate|/cluster.*|/audit/stream|/ldap";
+const EXCLUDED: &str = "/maintenance/activate|/cluster.*|/managers/.*|.*/stream|/ldap";
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes: deploy/test --extended"]

@@ -29,6 +29,7 @@ mod links;
 mod load;
 mod operators;
 mod patroni;
+mod plain_http;
 mod plugins;
 mod progress;
 mod proxy;

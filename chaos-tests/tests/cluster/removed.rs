@@ -81,8 +81,7 @@ async fn what_a_removed_node_knew_opens_nothing() {
     // With the token of now.
     let consul = test.consul(2);
     assert!(consul.put("key", "value").await.is_some());
-    test.conclave(1, &["cluster", "remove", "node3"])
-        .unwrap_or_else(|error| test.fail(&error));
+    conclave_chaos_tests::Cfy::admin(&test, "user", 1).shows(&["cluster", "remove", "node3"], &["removed"]);
     wait_for("the end of the removed node's manager", LONG, || async {
         test.cluster.manager(3).is_none().then_some(())
     })

@@ -333,3 +333,16 @@ fn recorded_blueprints(unpacked: &Path) -> BTreeSet<String> {
     let id = |row: &str| row.split('\t').nth(column.unwrap()).unwrap().to_owned();
     rows.lines().map(id).collect()
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn those_of_cloudify_are_restored() {
+    let test = TestCluster::one().await;
+    let (client, files) = (
+        test.client(1),
+        BTreeMap::from([("blueprint.yaml", BLUEPRINT.to_owned()), ("dig.sh", SCRIPT.to_owned())]),
+    );
+    upload(&client, "bed", &files).await.unwrap();
+    run(&client, &install(&client, "bed", "bed").await.unwrap()).await;
+    Cfy::admin(&test, "user", 1).upload_plugin(&test.dir().join("plugin"));
+    test.run_client("cloudify_snapshots.py");
+}

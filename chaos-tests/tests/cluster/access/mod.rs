@@ -201,8 +201,9 @@ async fn lists_show_what_is_seen(page: &Page, people: &[Person], differences: &m
 
 /// What is asked of a single thing so that nothing about it changes; `None` when the route is about nothing that has a visibility.
 fn harmless(route: &Route) -> Option<Value> {
-    const WITHOUT: [&str; 11] = [
+    const WITHOUT: [&str; 12] = [
         "users",
+        "managers",
         "tenants",
         "user-groups",
         "tokens",

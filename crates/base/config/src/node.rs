@@ -38,6 +38,9 @@ pub struct NodeConfig {
     /// How agents come to hosts.
     #[serde(default)]
     pub agents: AgentsSection,
+    /// Uploads by address.
+    #[serde(default)]
+    pub uploads: Uploads,
     /// How long what piles up is kept.
     #[serde(default)]
     pub retention: Retention,
@@ -366,6 +369,14 @@ impl Default for Operations {
 pub struct AgentsSection {
     /// Whether SSH goes only to hosts whose key the blueprint names. Otherwise a host's first key is believed, and no other after it.
     pub require_host_keys: bool,
+}
+
+/// Uploads by address.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Uploads {
+    /// Addresses of this machine, of nodes and link-local ones that they may come from all the same.
+    pub allowed_addresses: Vec<IpAddr>,
 }
 
 /// How long what piles up is kept, in days; 0 is for ever.

@@ -20,7 +20,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::identity::identity_name;
 use crate::server::FRAME_BYTES_MAX;
 use crate::tls::{joining_client, outside_client, peer_client, user_client};
-use crate::{Authorities, NetError, NodeIdentity};
+use crate::{Authorities, NetError, NodeIdentity, Reach};
 
 /// A peer on the same network answers a connection within this, or is as good as dead.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -195,7 +195,8 @@ impl OutsideConnector {
 /// A client of the HTTPS APIs that trusts one cluster's CA and nothing else.
 #[derive(Clone)]
 pub struct HttpsClient {
-    inner: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    inner: Client<HttpsConnector<HttpConnector<Reach>>, Full<Bytes>>,
+    reach: Reach,
 }
 
 /// What a server answered.
@@ -228,6 +229,14 @@ impl HttpsClient {
     /// # Errors
     /// When the file cannot be read.
     pub fn for_outside(ca_file: Option<&Path>, plain: bool) -> Result<Self, NetError> {
+        Self::within(Reach::default(), ca_file, plain)
+    }
+
+    /// The same, for addresses that users name.
+    ///
+    /// # Errors
+    /// When the file cannot be read.
+    pub fn within(reach: Reach, ca_file: Option<&Path>, plain: bool) -> Result<Self, NetError> {
         let read = |file: &Path| {
             std::fs::read(file).map_err(|source| NetError::File {
                 path: file.to_owned(),
@@ -235,7 +244,7 @@ impl HttpsClient {
             })
         };
         let bundle = ca_file.map(read).transpose()?;
-        let mut http = HttpConnector::new();
+        let mut http = HttpConnector::new_with_resolver(reach.clone());
         http.enforce_http(false);
         http.set_nodelay(true);
         http.set_connect_timeout(Some(OUTSIDE_CONNECT_TIMEOUT));
@@ -248,7 +257,7 @@ impl HttpsClient {
         let inner = Client::builder(TokioExecutor::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .build::<_, Full<Bytes>>(builder.enable_http1().wrap_connector(http));
-        Ok(Self { inner })
+        Ok(Self { inner, reach })
     }
 
     /// A client that trusts these authorities, and what replaces them.
@@ -256,7 +265,7 @@ impl HttpsClient {
     /// # Errors
     /// When the system offers no TLS.
     pub fn trusting(authorities: &Authorities) -> Result<Self, NetError> {
-        let mut http = HttpConnector::new();
+        let mut http = HttpConnector::new_with_resolver(Reach::default());
         http.enforce_http(false);
         http.set_nodelay(true);
         http.set_connect_timeout(Some(CONNECT_TIMEOUT));
@@ -268,7 +277,10 @@ impl HttpsClient {
         let inner = Client::builder(TokioExecutor::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .build::<_, Full<Bytes>>(https);
-        Ok(Self { inner })
+        Ok(Self {
+            inner,
+            reach: Reach::default(),
+        })
     }
 
     /// Sends a request and gives the answer's body as it comes: for streams that do not end.
@@ -281,6 +293,20 @@ impl HttpsClient {
         deadline: Duration,
     ) -> Result<http::Response<hyper::body::Incoming>, NetError> {
         let peer = request.uri().to_string();
+        // Nobody resolves a number.
+        if let Ok(address) = request
+            .uri()
+            .host()
+            .unwrap_or_default()
+            .trim_matches(['[', ']'])
+            .parse()
+            && let Err(closed) = self.reach.check(address)
+        {
+            return Err(NetError::Connect {
+                peer,
+                reason: closed.to_string(),
+            });
+        }
         let reason = match tokio::time::timeout(deadline, self.inner.request(request)).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(error)) if error.is_connect() => {

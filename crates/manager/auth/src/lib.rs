@@ -18,7 +18,7 @@ mod token;
 pub use authenticator::Authenticator;
 pub use error::AuthError;
 pub use ldap::{Ldap, LdapError, LdapSettings};
-pub use password::{hash_password, new_secret, secret_hash};
+pub use password::{hash_password, imported_password, new_secret, secret_hash};
 pub use permissions::{PERMISSIONS, ROLES, Role};
 pub use principal::Principal;
 pub use token::ApiToken;

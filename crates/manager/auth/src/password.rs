@@ -3,9 +3,16 @@
 use argon2::Argon2;
 use argon2::password_hash::phc::PasswordHash;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier};
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use rand::Rng;
 use rand::distr::Alphanumeric;
+use ring::{hmac, pbkdf2};
 use sha2::{Digest, Sha256};
+
+const IMPORTED: &str = "$cloudify$";
+/// Cloudify takes 29,000.
+const ROUNDS_MAX: u32 = 1_000_000;
 
 /// A password as it is stored: argon2id (RFC 9106) with a random salt, in PHC form. Takes tens of milliseconds and 19 MiB:
 /// not for an async thread.
@@ -19,7 +26,40 @@ pub fn hash_password(password: &str) -> String {
 
 /// Whether the password is the one that was hashed. Costs as much as hashing.
 pub(crate) fn verify_password(password: &str, hash: &str) -> bool {
+    if let Some(imported) = hash.strip_prefix(IMPORTED) {
+        return verify_imported(password, imported).is_some();
+    }
     PasswordHash::new(hash).is_ok_and(|parsed| Argon2::default().verify_password(password.as_bytes(), &parsed).is_ok())
+}
+
+/// What is stored for a hash of Cloudify's, with the `hash_salt` of its manager, until the user has another password.
+#[must_use]
+pub fn imported_password(salt: &str, hash: &str) -> String {
+    format!("{IMPORTED}{}{hash}", STANDARD_NO_PAD.encode(salt))
+}
+
+/// Flask-Security signs a password with the manager's salt, and gives that to passlib.
+fn verify_imported(password: &str, hash: &str) -> Option<()> {
+    let [key, "pbkdf2-sha256", rounds, salt, sum] = hash.split('$').collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    let bytes = |text: &str| STANDARD_NO_PAD.decode(text.replace('.', "+")).ok();
+    let signed = STANDARD.encode(hmac::sign(
+        &hmac::Key::new(hmac::HMAC_SHA512, &bytes(key)?),
+        password.as_bytes(),
+    ));
+    let rounds = rounds
+        .parse()
+        .ok()
+        .filter(|rounds: &std::num::NonZeroU32| rounds.get() <= ROUNDS_MAX)?;
+    pbkdf2::verify(
+        pbkdf2::PBKDF2_HMAC_SHA256,
+        rounds,
+        &bytes(salt)?,
+        signed.as_bytes(),
+        &bytes(sum)?,
+    )
+    .ok()
 }
 
 /// What is stored of a random secret: it has enough entropy for a plain SHA-256, hex.

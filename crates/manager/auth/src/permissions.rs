@@ -271,6 +271,16 @@ pub(crate) fn is_held(permission: &str, roles: &[&str]) -> bool {
 mod tests {
     use super::*;
 
+    /// The stream of changes asks for the first alone.
+    #[test]
+    fn who_lists_events_lists_what_they_are_about() {
+        let roles = |name| PERMISSIONS.iter().find(|(known, _)| *known == name).unwrap().1;
+        assert_eq!(
+            ["deployment_list", "execution_list", "node_instance_list", "operations"].map(roles),
+            [roles("event_list"); 4]
+        );
+    }
+
     #[test]
     fn the_table_is_sorted_and_names_known_roles() {
         assert!(PERMISSIONS.is_sorted_by_key(|(name, _)| name));

@@ -45,7 +45,7 @@ pub(crate) async fn answer(
             .then(|| (place.path.clone(), Entry::Directory { mode: 0o755 }))
     };
     let (path, found) = resolve(&server, &place)
-        .or_else(|| empty().filter(|_| sight.knows_any()))
+        .or_else(|| empty().filter(|_| sight.is_recorded))
         .ok_or_else(missing)?;
     match (found, place.as_folder) {
         (Entry::Directory { .. }, true) if wanted.archive => folder::archive(&server, &path, &sight).await,

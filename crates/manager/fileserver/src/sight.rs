@@ -19,19 +19,17 @@ pub(crate) struct Sight {
     known: HashMap<String, bool>,
     /// Whether he sees what else is there.
     others: bool,
+    /// Whether the folder is of one thing that the record has.
+    pub(crate) is_recorded: bool,
 }
 
 impl Sight {
-    /// Whether the record has something of what was asked for.
-    pub(crate) fn knows_any(&self) -> bool {
-        !self.known.is_empty()
-    }
-
     /// All that is there.
     pub(crate) fn whole() -> Self {
         Self {
             known: HashMap::new(),
             others: true,
+            is_recorded: false,
         }
     }
 
@@ -59,7 +57,12 @@ impl FileServer {
                 let sight = self.sight_of(principal, things, name.as_deref()).await?;
                 match name {
                     None => return Ok(sight),
-                    Some(name) if sight.knows(name) => {}
+                    Some(name) if sight.knows(name) => {
+                        return Ok(Sight {
+                            is_recorded: sight.known.contains_key(name),
+                            ..Sight::whole()
+                        });
+                    }
                     Some(_) => return Err(FileServerError::NotFound(place.path.to_string())),
                 }
             }
@@ -83,7 +86,11 @@ impl FileServer {
                 .store
                 .sights(resource, &principal.sight(READING), None, name)
                 .await?;
-            return Ok(Sight { known, others: false });
+            return Ok(Sight {
+                known,
+                others: false,
+                is_recorded: false,
+            });
         };
         self.tenant_exists(tenant).await?;
         let allowed = principal.authorize(READING, Some(tenant));
@@ -97,11 +104,14 @@ impl FileServer {
             Ok(()) => Ok(Sight {
                 known,
                 others: resource == Resource::DEPLOYMENTS,
+                is_recorded: false,
             }),
             // Others have a look at the blueprints that are for all.
-            Err(_) if resource == Resource::BLUEPRINTS && known.values().any(|seen| *seen) => {
-                Ok(Sight { known, others: false })
-            }
+            Err(_) if resource == Resource::BLUEPRINTS && known.values().any(|seen| *seen) => Ok(Sight {
+                known,
+                others: false,
+                is_recorded: false,
+            }),
             Err(refused) => Err(refused.into()),
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use conclave_net::HttpsClient;
+use conclave_net::{HttpsClient, Reach};
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -66,9 +66,10 @@ pub async fn download(
     url: &str,
     certificates: Option<&Path>,
     limits: DownloadLimits,
+    reach: Reach,
     sink: &mut (impl AsyncWrite + Unpin),
 ) -> Result<(), DownloadError> {
-    let client = HttpsClient::for_outside(certificates, true).map_err(broken)?;
+    let client = HttpsClient::within(reach, certificates, true).map_err(broken)?;
     let downloading = async {
         let body = follow(&client, url).await?;
         save(body, limits.bytes, sink).await

@@ -98,5 +98,12 @@ async fn bring() -> Result<(), DownloadError> {
         file = Some(kept);
     }
     let certificates = file.as_ref().map(tempfile::NamedTempFile::path);
-    download(&order.url, certificates, LIMITS, &mut tokio::io::stdout()).await
+    download(
+        &order.url,
+        certificates,
+        LIMITS,
+        conclave_net::Reach::default(),
+        &mut tokio::io::stdout(),
+    )
+    .await
 }

@@ -209,6 +209,7 @@ impl From<SnapshotError> for ApiError {
             SnapshotError::Store(StoreError::Illegal(message)) => refused(message),
             SnapshotError::Store(error) => error.into(),
             SnapshotError::Files(error) => error.into(),
+            SnapshotError::Secret(error) => error.into(),
             SnapshotError::System { .. } => Self::internal(error.to_string()),
             SnapshotError::Archive(_) | SnapshotError::Moving(_) | SnapshotError::Cancelled => {
                 refused(error.to_string())

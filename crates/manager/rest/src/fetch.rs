@@ -4,15 +4,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use conclave_net::Reach;
 use conclave_operations::{DownloadError, DownloadLimits, download};
 
 use crate::error::ApiError;
+use crate::state::RestState;
 
 /// For the whole archive.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Brings what is at an address into a new file. No more than `bytes_max`.
-pub(crate) async fn fetch(url: &str, into: &Path, bytes_max: u64) -> Result<(), ApiError> {
+pub(crate) async fn fetch(state: &RestState, url: &str, into: &Path, bytes_max: u64) -> Result<(), ApiError> {
     let failed = |error: DownloadError| match error {
         DownloadError::Disk(error) => ApiError::internal(format!("the archive cannot be kept: {error}")),
         why => {
@@ -27,5 +29,19 @@ pub(crate) async fn fetch(url: &str, into: &Path, bytes_max: u64) -> Result<(), 
         bytes: bytes_max,
         time: TIMEOUT,
     };
-    download(url, None, limits, &mut file).await.map_err(failed)
+    let nodes = state
+        .cluster
+        .brokers()
+        .iter()
+        .filter_map(|node| node.address.parse().ok())
+        .collect();
+    download(
+        url,
+        None,
+        limits,
+        Reach::outside(nodes, state.allowed_addresses.to_vec()),
+        &mut file,
+    )
+    .await
+    .map_err(failed)
 }

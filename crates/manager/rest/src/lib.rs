@@ -18,6 +18,7 @@ mod labels;
 mod list;
 mod maintenance;
 mod narrow;
+mod older;
 mod openapi;
 mod resolver;
 mod routes;
@@ -33,7 +34,7 @@ pub use state::{BrokerView, ClusterError, ClusterView, Invitation, LogLine, Node
 pub use table::{Access, Route};
 
 use axum::Router;
-use axum::middleware::{from_fn, map_response};
+use axum::middleware::{from_fn, from_fn_with_state, map_response};
 
 /// The table of all routes below `/api/v3.1`, in no order.
 #[must_use]
@@ -47,6 +48,14 @@ pub fn router(state: RestState) -> Router {
         .nest("/api/v3.1", routes::api().into_router())
         .nest("/api/v3", routes::api().into_router())
         .nest("/api/v2.1", routes::api().into_router())
+        .nest(
+            "/api/v2",
+            routes::api().into_router().layer(from_fn_with_state(2, older::reshape)),
+        )
+        .nest(
+            "/api/v1",
+            routes::api().into_router().layer(from_fn_with_state(1, older::reshape)),
+        )
         .merge(routes::unversioned().into_router())
         .fallback(error::unknown_path)
         .method_not_allowed_fallback(error::wrong_method)

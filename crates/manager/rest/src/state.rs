@@ -142,6 +142,8 @@ pub struct RestState {
     pub workflows: Workflows,
     /// Where uploads are unpacked before they are stored.
     pub work_dir: std::path::PathBuf,
+    /// Those of the cluster's own that uploads may be fetched from.
+    pub allowed_addresses: Arc<[std::net::IpAddr]>,
     /// Whether `GET /status` is 400 on all nodes but the leader (the 4.x contract).
     pub active_only: bool,
     /// Ends the answers that would not end by themselves.

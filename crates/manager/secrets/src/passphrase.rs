@@ -3,9 +3,9 @@
 
 use std::num::NonZeroU32;
 
-use aes::Aes256;
 use aes::cipher::block_padding::Pkcs7;
 use aes::cipher::{BlockDecryptMut, BlockEncryptMut, KeyIvInit};
+use aes::{Aes128, Aes256};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE;
 use conclave_runtime::clock;
@@ -25,7 +25,8 @@ const HEAD_BYTES: usize = 9;
 /// What a passphrase opens.
 pub struct Passphrase {
     signing: hmac::Key,
-    encryption: [u8; 32],
+    /// 32 bytes, or 16 in the keys of Cloudify before 4.5.
+    encryption: Vec<u8>,
 }
 
 impl Passphrase {
@@ -34,11 +35,23 @@ impl Passphrase {
         let mut key = [0; 64];
         let algorithm = ring::pbkdf2::PBKDF2_HMAC_SHA256;
         ring::pbkdf2::derive(algorithm, ITERATIONS, SALT, passphrase.as_bytes(), &mut key);
-        let mut encryption = [0; 32];
-        encryption.copy_from_slice(&key[32..]);
+        Self::of_bytes(&key)
+    }
+
+    /// The `encryption_key` of a manager of Cloudify, to open what that has stored; `None` when it is no key.
+    pub fn of_key(key: &str) -> Option<Self> {
+        URL_SAFE
+            .decode(key)
+            .ok()
+            .filter(|key| [32, 64].contains(&key.len()))
+            .map(|key| Self::of_bytes(&key))
+    }
+
+    fn of_bytes(key: &[u8]) -> Self {
+        let (signing, encryption) = key.split_at(key.len() / 2);
         Self {
-            signing: hmac::Key::new(hmac::HMAC_SHA256, &key[..32]),
-            encryption,
+            signing: hmac::Key::new(hmac::HMAC_SHA256, signing),
+            encryption: encryption.to_vec(),
         }
     }
 
@@ -50,7 +63,8 @@ impl Passphrase {
         let mut iv = [0; IV_BYTES];
         let filled = SystemRandom::new().fill(&mut iv);
         filled.map_err(|_| SecretError::Seal("the system has no randomness".into()))?;
-        let cipher = cbc::Encryptor::<Aes256>::new(&self.encryption.into(), &iv.into());
+        let cipher = cbc::Encryptor::<Aes256>::new_from_slices(&self.encryption, &iv)
+            .map_err(|_| SecretError::Seal("a short key only opens".into()))?;
         let seconds = clock::now().as_second().to_be_bytes();
         let mut token = [&[VERSION], seconds.as_slice(), &iv].concat();
         token.extend(cipher.encrypt_padded_vec_mut::<Pkcs7>(text.as_bytes()));
@@ -69,8 +83,13 @@ impl Passphrase {
         if head.first() != Some(&VERSION) {
             return None;
         }
-        let cipher = cbc::Decryptor::<Aes256>::new(&self.encryption.into(), iv.into());
-        String::from_utf8(cipher.decrypt_padded_vec_mut::<Pkcs7>(text).ok()?).ok()
+        let plain = match cbc::Decryptor::<Aes256>::new_from_slices(&self.encryption, iv) {
+            Ok(cipher) => cipher.decrypt_padded_vec_mut::<Pkcs7>(text),
+            Err(_short) => cbc::Decryptor::<Aes128>::new_from_slices(&self.encryption, iv)
+                .ok()?
+                .decrypt_padded_vec_mut::<Pkcs7>(text),
+        };
+        String::from_utf8(plain.ok()?).ok()
     }
 }
 

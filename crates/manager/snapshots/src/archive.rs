@@ -67,8 +67,7 @@ impl Metadata {
                 }
             }
             None => Err(refused(format!(
-                "this manager restores its own snapshots only, and this one was made by a manager of Cloudify, version {}",
-                value["snapshot_version"].as_str().unwrap_or("unknown")
+                "the file is no snapshot: its {METADATA} names no version"
             ))),
         }
     }
@@ -180,8 +179,8 @@ mod tests {
         assert_eq!(read(serde_json::to_value(&own).unwrap()).unwrap(), own);
         let newer = read(json!({"conclave_snapshot": FORMAT + 1, "other": true})).unwrap_err();
         assert!(newer.to_string().contains("newer"), "{newer}");
-        let foreign = read(json!({"snapshot_version": "4.6.0"})).unwrap_err();
-        assert!(foreign.to_string().contains("Cloudify, version 4.6.0"), "{foreign}");
+        let foreign = read(json!({})).unwrap_err();
+        assert!(foreign.to_string().contains("names no version"), "{foreign}");
         assert!(read(json!({"conclave_snapshot": FORMAT})).is_err());
         let leading_out =
             json!({"conclave_snapshot": FORMAT, "schema": 26, "tables": [{"name": "../x", "columns": []}]});

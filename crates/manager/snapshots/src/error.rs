@@ -21,6 +21,9 @@ pub enum SnapshotError {
     /// The record.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// Secrets cannot be sealed.
+    #[error(transparent)]
+    Secret(#[from] conclave_secrets::SecretError),
     /// The resource files.
     #[error(transparent)]
     Files(#[from] FileSyncError),
@@ -49,7 +52,7 @@ impl SnapshotError {
                 error,
                 FileSyncError::Refused(..) | FileSyncError::Path { .. } | FileSyncError::DiskFull { .. }
             ),
-            Self::Archive(_) | Self::Cancelled | Self::System { .. } => false,
+            Self::Archive(_) | Self::Secret(_) | Self::Cancelled | Self::System { .. } => false,
         }
     }
 

@@ -6,6 +6,7 @@
 //! It knows nothing of HTTP, or of who may do what.
 
 mod archive;
+mod cloudify;
 mod create;
 mod error;
 mod place;

@@ -15,7 +15,7 @@ use tokio_util::io::ReaderStream;
 
 use crate::archive::{self, FILES, METADATA, Metadata, RECORD};
 use crate::snapshots::Inner;
-use crate::{SnapshotError, place};
+use crate::{SnapshotError, cloudify, place};
 
 /// What COPY is given at once.
 const PIECE_BYTES: usize = 256 << 10;
@@ -25,10 +25,38 @@ impl Inner {
     pub(crate) async fn restore(&self, job: &SnapshotJob, is_loaded: bool) -> Result<(), SnapshotError> {
         let work = tempfile::tempdir_in(&self.work_dir).map_err(SnapshotError::system("use", &self.work_dir))?;
         let unpacked = self.unpack(&job.snapshot, work.path()).await?;
+        if cloudify::has_made(&unpacked)? {
+            return self.import(job, is_loaded, &unpacked, work.path()).await;
+        }
         if !is_loaded {
             self.load(job, &unpacked).await?;
         }
         self.put_files(job, &unpacked.join(FILES)).await
+    }
+
+    async fn import(
+        &self,
+        job: &SnapshotJob,
+        is_loaded: bool,
+        unpacked: &Path,
+        work: &Path,
+    ) -> Result<(), SnapshotError> {
+        let (files, objects) = (work.join(FILES), work.join(RECORD));
+        let plugins = cloudify::arrange(unpacked, &files)?;
+        if !is_loaded {
+            let notes = cloudify::convert(unpacked, &plugins, &self.secrets, &objects).await?;
+            let notes: Vec<_> = notes
+                .into_iter()
+                .map(|text| self.event(job, "workflow_stage", text))
+                .collect();
+            let file = tokio::fs::File::open(&objects)
+                .await
+                .map_err(SnapshotError::system("read", &objects))?;
+            self.store
+                .record_import(job, ReaderStream::with_capacity(file, PIECE_BYTES).boxed(), &notes)
+                .await?;
+        }
+        self.put_files(job, &files).await
     }
 
     /// Unpacks the archive of a snapshot on this node: where it is then.

@@ -141,7 +141,7 @@ impl Inner {
         })
     }
 
-    fn event(&self, job: &SnapshotJob, event_type: &str, message: String) -> EventRecord {
+    pub(crate) fn event(&self, job: &SnapshotJob, event_type: &str, message: String) -> EventRecord {
         let kind = EventKind::Event {
             event_type: event_type.into(),
         };

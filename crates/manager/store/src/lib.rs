@@ -69,7 +69,7 @@ pub use filters::NewFilter;
 pub use graphs::{Finding, InstanceChange, Progress, StoredGraph, StoredOperation, Transition};
 pub use journal::{Announcement, ClaimedExecution, DeclaredWorkflow, DeploymentRows, FreeExecution};
 pub use json_text::JsonText;
-pub use list::{LabelOperator, ListQuery, Operator, Page, Part, Resource, Rule};
+pub use list::{Changing, LabelOperator, ListQuery, Operator, Page, Part, Resource, Rule};
 pub use maintenance::Door;
 pub use modifications::NewModification;
 pub use node_instances::InstancePatch;

@@ -1,5 +1,6 @@
 //! Lists of objects as the REST API gives them (docs/reference/rest-api.md#lists): one implementation for all resources.
 
+mod changes;
 mod parts;
 mod removal;
 mod resource;
@@ -15,6 +16,7 @@ use uuid::Uuid;
 use crate::access::Guard;
 use crate::{JsonText, Store, StoreError, TenantScope};
 
+pub use changes::Changing;
 pub use parts::Part;
 pub use resource::Resource;
 pub use rules::{LabelOperator, Operator, Rule};

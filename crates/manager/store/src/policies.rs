@@ -141,7 +141,8 @@ impl Store {
         let sql = "SELECT r, coalesce((SELECT json_object_agg(i.id, json_build_object('node', i.node_id, 'host', coalesce(i.host_id, i.id),
                     'is_started', i.state = 'started', 'has_agent', coalesce(a.state = 'started' AND a.life IS NOT NULL, false)))
                 FROM node_instances i LEFT JOIN agents a ON a.tenant_name = i.tenant_name AND a.node_instance_id = i.host_id
-                WHERE i.deployment_row_id = r AND coalesce(a.state, '') NOT IN ('restored', 'upgraded')), '{}') FROM unnest($1::bigint[]) r";
+                WHERE i.deployment_row_id = r AND coalesce(a.state, '') NOT IN ('restored', 'upgraded') AND (a.name IS NOT NULL OR NOT EXISTS (
+                    SELECT FROM node_instances h WHERE h.tenant_name = i.tenant_name AND h.id = i.host_id AND h.runtime_properties -> 'cloudify_agent' ? 'is_imported'))), '{}') FROM unnest($1::bigint[]) r";
         let rows = self
             .client()
             .await?

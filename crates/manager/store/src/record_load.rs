@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::pin::pin;
 
 use bytes::Bytes;
+use conclave_types::EventRecord;
 use futures::stream::BoxStream;
 use futures::{SinkExt, StreamExt};
 use serde_json::Value;
@@ -69,6 +70,57 @@ impl Store {
             )));
         }
         finish(&transaction, job, before).await?;
+        transaction.commit().await.map_err(StoreError::writing)
+    }
+
+    /// The same with the objects of a manager of Cloudify: lines of COPY, each a kind and JSON. The first administrator stays as he is.
+    ///
+    /// # Errors
+    /// As [`Self::record_replace`].
+    pub async fn record_import(
+        &self,
+        job: &SnapshotJob,
+        rows: BoxStream<'static, std::io::Result<Bytes>>,
+        notes: &[EventRecord],
+    ) -> Result<(), StoreError> {
+        let mut client = self.client().await?;
+        let shapes = tables(&client).await?;
+        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let before = close(&transaction, job, &shapes).await?;
+        for table in shapes.iter().rev() {
+            let which = if table.name == "users" { "id <> 0" } else { "true" };
+            transaction
+                .batch_execute(&format!("DELETE FROM {} WHERE {which}", table.quoted))
+                .await
+                .map_err(StoreError::writing)?;
+        }
+        let make = "CREATE TEMP TABLE imported (number bigserial, kind text, o jsonb, tenant text GENERATED ALWAYS AS (o ->> 'tenant_name') STORED)";
+        transaction.batch_execute(make).await.map_err(StoreError::writing)?;
+        let (name, columns) = ("imported".to_owned(), vec!["kind".to_owned(), "o".to_owned()]);
+        let table = TableShape {
+            name: name.clone(),
+            columns: columns.clone(),
+            quoted: name.clone(),
+            parents: Vec::new(),
+        };
+        fill(&transaction, &table, TableRows { name, columns, rows }).await?;
+        // The classes of faults in data and of broken constraints.
+        let unfit = |error: tokio_postgres::Error| match error
+            .as_db_error()
+            .filter(|said| matches!(said.code().code().get(..2), Some("22" | "23")))
+        {
+            Some(said) => StoreError::Illegal(format!(
+                "the snapshot has an object that does not fit: {}",
+                said.message()
+            )),
+            None => StoreError::writing(error),
+        };
+        transaction
+            .batch_execute(include_str!("record_import.sql"))
+            .await
+            .map_err(unfit)?;
+        finish(&transaction, job, before).await?;
+        crate::events::insert_events(&transaction, notes).await?;
         transaction.commit().await.map_err(StoreError::writing)
     }
 }

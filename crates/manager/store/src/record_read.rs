@@ -7,8 +7,10 @@ use futures::{Stream, TryStreamExt};
 use crate::{Store, StoreError};
 
 /// What belongs to this cluster, not to what its users have made: no copy has it, and none replaces it. Events count themselves.
-const OF_THE_CLUSTER: [&str; 12] = [
+const OF_THE_CLUSTER: [&str; 14] = [
     "audit_log",
+    "change_feed",
+    "changes",
     "event_counts",
     "identity_providers",
     "installation",

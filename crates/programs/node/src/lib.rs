@@ -418,6 +418,7 @@ async fn start_node(
         }),
         workflows: config.workflows.clone(),
         work_dir,
+        allowed_addresses: config.uploads.allowed_addresses.as_slice().into(),
         active_only: config.status_contract == StatusContract::ActiveOnly,
         shutdown: services.shutdown(),
     };

@@ -7,7 +7,7 @@ use axum::extract::{FromRequest, Multipart, Path, Request, State};
 use axum::http::{StatusCode, header};
 use conclave_archive::{ArchiveError, ArchiveKind, Limits, single_folder, unpack};
 use conclave_blueprint::{Resolver, parse};
-use conclave_filesync::{Expected, FileSync, FileSyncError, RememberedTree};
+use conclave_filesync::{Expected, FileSyncError, RememberedTree};
 use conclave_runtime::{aside, clock, compute};
 use conclave_store::{NewBlueprint, Resource, StoreError};
 use conclave_types::ExecutionId;
@@ -74,7 +74,7 @@ async fn take(state: &RestState, caller: &Caller, id: &str, request: Request) ->
     let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
     state.files.check_upload(length.unwrap_or_default())?;
     let work = tempfile::tempdir_in(&state.work_dir).map_err(|error| ApiError::internal(error.to_string()))?;
-    let upload = receive(&state.files, request, work.path()).await?;
+    let upload = receive(state, request, work.path()).await?;
     let parameters = Value::Object(upload.parameters);
     only(&parameters, &PARAMETERS)?;
     if truth(&parameters, "skip_execution")? {
@@ -324,7 +324,7 @@ fn held_yaml(root: &FilePath) -> String {
 }
 
 /// Multipart, or a raw body with parameters in the query (docs/reference/rest-api.md#uploading-a-blueprint).
-async fn receive(files: &FileSync, request: Request, work: &FilePath) -> Result<Upload, ApiError> {
+async fn receive(state: &RestState, request: Request, work: &FilePath) -> Result<Upload, ApiError> {
     let is_multipart = request
         .headers()
         .get(header::CONTENT_TYPE)
@@ -341,10 +341,10 @@ async fn receive(files: &FileSync, request: Request, work: &FilePath) -> Result<
             })
             .collect::<Map<String, Value>>();
         match address(&parameters) {
-            Some(url) => fetch(url, &archive, UPLOAD.bytes).await?,
+            Some(url) => fetch(state, url, &archive, UPLOAD.bytes).await?,
             None => {
                 let body = request.into_body().into_data_stream();
-                files.receive(body, &archive, UPLOAD).await?;
+                state.files.receive(body, &archive, UPLOAD).await?;
             }
         }
         return Ok(Upload { archive, parameters });
@@ -361,7 +361,7 @@ async fn receive(files: &FileSync, request: Request, work: &FilePath) -> Result<
                 parameters = serde_json::from_str(&text).map_err(|error| ApiError::bad(format!("params: {error}")))?;
             }
             Some("blueprint_archive") => {
-                files.receive(field, &archive, UPLOAD).await?;
+                state.files.receive(field, &archive, UPLOAD).await?;
                 received = true;
             }
             _ => {}
@@ -374,7 +374,7 @@ async fn receive(files: &FileSync, request: Request, work: &FilePath) -> Result<
             )));
         }
         Some(url) => {
-            fetch(url, &archive, UPLOAD.bytes).await?;
+            fetch(state, url, &archive, UPLOAD.bytes).await?;
             received = true;
         }
         None => {}

@@ -1,14 +1,14 @@
 //! What the manager says of itself and of the cluster (docs/reference/rest-api.md#status).
 
 use axum::Json;
-use axum::extract::{RawQuery, State};
+use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Map, Value, json};
 
 use crate::error::ApiError;
 use crate::guard::Caller;
-use crate::list::{flag, whole};
+use crate::list::{flag, pairs, shape, whole};
 use crate::state::{NodeView, Object, RestState};
 use crate::table::{Access, Routes};
 
@@ -24,6 +24,7 @@ pub(super) fn routes() -> Routes {
         .get("/snapshot-status", Access::Open, snapshot_status)
         .get("/license-check", Access::Login, license_check)
         .get("/managers", "manager_get", managers)
+        .delete("/managers/{name}", "manager_manage", remove)
         .get("/brokers", "broker_get", brokers)
         .get("/db-nodes", "db_nodes_get", db_nodes)
         .get("/cluster-status", "cluster_status_get", cluster_status)
@@ -89,10 +90,24 @@ fn manager(node: &NodeView, ca: &str) -> Value {
     })
 }
 
-async fn managers(State(state): State<RestState>) -> Json<Object> {
-    let ca = state.cluster.ca_certificate();
-    let nodes = state.cluster.nodes().await;
-    whole(nodes.iter().map(|node| manager(node, &ca)).collect())
+async fn managers(State(state): State<RestState>, RawQuery(query): RawQuery) -> Result<Json<Object>, ApiError> {
+    let (ca, mut nodes) = (state.cluster.ca_certificate(), state.cluster.nodes().await);
+    if let Some((_, wanted)) = pairs(query.as_deref()).iter().find(|(name, _)| name == "hostname") {
+        nodes.retain(|node| node.name == *wanted);
+    }
+    Ok(whole(
+        nodes
+            .iter()
+            .map(|node| shape(query.as_deref(), manager(node, &ca)))
+            .collect::<Result<_, _>>()?,
+    ))
+}
+
+async fn remove(State(state): State<RestState>, Path(name): Path<String>) -> Result<Json<Object>, ApiError> {
+    Ok(Json(manager(
+        &super::formation::take_out(&state, &name).await?,
+        &state.cluster.ca_certificate(),
+    )))
 }
 
 async fn brokers(State(state): State<RestState>) -> Json<Object> {

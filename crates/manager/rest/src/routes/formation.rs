@@ -161,15 +161,19 @@ async fn node_update(
 }
 
 async fn remove(State(state): State<RestState>, Path(name): Path<String>) -> Result<Json<Object>, ApiError> {
-    let node = one(&state, &name).await?;
+    Ok(Json(member(&take_out(&state, &name).await?)))
+}
+
+pub(super) async fn take_out(state: &RestState, name: &str) -> Result<NodeView, ApiError> {
+    let node = one(state, name).await?;
     if node.leads {
         return Err(ApiError::illegal(format!(
             "{name} is the active node: make another one active first, with `cfy cluster set-active` or `conclave cluster \
              set-active`"
         )));
     }
-    state.cluster.remove(&name).await?;
-    Ok(Json(member(&node)))
+    state.cluster.remove(name).await?;
+    Ok(node)
 }
 
 async fn one(state: &RestState, name: &str) -> Result<NodeView, ApiError> {

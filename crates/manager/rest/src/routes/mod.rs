@@ -4,6 +4,7 @@ mod agents;
 mod audit;
 mod blueprint_upload;
 mod blueprints;
+mod changes;
 mod cluster;
 mod config;
 mod creation;
@@ -58,6 +59,7 @@ pub(crate) fn api() -> Routes {
     Routes::default()
         .merge(agents::routes())
         .merge(audit::routes())
+        .merge(changes::routes())
         .merge(metrics::routes())
         .merge(blueprint_upload::routes())
         .merge(blueprints::routes())

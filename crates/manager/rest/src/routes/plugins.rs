@@ -66,6 +66,7 @@ struct Wishes {
     visibility: Visibility,
     title: Option<String>,
     id: Option<Uuid>,
+    url: Option<String>,
 }
 
 impl Wishes {
@@ -76,6 +77,7 @@ impl Wishes {
             match key.as_str() {
                 "visibility" => named = Some(value),
                 "private_resource" => private = value.eq_ignore_ascii_case("true").then_some(true),
+                "plugin_archive_url" => wishes.url = Some(value),
                 "title" => wishes.title = Some(value),
                 "id" => {
                     let id = Uuid::parse_str(&value);
@@ -108,7 +110,12 @@ async fn upload(
     let work = tempfile::tempdir_in(&state.work_dir).map_err(|error| ApiError::internal(error.to_string()))?;
     let (archive, folder) = (work.path().join("received"), work.path().to_owned());
     let body = request.into_body().into_data_stream();
-    state.files.receive(body, &archive, UPLOAD).await?;
+    match &wishes.url {
+        Some(url) => crate::fetch::fetch(&state, url, &archive, UPLOAD.bytes).await?,
+        None => {
+            state.files.receive(body, &archive, UPLOAD).await?;
+        }
+    }
     let read = tokio::task::spawn_blocking(move || read_upload(&archive, &folder)).await;
     let uploaded = read.map_err(|error| ApiError::internal(error.to_string()))??;
     let is_one = uploaded.len() == 1;

@@ -203,7 +203,7 @@ async fn upload(
 
 async fn receive(state: &RestState, request: Request, url: Option<&str>, into: &FilePath) -> Result<(), ApiError> {
     if let Some(url) = url {
-        return fetch(url, into, ARCHIVE.bytes).await;
+        return fetch(state, url, into, ARCHIVE.bytes).await;
     }
     let length = request.headers().get(header::CONTENT_LENGTH);
     let length = length.and_then(|length| length.to_str().ok()?.parse().ok());

@@ -1,0 +1,260 @@
+//! Python's pickles of plain data, protocols 2 to 5, as JSON (docs/decisions/0056-snapshots-of-cloudify.md). Pure.
+
+use std::collections::HashMap;
+
+use serde_json::Value;
+
+const DEPTH_MAX: usize = 100;
+/// What is shared is written once, and may unfold to about so many bytes.
+const UNFOLDED_MAX: usize = 512 << 20;
+
+/// Containers hold places in the heap: they are filled after they are shared.
+enum Object {
+    Plain(Value),
+    List(Vec<usize>),
+    /// Keys and values in turns.
+    Dict(Vec<usize>),
+}
+
+#[derive(Default)]
+struct Machine<'a> {
+    left: &'a [u8],
+    heap: Vec<Object>,
+    stack: Vec<usize>,
+    marks: Vec<usize>,
+    memo: HashMap<usize, usize>,
+}
+
+pub(super) fn read(bytes: &[u8]) -> Result<Value, String> {
+    let mut machine = Machine {
+        left: bytes,
+        ..Machine::default()
+    };
+    while machine.left != b"." {
+        let at = bytes.len() - machine.left.len();
+        machine
+            .step()
+            .ok_or_else(|| format!("byte {at} of the pickle is no plain data"))?;
+    }
+    let value = machine
+        .stack
+        .last()
+        .and_then(|top| machine.unfold(*top, 0, &mut { UNFOLDED_MAX }));
+    value.ok_or_else(|| "the pickle is empty, holds itself or is too large".into())
+}
+
+impl<'a> Machine<'a> {
+    fn bytes(&mut self, count: usize) -> Option<&'a [u8]> {
+        self.left.split_off(..count)
+    }
+
+    fn number(&mut self, width: usize) -> Option<usize> {
+        Some(
+            self.bytes(width)?
+                .iter()
+                .rfold(0, |number, byte| number << 8 | usize::from(*byte)),
+        )
+    }
+
+    fn counted(&mut self, width: usize) -> Option<&'a [u8]> {
+        self.number(width).and_then(|count| self.bytes(count))
+    }
+
+    fn line(&mut self) -> Option<&'a str> {
+        Some(
+            str::from_utf8(self.bytes(self.left.iter().position(|byte| *byte == b'\n')? + 1)?)
+                .ok()?
+                .trim_end(),
+        )
+    }
+
+    /// So many from the stack, or all above the last mark.
+    fn pop(&mut self, count: Option<usize>) -> Option<Vec<usize>> {
+        let from = count.map_or_else(|| self.marks.pop(), |count| self.stack.len().checked_sub(count))?;
+        (from <= self.stack.len()).then(|| self.stack.split_off(from))
+    }
+
+    fn step(&mut self) -> Option<()> {
+        let code = self.bytes(1)?[0];
+        let width = if b"qhUC\x8c".contains(&code) { 1 } else { 4 };
+        match code {
+            // The protocol, and frames.
+            0x80 | 0x95 => drop(self.number(if code == 0x80 { 1 } else { 8 })?),
+            b'(' => self.marks.push(self.stack.len()),
+            b'q' | b'r' | 0x94 => {
+                let key = if code == 0x94 {
+                    self.memo.len()
+                } else {
+                    self.number(width)?
+                };
+                self.memo.insert(key, *self.stack.last()?);
+            }
+            b'h' | b'j' => {
+                let key = self.number(width)?;
+                self.stack.push(*self.memo.get(&key)?);
+            }
+            b'a' | b's' | b'e' | b'u' | 0x90 => {
+                let more = self.pop(b" as".iter().position(|single| *single == code))?;
+                let (Object::List(items) | Object::Dict(items)) = &mut self.heap[*self.stack.last()?] else {
+                    return None;
+                };
+                items.extend(more);
+            }
+            // The attributes of a class of dictionaries are none of its content.
+            b'b' => drop(self.stack.pop()?),
+            _ => {
+                let object = self.make(code, width)?;
+                self.stack.push(self.heap.len());
+                self.heap.push(object);
+            }
+        }
+        Some(())
+    }
+
+    fn make(&mut self, code: u8, width: usize) -> Option<Object> {
+        Some(Object::Plain(match code {
+            b'N' => Value::Null,
+            0x88 | 0x89 => (code == 0x88).into(),
+            b'K' => self.number(1)?.into(),
+            b'M' => self.number(2)?.into(),
+            b'J' => signed(self.bytes(4)?)?,
+            0x8a => signed(self.counted(1)?)?,
+            b'I' => self.line()?.parse::<i64>().ok()?.into(),
+            b'G' => f64::from_be_bytes(self.bytes(8)?.try_into().ok()?).into(),
+            b'U' | b'T' | b'X' | b'C' | b'B' | 0x8c => String::from_utf8_lossy(self.counted(width)?)
+                .replace('\0', "<NUL>")
+                .into(),
+            // A class, by its name.
+            b'c' => self.line().and(self.line())?.into(),
+            0x93 => self
+                .pop(Some(2))
+                .and_then(|names| self.unfold(names[1], DEPTH_MAX, &mut 1024))?,
+            b'}' => return Some(Object::Dict(Vec::new())),
+            b']' | b')' | 0x8f => return Some(Object::List(Vec::new())),
+            b't' | 0x85..=0x87 => return self.pop(code.checked_sub(0x84).map(usize::from)).map(Object::List),
+            0x81 | b'R' => {
+                return self
+                    .pop(Some(2))
+                    .and_then(|call| self.instance(call[0], call[1], code == 0x81));
+            }
+            _ => return None,
+        }))
+    }
+
+    fn items(&self, place: usize) -> Option<Vec<usize>> {
+        if let Object::List(items) = &self.heap[place] {
+            Some(items.clone())
+        } else {
+            None
+        }
+    }
+
+    /// Classes of dictionaries begin empty, named tuples with their items.
+    fn instance(&self, class: usize, arguments: usize, is_new: bool) -> Option<Object> {
+        let Object::Plain(Value::String(class)) = &self.heap[class] else {
+            return None;
+        };
+        Some(match (class.as_str(), self.items(arguments)?.as_slice()) {
+            (_, []) => Object::Dict(Vec::new()),
+            (_, items) if is_new => Object::List(items.to_vec()),
+            ("set", [items]) => Object::List(self.items(*items)?),
+            ("OrderedDict", [pairs]) => Object::Dict(
+                self.items(*pairs)?
+                    .into_iter()
+                    .map(|pair| self.items(pair).filter(|pair| pair.len() == 2))
+                    .collect::<Option<Vec<_>>>()?
+                    .concat(),
+            ),
+            _ => return None,
+        })
+    }
+
+    fn unfold(&self, place: usize, depth: usize, room: &mut usize) -> Option<Value> {
+        let text = if let Object::Plain(Value::String(text)) = &self.heap[place] {
+            text.len()
+        } else {
+            0
+        };
+        *room = room
+            .checked_sub(size_of::<Value>() + text)
+            .filter(|_| depth <= DEPTH_MAX)?;
+        let mut inner = |place: &usize| self.unfold(*place, depth + 1, room);
+        let key = |key: Value| key.as_str().map_or_else(|| key.to_string(), str::to_owned);
+        match &self.heap[place] {
+            Object::Plain(value) => Some(value.clone()),
+            Object::List(items) => items.iter().map(inner).collect(),
+            Object::Dict(items) => items
+                .chunks(2)
+                .map(|pair| Some((key(inner(pair.first()?)?), inner(pair.get(1)?)?)))
+                .collect(),
+        }
+    }
+}
+
+/// Beyond 64 bits, as the record keeps such numbers.
+fn signed(bytes: &[u8]) -> Option<Value> {
+    let mut all = [if bytes.last().is_some_and(|last| *last >= 0x80) {
+        0xff
+    } else {
+        0
+    }; 16];
+    all.get_mut(..bytes.len())?.copy_from_slice(bytes);
+    let number = i128::from_le_bytes(all);
+    Some(
+        serde_json::Number::from_i128(number)
+            .map_or_else(|| serde_json::json!({"$int": number.to_string()}), Value::Number),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What Python makes of the same data by each protocol.
+    fn pickles() -> Vec<Vec<u8>> {
+        let program = "import pickle, collections
+class Plan(dict): pass
+shared = [1.5, None, True, -7, 300, 2 ** 40, 'ü']
+plan = Plan(a=shared, b=shared, c=(1, 2), d=collections.OrderedDict({80: {3}}), e=-2 ** 70)
+plan.attribute = 1
+for protocol in range(2, 6): print(pickle.dumps(plan, protocol).hex())";
+        let output = std::process::Command::new("python3")
+            .args(["-c", program])
+            .output()
+            .unwrap();
+        String::from_utf8(output.stdout)
+            .unwrap()
+            .lines()
+            .map(|line| hex::decode(line).unwrap())
+            .collect()
+    }
+
+    #[test]
+    fn plain_data_is_read_and_nothing_else() {
+        let shared = serde_json::json!([1.5, null, true, -7, 300, 1_u64 << 40, "ü"]);
+        let expected = serde_json::json!({"a": shared, "b": shared, "c": [1, 2], "d": {"80": [3]}, "e": {"$int": "-1180591620717411303424"}});
+        assert_eq!(
+            pickles().iter().map(|pickle| read(pickle).unwrap()).collect::<Vec<_>>(),
+            vec![expected; 4]
+        );
+        assert_eq!(
+            read(b"cos\nsystem\nU\x04true\x85R.").unwrap_err(),
+            "byte 18 of the pickle is no plain data"
+        );
+        assert!(read(b"]q\x01h\x01a.").unwrap_err().contains("holds itself"));
+    }
+
+    #[test]
+    fn no_other_byte_at_any_place_crashes_it() {
+        let pickle = pickles().remove(0);
+        for at in 0..pickle.len() {
+            assert!(read(&pickle[..at]).is_err());
+            assert!(
+                (0..=255)
+                    .filter(|byte| read(&[&pickle[..at], &[*byte], &pickle[at + 1..]].concat()).is_ok())
+                    .count()
+                    > 0
+            );
+        }
+    }
+}

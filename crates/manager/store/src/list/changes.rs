@@ -1,0 +1,129 @@
+//! What has changed in some lists, in an order that all nodes agree on (docs/decisions/0057-changes-are-numbered-after-their-commit.md).
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::{ListQuery, Resource, conditions};
+use crate::{Store, StoreError, TenantScope};
+
+/// A list whose changes are noted.
+#[derive(Debug, Clone, Copy)]
+pub struct Changing {
+    /// Its table.
+    pub name: &'static str,
+    resource: Resource,
+    /// What finds the object of the change `c`.
+    key: &'static str,
+}
+
+impl Changing {
+    /// Deployments, executions, node instances, operations and events.
+    pub const ALL: [Self; 5] = [
+        Self {
+            name: "deployments",
+            resource: Resource::DEPLOYMENTS,
+            key: "id = c.key AND tenant_name = c.tenant_name",
+        },
+        Self {
+            name: "executions",
+            resource: Resource::EXECUTIONS,
+            key: "id_uuid = c.key::uuid",
+        },
+        Self {
+            name: "node_instances",
+            resource: Resource::NODE_INSTANCES,
+            key: "id = c.key AND tenant_name = c.tenant_name",
+        },
+        Self {
+            name: "operations",
+            resource: Resource::OPERATIONS,
+            key: "id_uuid = c.key::uuid",
+        },
+        Self {
+            name: "events",
+            resource: Resource::EVENTS,
+            key: "_storage_id = c.key::bigint",
+        },
+    ];
+}
+
+impl Store {
+    /// The positions after which all changes are known. They are noted for 15 minutes from the last call on.
+    ///
+    /// # Errors
+    /// When the database cannot be written.
+    pub async fn changes_follow(&self) -> Result<RangeInclusive<i64>, StoreError> {
+        let feed = self
+            .client()
+            .await?
+            .query_one("SELECT oldest, latest FROM follow_changes()", &[])
+            .await
+            .map_err(StoreError::reading)?;
+        Ok(feed.get(0)..=feed.get(1))
+    }
+
+    /// The position of the present. It waits for the transactions that are under way: they may not have noted what they change.
+    ///
+    /// # Errors
+    /// When the database cannot be written.
+    pub async fn changes_begin(&self) -> Result<i64, StoreError> {
+        self.changes_follow().await?;
+        let transaction = async |sql: &str| {
+            Ok::<i64, StoreError>(
+                self.client()
+                    .await?
+                    .query_one(sql, &[])
+                    .await
+                    .map_err(StoreError::reading)?
+                    .get(0),
+            )
+        };
+        let next = transaction("SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint").await?;
+        while transaction("SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint").await? < next {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        Ok(*self.changes_follow().await?.end())
+    }
+
+    /// The changes at some positions that are seen, each with its object as that is now. Of what is gone there is the deletion alone.
+    ///
+    /// # Errors
+    /// When the database cannot be read.
+    pub async fn changes(
+        &self,
+        kind: Changing,
+        scope: &TenantScope,
+        positions: &RangeInclusive<i64>,
+    ) -> Result<Vec<(i64, Value)>, StoreError> {
+        let seen = |resource| conditions(resource, &ListQuery::all(scope.clone()));
+        let (mut object, deployment) = (seen(kind.resource)?, seen(Resource::DEPLOYMENTS)?.text());
+        object.clauses.push(kind.key.into());
+        let (from, to, name, view) = (
+            object.bind(*positions.start()),
+            object.bind(*positions.end()),
+            kind.name,
+            kind.resource.view(),
+        );
+        // Other tenants see a global deployment, and not its executions.
+        let sql = format!(
+            "WITH c AS MATERIALIZED (SELECT * FROM changes WHERE position BETWEEN ${from} AND ${to} AND kind = '{name}')
+            SELECT c.position, jsonb_build_object('action', c.action, 'id', c.key, 'tenant_name', coalesce(c.tenant_name, v.tenant_name), 'state', c.state, 'object', v.object)
+            FROM c LEFT JOIN LATERAL (SELECT tenant_name, object FROM {view}{} AND c.action <> 'deleted' LIMIT 1) v ON true
+            WHERE v.object IS NOT NULL OR c.action = 'deleted' AND EXISTS (SELECT FROM (
+                SELECT c.tenant_name, u.username AS created_by,
+                    CASE WHEN c.kind = 'executions' AND d.visibility = 'global' THEN 'tenant' ELSE coalesce(c.visibility, d.visibility) END AS visibility
+                FROM (SELECT) one LEFT JOIN deployments d ON d.row_id = c.deployment_row_id JOIN users u ON u.id = coalesce(c.created_by, d.created_by)
+            ) {}{deployment})",
+            object.text(), Resource::DEPLOYMENTS.view()
+        );
+        let rows = self
+            .client()
+            .await?
+            .query(&sql, &object.parameters())
+            .await
+            .map_err(StoreError::reading)?;
+        Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
+    }
+}
