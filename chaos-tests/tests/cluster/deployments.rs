@@ -224,7 +224,7 @@ async fn deployments_use_each_other_and_secrets() {
     let database = test.database(1);
     let tables = async |text: &str| {
         let tables = "SELECT table_name FROM information_schema.tables WHERE table_schema = 'public' AND table_type = 'BASE TABLE'";
-        let rows = "query_to_xml(format('SELECT * FROM %I', table_name), true, false, '')::text";
+        let rows = "query_to_xml(format('SELECT t::text FROM %I t', table_name), true, false, '')::text";
         database
             .run(&format!("{tables} AND {rows} LIKE '%{text}%'"))
             .await
