@@ -4,6 +4,7 @@ mod browser;
 mod forms;
 mod outlives;
 mod roles;
+mod switches;
 
 use conclave_localcluster::Progress;
 

@@ -59,7 +59,7 @@ async fn a_blueprint_is_mended_uploaded_and_installed_without_a_mouse() {
             "inputs:\n  port:\n    type: integer\n    display_label: Port\n    constraints: [{in_range: [1, 65535]}]\n";
         text.replace("inputs:\n  greeting:", &format!("{more}  greeting:"))
     });
-    browser.fill("#archive", &right).await;
+    browser.fill("#folder", right.trim_end_matches(".tar.gz")).await;
     browser.press("#upload button").await;
     browser.shows("h1", "greeter").await;
     browser.shows(".plan", "folder").await;
@@ -79,7 +79,10 @@ async fn a_blueprint_is_mended_uploaded_and_installed_without_a_mouse() {
     browser.shows("#log", "workflow execution succeeded").await;
 
     // What runs is seen in the picture; a workflow asks for what it needs.
-    browser.go(&at("/deployments/greeter")).await;
+    browser.fill("body", "gd").await;
+    browser.shows("h1", "One deployment").await;
+    browser.fill("body", "j").await;
+    browser.press(":focus").await;
     browser.shows(".legend", "2 run").await;
     browser.shows(".plan", "page").await;
     browser
@@ -101,5 +104,16 @@ async fn a_blueprint_is_mended_uploaded_and_installed_without_a_mouse() {
     browser.press(".acts > .danger").await;
     browser.press("button[value=Delete]").await;
     browser.shows("h1", "No secrets").await;
+
+    // Control and K lead anywhere.
+    browser.fill("body", "\u{e009}k").await;
+    browser.enter("#wanted", "snap").await;
+    browser.shows("h1", "No snapshots").await;
+    browser.press(".head .button").await;
+    browser.shows("#new", "New snapshot").await;
+    browser.enter("[id='input.id']", "monday").await;
+    browser.shows("tbody", "Download").await;
+    let start = "return (await (await fetch(document.querySelector(given).href)).text()).slice(0, 2);";
+    assert_eq!(browser.ask(start, vec!["td a".into()]).await, "PK");
     assert_eq!(browser.complaints().await, Vec::<String>::new());
 }

@@ -61,6 +61,11 @@ async fn a_page_outlives_the_node_that_it_came_from() {
     assert_eq!(typed.prop("value").await.unwrap().as_deref(), Some("second"));
     browser.click(".find button").await;
     browser.shows("h1", "One deployment").await;
+    browser.click("td a").await;
+    browser.shows(".say", "Not installed").await;
+    browser.click(".head .danger").await;
+    browser.click("button[value=delete]").await;
+    browser.shows("h1", "Two deployments").await;
     browser
         .client
         .find(Locator::LinkText("Cluster"))

@@ -14,8 +14,8 @@ const PASSWORD: &str = "secret-enough";
 const TENANT: &str = "/console/tenants/default_tenant";
 
 /// The ways on from a page, as its visitor sees them: pages of the tenant, without what only narrows or turns them.
-const WAYS: &str = "return [...document.querySelectorAll('a[href]')].map((link) => new URL(link.getAttribute('href'), location.href)).filter((way) => way.pathname.startsWith(given))
-    .map((way) => { for (const name of ['search', 'from', 'level', 'status', 'node', 'instance']) way.searchParams.delete(name); return way.pathname + way.search; });";
+const WAYS: &str = "return [...document.querySelectorAll('a[href]:not([download])')].map((link) => new URL(link.getAttribute('href'), location.href)).filter((way) => way.pathname.startsWith(given))
+    .map((way) => { for (const name of ['search', 'from', 'level', 'status', 'node', 'instance', 'span']) way.searchParams.delete(name); return way.pathname + way.search; });";
 
 impl Browser {
     /// Follows all that the visitor is offered. Answers the pages, with one for each kind of thing.
@@ -52,6 +52,7 @@ async fn every_role_is_offered_what_it_may_do_and_can_read_it() {
     };
     make("PUT", "/secrets/pass", json!({"value": "swordfish"})).await;
     make("PUT", "/sites/north", json!({"location": "52.5, 13.4"})).await;
+    make("PUT", "/snapshots/monday", json!({})).await;
     for role in ROLES {
         make("PUT", "/users", json!({"username": role, "password": PASSWORD})).await;
         let member = json!({"tenant_name": "default_tenant", "username": role, "role": role});

@@ -72,7 +72,21 @@ impl Api {
         self.call(method, path, "application/octet-stream", file).await
     }
 
+    /// The answer as it comes, for files.
+    pub(crate) async fn download(&self, path: &str) -> Result<axum::response::Response, Refused> {
+        let Ok(answer) = self
+            .rest
+            .clone()
+            .oneshot(self.request(Method::GET, path, JSON, Body::empty())?)
+            .await;
+        Ok(answer)
+    }
+
     async fn call(&self, method: Method, path: &str, kind: &str, body: Body) -> Result<Value, Refused> {
+        ask(&self.rest, self.request(method, path, kind, body)?).await
+    }
+
+    fn request(&self, method: Method, path: &str, kind: &str, body: Body) -> Result<Request<Body>, Refused> {
         let mut request = Request::builder()
             .method(method)
             .uri(format!("/api/v3.1{path}"))
@@ -83,8 +97,7 @@ impl Api {
         }
         let request = request.header(header::CONTENT_TYPE, kind).body(body);
         // A tenant's name may hold what no header can.
-        let request = request.map_err(|error| Refused::new(StatusCode::BAD_REQUEST, error.to_string()))?;
-        ask(&self.rest, request).await
+        request.map_err(|error| Refused::new(StatusCode::BAD_REQUEST, error.to_string()))
     }
 }
 

@@ -22,7 +22,7 @@ pub(crate) enum Tab {
     Cluster,
 }
 
-const TABS: [(Tab, &str, &str); 5] = [
+pub(crate) const TABS: [(Tab, &str, &str); 5] = [
     (Tab::Overview, "Overview", ""),
     (Tab::Deployments, "Deployments", "/deployments"),
     (Tab::Executions, "Executions", "/executions"),
@@ -117,7 +117,8 @@ pub(crate) async fn frame(visitor: &Visitor, page: Page) -> Framed {
                 (menu(visitor, rights, "Access", Tab::Access, here(Tab::Access)))
                 a href=(visitor.at("/cluster")) aria-current=[here(Tab::Cluster)] { "Cluster " (trio(&cluster)) }
             }
-            @if visitor.is_away { p.notice role="status" { "Now through " (text(&cluster, "answered_by")) } }
+            p.notice role="status" { @if visitor.is_away { "Now through " (text(&cluster, "answered_by")) } }
+            button.quiet.wideonly type="button" popovertarget="go-to" { "Go to " kbd { "Ctrl K" } }
             details.drop name="menu" {
                 summary.dim { (visitor.tenant) " / " (username) }
                 div.menu.end {
@@ -126,18 +127,46 @@ pub(crate) async fn frame(visitor: &Visitor, page: Page) -> Framed {
                             a href=(tenant_address(tenant, "")) { "To tenant " (tenant) }
                         }
                     }
+                    a href=(visitor.at("/api")) { "REST API" }
+                    button type="button" popovertarget="keys" { "Keys" }
                     button type="button" data-theme-switch { "Light or dark" }
                     form method="post" action="/console/logout" { button { "Log out" } }
                 }
             }
         }
         main #main { (page.main) }
+        (keys(visitor))
     };
     Framed {
         title: page.title,
         html,
         nodes: nodes(&cluster),
         is_still: visitor.has_sent,
+    }
+}
+
+const KEYS: [(&str, &str); 8] = [
+    ("Ctrl K", "go to anything"),
+    ("/", "search this page"),
+    ("j, k", "next and previous row"),
+    ("g d", "deployments"),
+    ("g e", "executions"),
+    ("g b", "blueprints"),
+    ("g c", "cluster"),
+    ("?", "these keys"),
+];
+
+/// What keys open.
+fn keys(visitor: &Visitor) -> Markup {
+    html! {
+        form.sure.field #go-to popover action=(visitor.at("/go")) role="search" {
+            label for="wanted" { "Go to a deployment, blueprint or page" }
+            input #wanted name="search" autocomplete="off" required autofocus;
+        }
+        section.sure #keys popover aria-label="Keys" {
+            dl.pairs.keys { @for (key, words) in KEYS { dt { kbd { (key) } } dd { (words) } } }
+            label.tick.row { input #single-keys type="checkbox" checked; "Use single keys" }
+        }
     }
 }
 

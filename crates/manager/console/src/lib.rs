@@ -5,6 +5,7 @@
 
 mod api;
 mod assets;
+mod budget;
 mod changes;
 mod cluster;
 mod frame;
@@ -24,10 +25,25 @@ use axum::routing::get;
 use conclave_net::{NetError, SealKey};
 use conclave_runtime::Tasks;
 use conclave_store::Store;
+use tokio::sync::watch;
 
+use crate::budget::Budget;
 use crate::changes::Changes;
 use crate::cluster::Cluster;
 use crate::pass::Passes;
+
+/// Whether this node can write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Standing {
+    /// It can.
+    Serving,
+    /// Writes wait: the next primary is chosen.
+    Choosing,
+    /// Writes wait: it takes over.
+    Promoting,
+    /// This node is out of touch with the majority.
+    CutOff,
+}
 
 /// What the console is made of.
 pub struct ConsoleOptions {
@@ -35,6 +51,8 @@ pub struct ConsoleOptions {
     pub rest: Router,
     /// The API of the cluster's status, with `/v1/cluster/status`.
     pub status: Router,
+    /// Open pages are told at once.
+    pub standing: watch::Receiver<Standing>,
     /// Says when something has changed.
     pub store: Store,
     /// All nodes of the cluster have the same, and nobody else has it.
@@ -47,6 +65,8 @@ struct Console {
     cluster: Cluster,
     changes: Changes,
     passes: Passes,
+    budget: Budget,
+    standing: watch::Receiver<Standing>,
 }
 
 /// The pages below `/console`, and the addresses that lead there.
@@ -60,6 +80,8 @@ pub fn start(options: ConsoleOptions, tasks: &Tasks) -> Result<Router, NetError>
         changes: Changes::watch(options.store, cluster.clone(), tasks),
         cluster,
         rest: options.rest,
+        budget: Budget::new(),
+        standing: options.standing,
         passes: Passes(SealKey::from_bytes(&key)?),
     };
     let lead = || get(|| async { Redirect::to(visitor::HOME) });

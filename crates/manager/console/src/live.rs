@@ -1,7 +1,7 @@
 //! Pages that stay up to date.
 //!
-//! The script sends the mark of what it shows, and gets the page's new body once that has another one. Until then it gets a line break each
-//! half second, and knows by that that the node lives. Nothing is remembered here between two requests: any node can answer the next one.
+//! The script sends the mark of what it shows, and gets the page's new body once that has another one. Until then it gets white space each
+//! half second, and knows by that that the node lives and how it stands. Nothing is remembered here between two requests: any node can answer the next one.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 use tokio::time::Instant;
 
 use crate::api::Refused;
-use crate::assets;
 use crate::frame::{self, Framed, Page, frame, nodes};
 use crate::pass::PASS;
 use crate::visitor::{Visitor, login_address};
+use crate::{Standing, assets};
 
 /// The mark of the body that the script shows.
 const SHOWN: HeaderName = HeaderName::from_static("conclave-shown");
@@ -34,9 +34,6 @@ const BEAT: Duration = Duration::from_millis(500);
 const REFRESH: Duration = Duration::from_secs(20);
 /// One question is open that long at most. The pass that comes with its answer holds longer.
 const ROUND: Duration = Duration::from_secs(120);
-/// Making a page anew takes this part of the time at most.
-const SHARE: u32 = 10;
-
 /// Scripts and styles are ours alone, no other site shows the page in its own, and HTML is made from texts in one place.
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; form-action 'self'; base-uri 'none'; \
      frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types conclave; connect-src 'self'";
@@ -62,7 +59,7 @@ impl Content {
     }
 
     fn body(&self) -> Markup {
-        html! { body data-shown=(self.mark) { (PreEscaped(&self.html)) } }
+        html! { body data-shown=(self.mark) data-script=(assets::address("console.js")) { (PreEscaped(&self.html)) } }
     }
 }
 
@@ -125,7 +122,7 @@ async fn renewed(visitor: Arc<Visitor>, shown: String, render: Render) -> Respon
     let ways = [(PASS, pass), (NODES, HeaderValue::try_from(nodes).ok())];
     let ways = ways.into_iter().filter_map(|(name, value)| Some((name, value?)));
     let ways: HeaderMap = ways.collect();
-    let stop = visitor.console.changes.stop.clone();
+    let (stop, standing) = (visitor.console.changes.stop.clone(), visitor.console.standing.clone());
     let next = async move {
         if shown == STILL {
             tokio::time::sleep(ROUND).await;
@@ -134,13 +131,20 @@ async fn renewed(visitor: Arc<Visitor>, shown: String, render: Render) -> Respon
         next(visitor, shown, render).await
     };
     let next = async move { stop.run_until(next).await.unwrap_or_default() }.boxed();
-    let beats = stream::unfold(Some(next), |next| async {
-        let mut next = next?;
-        let answer = tokio::select! {
-            body = &mut next => (Bytes::from(body), None),
-            () = tokio::time::sleep(BEAT) => (Bytes::from_static(b"\n"), Some(next)),
+    let beats = stream::unfold(Some((next, standing)), |open| async {
+        let (mut next, mut standing) = open?;
+        tokio::select! {
+            body = &mut next => return Some((Ok::<_, Infallible>(Bytes::from(body)), None)),
+            Ok(()) = standing.changed() => {}
+            () = tokio::time::sleep(BEAT) => {}
+        }
+        let beat = match *standing.borrow_and_update() {
+            Standing::Serving => "\n",
+            Standing::Choosing => "\t",
+            Standing::Promoting => " ",
+            Standing::CutOff => "\r",
         };
-        Some((Ok::<_, Infallible>(answer.0), answer.1))
+        Some((Ok(beat.into()), Some((next, standing))))
     });
     (ways, GUARDS, Body::from_stream(beats)).into_response()
 }
@@ -150,22 +154,28 @@ async fn next(visitor: Arc<Visitor>, shown: String, render: Render) -> String {
     let mut changes = visitor.console.changes.subscribe();
     let asked = Instant::now();
     while asked.elapsed() < ROUND {
-        let began = Instant::now();
-        let content = match render(Arc::clone(&visitor)).await {
-            Ok(page) => Some(frame(&visitor, page).await),
-            Err(refused) if refused.status == StatusCode::SERVICE_UNAVAILABLE => None,
+        let making = async {
+            changes.mark_unchanged();
+            let page = match render(Arc::clone(&visitor)).await {
+                Err(refused)
+                    if [StatusCode::SERVICE_UNAVAILABLE, StatusCode::UNAUTHORIZED].contains(&refused.status) =>
+                {
+                    return Err(refused.status);
+                }
+                page => page.unwrap_or_else(|refused| frame::refusal(&refused)),
+            };
+            Ok(frame(&visitor, page).await)
+        };
+        let content = match visitor.console.budget.spend(making).await {
             // The whole page is asked for again, and leads to the login.
-            Err(refused) if refused.status == StatusCode::UNAUTHORIZED => {
-                return "<body data-reload></body>".to_owned();
-            }
-            Err(refused) => Some(frame(&visitor, frame::refusal(&refused)).await),
+            Err(StatusCode::UNAUTHORIZED) => return "<body data-reload></body>".to_owned(),
+            made => made.ok(),
         };
         if let Some(content) = content.map(Content::new)
             && content.mark != shown
         {
             return content.body().into_string();
         }
-        tokio::time::sleep(began.elapsed() * SHARE).await;
         tokio::select! {
             is_open = changes.changed() => if is_open.is_err() { return String::new() },
             () = tokio::time::sleep(REFRESH) => {}

@@ -58,6 +58,16 @@ impl Visitor {
         self.at(&format!("/{kind}/{}", encode(id)))
     }
 
+    /// This page with another value of one parameter.
+    pub(crate) fn with(&self, name: &str, value: &str) -> String {
+        let kept = self
+            .query
+            .iter()
+            .filter(|(other, _)| other != name)
+            .map(|(name, value)| format!("{}={}&", encode(name), encode(value)));
+        format!("?{}{name}={}", kept.collect::<String>(), encode(value))
+    }
+
     /// A parameter of the address; empty when it is not there.
     pub(crate) fn asked(&self, name: &str) -> &str {
         let found = self.query.iter().find(|(known, _)| known == name);

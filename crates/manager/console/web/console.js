@@ -7,6 +7,13 @@ const PATIENCE = 1500;
 /** Milliseconds before the next question after a failure, doubled each time. */
 const PAUSES = [200, 5000];
 
+/** @type {Record<string, string>} The step of a change of the primary that a sign of life stands for. */
+const STEPS = { '\t': '1', ' ': '2' };
+/** So many of these in a row are no election: the node is cut off from the others. */
+const CUT_OFF = '\r\r\r';
+/** @type {Record<string, string>} Where `g` and a letter lead. */
+const PLACES = { b: 'blueprints', c: 'cluster', d: 'deployments', e: 'executions' };
+
 /** @type {{createHTML: (text: string) => any}} */
 const policy = /** @type {any} */ (window).trustedTypes?.createPolicy('conclave', { createHTML: (/** @type {string} */ text) => text })
   ?? { createHTML: (text) => text };
@@ -27,7 +34,7 @@ const isSame = (old, next) => old.tagName === next.tagName && old.getAttribute('
  * @param {Element} next
  */
 function patch(old, next) {
-  const kept = old.matches('details, dialog') ? ['open'] : old.matches('input') ? ['value', 'checked'] : [];
+  const kept = old.matches('details, dialog') ? ['open'] : old.matches('input') ? ['value', 'checked'] : ['aria-busy'];
   for (const { name } of [...old.attributes]) {
     if (!next.hasAttribute(name) && !kept.includes(name)) old.removeAttribute(name);
   }
@@ -90,6 +97,7 @@ const parse = (text) => new DOMParser().parseFromString(/** @type {any} */ (poli
 function show(body) {
   localise(body);
   patch(document.body, body);
+  root.toggleAttribute('data-outdated', body.dataset.script !== document.scripts[0].getAttribute('src'));
 }
 
 /** The page's next body, as soon as it is another one. */
@@ -109,9 +117,13 @@ async function changed() {
       const part = await reader?.read();
       if (!part || part.done) return text.trim();
       text += part.value;
+      if (text.endsWith(CUT_OFF)) throw new Error('cut off');
+      root.dataset.step = text.trim() ? '' : STEPS[text.slice(-1)] ?? '';
+      if (text.endsWith('\n')) root.removeAttribute('data-stale');
     }
   } finally {
     clearTimeout(watchdog);
+    gone();
   }
 }
 
@@ -165,7 +177,7 @@ document.addEventListener('click', (event) => {
   if (way.node === HOME || !link || event.ctrlKey || event.metaKey || event.shiftKey) return;
   // Links in pictures know their address as a text alone.
   const to = new URL(link.getAttribute('href') ?? '', location.href);
-  if (to.origin !== HOME) return;
+  if (to.origin !== HOME || link.hasAttribute('download')) return;
   event.preventDefault();
   visit(to.pathname + to.search);
 });
@@ -174,16 +186,21 @@ document.addEventListener('submit', async (event) => {
   const form = /** @type {HTMLFormElement} */ (event.target);
   // What a form with a file answers is put around it: so the file stays chosen.
   const hasFile = form.enctype === 'multipart/form-data';
-  if (way.node === HOME && !hasFile) return;
+  if (way.node === HOME && !hasFile && !form.hasAttribute('data-stay')) return;
   event.preventDefault();
   const given = new FormData(form, event.submitter);
   const fields = new URLSearchParams(/** @type {any} */ (given));
-  const { pathname, search } = new URL(form.action);
+  // `form.action` may be a button of that name.
+  const { pathname, search } = new URL(form.getAttribute('action') ?? '', location.href);
+  root.removeAttribute('data-unsure');
   form.setAttribute('aria-busy', 'true');
   try {
     if (form.method === 'post') await visit(pathname + search, { method: 'POST', body: hasFile ? given : fields });
     else await visit(`${pathname}?${fields}`);
+  } catch {
+    root.setAttribute('data-unsure', '');
   } finally {
+    if (form.matches(':popover-open')) form.hidePopover();
     form.removeAttribute('aria-busy');
   }
 });
@@ -193,7 +210,10 @@ addEventListener('popstate', () => {
   else visit(location.pathname + location.search);
 });
 
+const singleKeys = /** @type {HTMLInputElement | null} */ (document.getElementById('single-keys'));
 try {
+  if (singleKeys) singleKeys.checked = localStorage.getItem('keys') !== 'false';
+  singleKeys?.addEventListener('change', () => localStorage.setItem('keys', `${singleKeys.checked}`));
   const theme = localStorage.getItem('theme');
   if (theme) root.dataset.theme = theme;
 } catch { /* The browser keeps nothing for us. */ }
@@ -215,12 +235,35 @@ document.addEventListener('click', (event) => {
   }
 });
 
+/** @param {string} selector */
+const all = (selector) => /** @type {HTMLElement[]} */ ([...document.querySelectorAll(selector)]);
+let lastKey = '';
+
+/** Does what a single key stands for, if anything. @param {string} key */
+function press(key) {
+  const [before, rows] = [lastKey, all('main tbody td:first-child a')];
+  const at = rows.findIndex((row) => row === document.activeElement);
+  lastKey = key;
+  if (before === 'g' && PLACES[key]) all(`#nav > a[href$="/${PLACES[key]}"]`)[0].click();
+  else if (key === '/') /** @type {HTMLInputElement} */ (all('[aria-keyshortcuts="/"]')[0])?.select();
+  else if (key === '?') all('#keys')[0].togglePopover();
+  else if (key === 'j' || key === 'k') rows[at + (key === 'j' ? 1 : -1)]?.focus();
+  else return false;
+  return true;
+}
+
+// One of the two is uploaded: the one that was chosen last.
+document.addEventListener('change', ({ target }) => {
+  const choices = /** @type {HTMLInputElement[]} */ (all('.drop-here'));
+  if (choices.some((choice) => choice === target)) choices.filter((choice) => choice !== target).forEach((other) => { other.value = ''; });
+});
+
 document.addEventListener('keydown', (event) => {
-  const target = /** @type {Element} */ (event.target);
-  const find = /** @type {HTMLInputElement | null} */ (document.querySelector('[aria-keyshortcuts="/"]'));
-  if (event.key === '/' && find && !target.closest('input, textarea, select')) {
+  const isTyped = /** @type {Element} */ (event.target).closest('input, textarea, select');
+  if (event.ctrlKey || event.metaKey) {
+    if (event.key === 'k' && all('#go-to')[0]?.togglePopover(true)) event.preventDefault();
+  } else if (singleKeys?.checked && !isTyped && !event.altKey && press(event.key)) {
     event.preventDefault();
-    find.select();
   }
   if (event.key !== 'Escape') return;
   for (const open of document.querySelectorAll('details.drop[open]')) {

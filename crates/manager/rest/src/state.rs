@@ -107,6 +107,8 @@ pub trait ClusterView: Send + Sync {
     async fn make_active(&self, name: &str) -> Result<(), ClusterError>;
     /// Takes a node out of the cluster.
     async fn remove(&self, name: &str) -> Result<(), ClusterError>;
+    /// Those of the database, as clients see them, the latest first.
+    async fn backups(&self) -> Result<Vec<Value>, ClusterError>;
     /// Lets one node join.
     async fn invite(&self) -> Result<Invitation, ClusterError>;
 }

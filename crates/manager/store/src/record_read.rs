@@ -7,7 +7,7 @@ use futures::{Stream, TryStreamExt};
 use crate::{Store, StoreError};
 
 /// What belongs to this cluster, not to what its users have made: no copy has it, and none replaces it. Events count themselves.
-const OF_THE_CLUSTER: [&str; 14] = [
+const OF_THE_CLUSTER: [&str; 15] = [
     "audit_log",
     "change_feed",
     "changes",
@@ -22,6 +22,7 @@ const OF_THE_CLUSTER: [&str; 14] = [
     "remote_tasks",
     "restoration",
     "snapshots",
+    "switches",
 ];
 
 /// Every other table, with what it refers to.

@@ -17,6 +17,7 @@ mod operations;
 mod report;
 mod requests;
 pub mod restart;
+mod switches;
 mod view;
 
 use std::path::Path;
@@ -322,6 +323,7 @@ async fn start_node(
     let schema = bootstrap::start(store.clone(), consensus.clone(), database.own().cloned(), services);
     let secrets = Secrets::new(store.clone(), Arc::new(consensus.clone()), identity.cluster_key.clone());
     services.spawn("secrets", secrets.clone().keep(consensus.clone(), services.shutdown()));
+    let standing = switches::follow(consensus.clone(), store.clone(), schema.clone(), services);
     let messages = Messages::start(config, &identity, &store, &schema, stores, services);
     let live = live_managers(&consensus, services);
     let brokers = view::brokers(&consensus, services);
@@ -413,6 +415,11 @@ async fn start_node(
             consensus: consensus.clone(),
             admin: Arc::new(admin),
             events: consul_api.events(),
+            depot: config
+                .backup
+                .as_ref()
+                .map(|backup| conclave_backup::Depot::open(&backup.target, &backup.s3))
+                .transpose()?,
             authorities: identity.authorities.clone(),
             tasks: services.clone(),
         }),
@@ -436,6 +443,7 @@ async fn start_node(
     );
     let rest = requests.count(rest);
     let console = ConsoleOptions {
+        standing,
         rest: rest.clone(),
         status: consul_api.router(),
         store: store.clone(),

@@ -14,6 +14,7 @@ use conclave_net::Authorities;
 use conclave_operations::ServiceError;
 use conclave_rest::{BrokerView, ClusterError, ClusterView, Invitation, LogLine, NodeChecks, NodeView};
 use conclave_runtime::Tasks;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 
 /// As long as that of the command line.
@@ -25,6 +26,7 @@ pub(crate) struct RaftView {
     /// Gives orders as the command line does.
     pub(crate) admin: Arc<AdminClient>,
     pub(crate) events: Feed,
+    pub(crate) depot: Option<conclave_backup::Depot>,
     pub(crate) authorities: Authorities,
     /// What is begun here goes on when the client that asked for it has gone.
     pub(crate) tasks: Tasks,
@@ -85,6 +87,23 @@ fn node_view(node: NodeStatus, leads: bool) -> NodeView {
 
 #[async_trait::async_trait]
 impl ClusterView for RaftView {
+    async fn backups(&self) -> Result<Vec<Value>, ClusterError> {
+        let database = self.consensus.state().borrow().database().system_id.clone();
+        let Some((depot, database)) = self.depot.as_ref().zip(database) else {
+            return Ok(Vec::new());
+        };
+        let kept = depot
+            .contents(&database)
+            .await
+            .map_err(|error| ClusterError::Unavailable(error.to_string()))?;
+        let mut backups: Vec<_> = kept.inventory.backups.values().collect();
+        backups.sort_by_key(|backup| std::cmp::Reverse(backup.ended_at));
+        Ok(backups.into_iter().map(|backup| json!({
+    "id": backup.id, "created_at": backup.ended_at, "bytes": backup.bytes, "archived_at": kept.archived_at,
+    "verified_at": kept.verified.get(&backup.id).map(|verified| verified.at),
+})).collect())
+    }
+
     async fn nodes(&self) -> Vec<NodeView> {
         let status = collect(&self.consensus).await;
         let leader = status.leader.map(|leader| leader.id);

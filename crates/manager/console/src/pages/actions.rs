@@ -61,3 +61,15 @@ pub(super) async fn make_active(visitor: Arc<Visitor>, sent: Sent) -> Response {
     let done = visitor.api.send(Method::PATCH, "/cluster", &wanted).await;
     then(&visitor, done, |_| visitor.at("/cluster")).await
 }
+
+/// The archive of a snapshot.
+pub(super) async fn download(visitor: Arc<Visitor>) -> Response {
+    match visitor
+        .api
+        .download(&format!("/snapshots/{}/archive", encode(&visitor.id)))
+        .await
+    {
+        Ok(answer) => answer,
+        Err(refused) => refusal(&visitor, &refused).await,
+    }
+}

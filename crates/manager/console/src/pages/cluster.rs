@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use maud::{Markup, html};
 use serde_json::Value;
 
+use super::{charts, switches};
 use crate::api::{Refused, text};
 use crate::frame::{Page, Tab, of_node};
 use crate::marks::Mark;
@@ -14,12 +15,14 @@ use crate::visitor::Visitor;
 use crate::words::{count, grouped, lasting, time};
 
 /// Parts of a node as people call them, in the order in which they matter.
-const PARTS: [(&str, &str); 9] = [
+const PARTS: [(&str, &str); 11] = [
     ("postgres", "PostgreSQL"),
     ("raft", "Raft"),
     ("files", "Files"),
     ("broker", "Broker"),
     ("store", "Record"),
+    ("metrics", "Metrics"),
+    ("disk", "Disk"),
     ("links", "Links"),
     ("archive", "Backups"),
     ("secrets", "Secrets"),
@@ -27,7 +30,15 @@ const PARTS: [(&str, &str); 9] = [
 ];
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
-    let (status, rights) = tokio::join!(visitor.console.cluster.status(), visitor.rights());
+    let history = visitor
+        .api
+        .get("/cluster/switches", &[("_sort", "-at"), ("_size", "20")]);
+    let (status, rights, history, charts) = tokio::join!(
+        visitor.console.cluster.status(),
+        visitor.rights(),
+        history,
+        charts::of_managers(&visitor)
+    );
     let status = status?;
     // While the record is away this page matters most: then nothing is offered.
     let may_lead = rights.is_ok_and(|rights| rights.may("cluster_config_update"));
@@ -53,8 +64,10 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
                 }
             }
             ul.nodes {
-                @for node in nodes { (card(&visitor, &status, node, may_lead, now)) }
+                @for node in nodes { (card(&status, node, history.as_ref().ok().filter(|_| may_lead), now)) }
             }
+            (charts)
+            @if let Ok(history) = &history { (switches::history(history)) }
         }
     };
     Ok(Page::new("Cluster", Tab::Cluster, main))
@@ -82,7 +95,8 @@ fn verdict(status: &Value, nodes: &[Value]) -> (&'static str, String) {
     (sure, then)
 }
 
-fn card(visitor: &Visitor, status: &Value, node: &Value, may_lead: bool, now: Timestamp) -> Markup {
+/// With a `history`, it can be made active.
+fn card(status: &Value, node: &Value, history: Option<&Value>, now: Timestamp) -> Markup {
     let (mark, words) = of_node(node);
     let name = text(node, "name");
     let leads = text(&status["leader"], "name") == name;
@@ -107,9 +121,7 @@ fn card(visitor: &Visitor, status: &Value, node: &Value, may_lead: bool, now: Ti
             }
             div { @if !report.is_null() { p.dim.small { "Version " (text(report, "version")) } } }
             div.row {
-                @if may_lead && !leads && mark != Mark::Ill {
-                    form method="post" action=(visitor.at("/cluster")) { button name="node" value=(name) { "Make active" } }
-                }
+                @if let Some(history) = history.filter(|_| !leads && mark != Mark::Ill) { (switches::make_active(name, history)) }
             }
         }
     }
@@ -124,6 +136,11 @@ fn part_state(part: &str, report: &Value) -> Markup {
     let number = |name: &str| details[name].as_u64().and_then(|number| usize::try_from(number).ok());
     let said = match part {
         "postgres" => text(details, "role").to_owned(),
+        "archive" if details.is_null() => "not set up".to_owned(),
+        "metrics" => text(details, "influxdb").to_owned(),
+        "disk" => number("free_bytes")
+            .map(|bytes| format!("{} GiB free", bytes >> 30))
+            .unwrap_or_default(),
         "raft" => format!("{}, term {}", text(details, "role"), details["term"]),
         "files" => number("files")
             .map(|files| format!("all {}", grouped(files)))

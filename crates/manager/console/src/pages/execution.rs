@@ -45,7 +45,11 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
             "id,name,state,parameters,attempt,started_at,ended_at,execute_after,error",
         ),
     ];
-    let own_lines = [("execution_id", visitor.id.as_str())];
+    let mut own_lines = vec![
+        ("execution_id", visitor.id.as_str()),
+        ("node_instance_id", visitor.asked("instance")),
+    ];
+    own_lines.retain(|(_, value)| !value.is_empty());
     let (execution, attempts, rights, log) = tokio::join!(
         visitor.api.get(&path, &[]),
         visitor.api.get("/operations", &of),
@@ -85,7 +89,10 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
                 (timeline(items(&attempts), begun, ended))
                 @if total(&attempts) > SHOWN { p.dim { "The " (SHOWN) " that matter most of " (grouped(total(&attempts))) " attempts." } }
             }
-            (log)
+            div {
+                @if let Some((_, instance)) = own_lines.get(1) { p.dim { "Of " (instance) " alone. " a href="?#log" { "All lines" } } }
+                (log)
+            }
         }
     };
     Ok(Page::new(
@@ -170,7 +177,7 @@ fn timeline(attempts: &[Value], begun: Timestamp, ended: Timestamp) -> Markup {
                     @let (mark, words) = line.mark();
                     li {
                         div title={(line.instance) " " (line.operation)} {
-                            a href={"?search=" (encode(line.instance)) "#log"} {
+                            a href={"?instance=" (encode(line.instance)) "#log"} {
                                 (mark.says(words))
                                 span { (line.instance) " " span.dim { (line.operation.rsplit('.').next().unwrap_or_default()) } }
                             }
@@ -198,7 +205,10 @@ fn bars(line: &Line<'_>, begun: Timestamp, ended: Timestamp) -> Markup {
                 }
             }
             text.t x={(WIDTH + 1.0) "%"} y="16" {
-                @if line.attempts.len() > 1 { "attempt " (line.attempts.len()) }
+                @if line.attempts.len() > 1 {
+                    "attempt " (line.attempts.len())
+                    @if let Some(next) = last.and_then(|last| time(&last["execute_after"])).filter(|next| *next > ended) { " in " (lasting(ended, next)) }
+                }
                 @else if let Some(last) = last {
                     @if let (Some(from), Some(to)) = (time(&last["started_at"]), time(&last["ended_at"])) {
                         (format!("{:.1} s", to.duration_since(from).as_secs_f64()))

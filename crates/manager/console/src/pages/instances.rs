@@ -5,8 +5,8 @@ use serde_json::Value;
 
 use super::blueprint::NODES;
 use super::deployment::pairs;
-use super::log;
 use super::topology::{Live, OfNodes, picture, plan_of};
+use super::{charts, log};
 use crate::api::{Refused, encode, items, text, total};
 use crate::marks::{Mark, of_deployment, of_instance};
 use crate::visitor::Visitor;
@@ -30,20 +30,27 @@ pub(super) async fn view(visitor: &Visitor, deployment: &Value) -> Result<Markup
         ("_size", "1000"),
         ("_include", "id,type,type_hierarchy,relationships"),
     ];
-    let instances = [of, ("_size", INSTANCES), ("_include", "id,node_id,state")];
-    let (nodes, instances) = tokio::join!(
+    let by_state = [of, ("_target_field", "node_id"), ("_sub_field", "state")];
+    let (nodes, counts) = tokio::join!(
         visitor.api.get("/nodes", &nodes),
-        visitor.api.get("/node-instances", &instances),
+        visitor.api.get("/summary/node_instances", &by_state)
     );
-    let (nodes, instances) = (nodes?, instances?);
-    let is_busy = of_deployment(deployment).0 == Mark::Come;
-    let mut of_nodes = OfNodes::new();
-    for instance in items(&instances) {
-        let mark = of_instance(text(instance, "state"), is_busy);
-        let own = of_nodes.entry(text(instance, "node_id")).or_default();
-        own.push((mark, instance));
-    }
-    let (node, instance) = (visitor.asked("node"), visitor.asked("instance"));
+    let (nodes, counts, node, instance) = (nodes?, counts?, visitor.asked("node"), visitor.asked("instance"));
+    // Of many instances a picture shows the states alone.
+    let is_counted = |of: &&Value| counted(of) > NAMED && text(of, "node_id") != node && total(&nodes) <= NODES;
+    let (many, few): (Vec<_>, Vec<_>) = items(&counts).iter().partition(is_counted);
+    let mut query = vec![of, ("_size", INSTANCES), ("_include", "id,node_id,state")];
+    query.extend(
+        few.iter()
+            .filter(|_| !many.is_empty())
+            .map(|of| ("node_id", text(of, "node_id"))),
+    );
+    let instances = if few.is_empty() {
+        Value::Null
+    } else {
+        visitor.api.get("/node-instances", &query).await?
+    };
+    let of_nodes = marked(items(&instances), &many, of_deployment(deployment).0 == Mark::Come);
     let own = |node: &Value| of_nodes.get(text(node, "id")).map_or(&[][..], Vec::as_slice);
     let panel = match (items(&nodes).iter().find(|known| text(known, "id") == node), instance) {
         (_, id) if !id.is_empty() => Some(of_one(visitor, id).await?),
@@ -67,7 +74,7 @@ pub(super) async fn view(visitor: &Visitor, deployment: &Value) -> Result<Markup
         div.split[panel.is_some()] {
             section aria-labelledby="parts" {
                 div.title {
-                    h2 #parts { (sentence(&count(total(&instances), "instance"))) " of " (count(total(&nodes), "node")) }
+                    h2 #parts { (sentence(&count(items(&counts).iter().map(counted).sum(), "instance"))) " of " (count(total(&nodes), "node")) }
                     span.legend {
                         @for (mark, words) in WORDS {
                             @let number = number(mark);
@@ -84,6 +91,32 @@ pub(super) async fn view(visitor: &Visitor, deployment: &Value) -> Result<Markup
             @if let Some(panel) = panel { (panel) }
         }
     })
+}
+
+fn counted(item: &Value) -> usize {
+    item["node_instances"].as_u64().unwrap_or_default() as usize
+}
+
+/// Instances, and items of a summary that stand for so many.
+fn marked<'i>(instances: &'i [Value], summary: &[&'i Value], is_busy: bool) -> OfNodes<'i> {
+    let states = summary.iter().flat_map(|of| {
+        of["by state"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|state| (*of, state, counted(state)))
+    });
+    let mut of_nodes = OfNodes::new();
+    for (of, one, times) in instances.iter().map(|one| (one, one, 1)).chain(states) {
+        of_nodes
+            .entry(text(of, "node_id"))
+            .or_default()
+            .extend(std::iter::repeat_n(
+                (of_instance(text(one, "state"), is_busy), one),
+                times,
+            ));
+    }
+    of_nodes
 }
 
 fn close(visitor: &Visitor) -> Markup {
@@ -134,6 +167,7 @@ async fn of_one(visitor: &Visitor, id: &str) -> Result<Markup, Refused> {
     let own_lines = [("node_instance_id", id)];
     let (instance, lines) = tokio::join!(visitor.api.get(&path, &[]), log::section(visitor, &own_lines));
     let (instance, lines) = (instance?, lines?);
+    let charts = charts::of_instance(visitor, &instance).await;
     let relationships = instance["relationships"].as_array().into_iter().flatten();
     let of_instance = |id: &str| format!("{}?instance={}", visitor.of("deployments", &visitor.id), encode(id));
     Ok(html! {
@@ -148,6 +182,7 @@ async fn of_one(visitor: &Visitor, id: &str) -> Result<Markup, Refused> {
                 }
             }
             section { h3 { "Runtime properties" } (pairs(&instance["runtime_properties"], "It has none.")) }
+            (charts)
             (lines)
         }
     })

@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use serde_json::Value;
 
-use crate::api::{Refused, encode, items, total};
+use crate::api::{Refused, items, total};
 use crate::visitor::Visitor;
 use crate::words::grouped;
 
@@ -78,11 +78,7 @@ impl List {
     /// Where one is in it, and the ways on.
     pub(super) fn pages(&self, visitor: &Visitor) -> Markup {
         let (first, last) = (self.offset + 1, self.offset + self.items().len());
-        let to = |offset: usize| {
-            let kept = visitor.query.iter().filter(|(name, _)| name != "from");
-            let kept = kept.map(|(name, value)| format!("{}={}&", encode(name), encode(value)));
-            format!("{}?{}from={offset}", visitor.at(self.path), kept.collect::<String>())
-        };
+        let to = |offset: usize| visitor.with("from", &offset.to_string());
         html! {
             @if self.total() > self.items().len() {
                 div.pages {

@@ -9,28 +9,45 @@ use crate::visitor::Visitor;
 use crate::words::{clock, grouped, time};
 
 /// Lines that are shown at once.
-const LINES: &str = "200";
+const LINES: usize = 200;
 
 /// The last lines of what `of` names, with a field that narrows them.
 pub(super) async fn section(visitor: &Visitor, of: &[(&str, &str)]) -> Result<Markup, Refused> {
-    let mut query = [of, &[("_size", LINES), ("_sort", "-reported_timestamp")]].concat();
+    let later: usize = visitor.asked("from").parse().unwrap_or(0);
+    let (size, offset) = (LINES.to_string(), later.to_string());
+    let to = |later: usize| visitor.with("from", &later.to_string()) + "#log";
+    let mut query = [
+        of,
+        &[
+            ("_size", size.as_str()),
+            ("_offset", &offset),
+            ("_sort", "-reported_timestamp"),
+        ],
+    ]
+    .concat();
     let search = visitor.asked("search");
     if !search.is_empty() {
         query.push(("_search", search));
     }
     let answer = visitor.api.get("/events", &query).await?;
-    let (lines, hidden) = (items(&answer), total(&answer).saturating_sub(items(&answer).len()));
+    let (lines, hidden) = (
+        items(&answer),
+        total(&answer).saturating_sub(later + items(&answer).len()),
+    );
     Ok(html! {
         section #log aria-labelledby="lg" {
-            div.title { h2 #lg { "Log" } @if hidden > 0 { span.dim { (grouped(hidden)) " earlier lines" } } }
+            div.title { h2 #lg { "Log" } @if hidden > 0 { a.dim href=(to(later + LINES)) { (grouped(hidden)) " earlier lines" } } }
             form.find method="get" {
                 @for (name, value) in &visitor.query {
-                    @if name != "search" { input type="hidden" name=(name) value=(value); }
+                    @if name != "search" && name != "from" { input type="hidden" name=(name) value=(value); }
                 }
                 input type="search" name="search" value=(search) placeholder="Find in the log" aria-label="Find in the log" aria-keyshortcuts="/";
             }
             @if lines.is_empty() { p.dim { @if search.is_empty() { "Nothing has been said yet." } @else { "No line says that." } } }
             ol.log { @for line in lines.iter().rev() { (shown(line)) } }
+            @if later > 0 {
+                p.row.foot { a.button href=(to(later.saturating_sub(LINES))) { (grouped(later)) " later lines" } a.button href=(to(0)) { "Follow" } }
+            }
         }
     })
 }

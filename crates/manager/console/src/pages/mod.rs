@@ -3,6 +3,7 @@
 mod actions;
 mod blueprint;
 mod blueprints;
+mod charts;
 mod cluster;
 mod deploy;
 mod deployment;
@@ -10,12 +11,15 @@ mod deployments;
 mod events;
 mod execution;
 mod executions;
+mod find;
 mod inputs;
 mod instances;
 mod lists;
 mod log;
 mod overview;
+mod routes;
 mod run;
+mod switches;
 mod things;
 mod topology;
 mod upload;
@@ -55,6 +59,10 @@ pub(crate) fn routes() -> Router<Console> {
             "/executions/{id}",
             view(|visitor| execution::page(visitor).boxed()).post(actions::act),
         )
+        .route("/api", view(|visitor| routes::page(visitor).boxed()))
+        .route("/find", view(|visitor| find::page(visitor).boxed()))
+        .route("/go", get(find::go))
+        .route("/snapshots/{id}", get(actions::download))
         .route("/events", view(|visitor| events::page(visitor).boxed()))
         .route("/blueprints", view(|visitor| blueprints::page(visitor).boxed()))
         .route(

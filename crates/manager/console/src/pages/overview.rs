@@ -242,6 +242,6 @@ fn first_steps(visitor: &Visitor, may_upload: bool) -> Markup {
     }
 }
 
-fn copy() -> Markup {
+pub(super) fn copy() -> Markup {
     html! { button.quiet type="button" data-copy { "Copy" } }
 }

@@ -3,6 +3,7 @@
 
 mod access;
 mod resources;
+mod upkeep;
 
 use std::sync::Arc;
 
@@ -94,7 +95,7 @@ impl Act {
 
 /// All kinds, in the order of the menus.
 pub(crate) fn kinds() -> impl Iterator<Item = &'static Kind> {
-    resources::KINDS.iter().chain(access::KINDS)
+    resources::KINDS.iter().chain(upkeep::KINDS).chain(access::KINDS)
 }
 
 fn kind(visitor: &Visitor) -> Result<&'static Kind, Refused> {
@@ -274,7 +275,7 @@ async fn act(visitor: &Visitor, kind: &Kind, sent: &Sent) -> Result<Option<(Stri
 }
 
 /// When something was, or will be.
-fn when(value: &Value) -> Markup {
+pub(super) fn when(value: &Value) -> Markup {
     let now = clock::now();
     html! {
         @if let Some(at) = time(value) {

@@ -22,6 +22,8 @@ use crate::words::{count, sentence};
 
 /// No name is longer.
 const NAME_BYTES_MAX: usize = 1024;
+/// A folder is packed in memory.
+const FOLDER_BYTES_MAX: usize = 64 << 20;
 const MAIN: &str = "blueprint.yaml";
 const ENDINGS: [&str; 5] = [".tar.gz", ".tgz", ".tar.bz2", ".tar", ".zip"];
 
@@ -76,17 +78,24 @@ fn form(said: &Said) -> Markup {
     html! {
         form.form #upload method="post" enctype="multipart/form-data" {
             div.field {
-                label for="id" { "Name " span.dim { "(that of the archive when it is empty)" } }
+                label for="id" { "Name " span.dim { "(that of the archive or folder when it is empty)" } }
                 input #id name="id" value=(said.id) autocomplete="off";
             }
             div.field {
                 label for="main" { "Main file" }
                 input #main name="main" value=(if said.main.is_empty() { MAIN } else { &said.main }) autocomplete="off";
             }
-            div.field {
-                label for="archive" { "Archive" }
-                input.drop-here #archive name="archive" type="file" accept=(ENDINGS.join(",")) required aria-describedby="archive-why";
-                small #archive-why { "Choose it, or drop it here." }
+            div.cols {
+                div.field {
+                    label for="archive" { "Archive" }
+                    input.drop-here #archive name="archive" type="file" accept=(ENDINGS.join(",")) aria-describedby="archive-why";
+                    small #archive-why { "Choose it, or drop it here." }
+                }
+                div.field {
+                    label for="folder" { "Or a folder" }
+                    input.drop-here #folder name="folder" type="file" webkitdirectory aria-describedby="folder-why";
+                    small #folder-why { "The one with the main file in it." }
+                }
             }
             div.row { button.main { "Check and upload" } }
         }
@@ -154,47 +163,89 @@ pub(super) async fn take(visitor: Arc<Visitor>, mut form: Multipart) -> Response
 
 /// Answers the name of the blueprint that is stored then.
 async fn receive(visitor: &Visitor, form: &mut Multipart, said: &mut Said) -> Result<String, Refused> {
-    let broken = |error: MultipartError| Refused::new(error.status(), error.body_text());
+    // Before anything is held for him.
+    if !visitor.rights().await?.may("blueprint_upload") {
+        return Err(Refused::new(
+            StatusCode::FORBIDDEN,
+            "You may not upload blueprints here.",
+        ));
+    }
+    let unfit =
+        |error: std::io::Error| Refused::new(StatusCode::BAD_REQUEST, format!("The folder can't be packed: {error}"));
+    let (mut packed, mut folder) = (tar::Builder::new(Vec::new()), None);
     while let Some(field) = form.next_field().await.map_err(broken)? {
+        let file = field.file_name().unwrap_or_default().to_owned();
         match field.name() {
             Some("id") => said.id = short(field).await?,
             Some("main") => said.main = short(field).await?,
-            Some("archive") => {
-                let file = field.file_name().unwrap_or_default().to_owned();
-                if file.is_empty() {
-                    break;
-                }
-                let ending = ENDINGS.iter().find_map(|ending| file.strip_suffix(ending));
-                let id = if said.id.trim().is_empty() {
-                    ending.unwrap_or(&file)
-                } else {
-                    said.id.trim()
-                };
-                let main = if said.main.is_empty() { MAIN } else { &said.main };
-                let path = format!("/blueprints/{}?application_file_name={}", encode(id), encode(main));
-                hand_on(visitor, &path, field).await?;
-                return Ok(id.to_owned());
+            Some("archive") if !file.is_empty() => {
+                let (id, path) = said.place(
+                    ENDINGS
+                        .iter()
+                        .find_map(|ending| file.strip_suffix(ending))
+                        .unwrap_or(&file),
+                );
+                return hand_on(visitor, &path, field).await.map(|_| id);
+            }
+            Some("folder") if !file.is_empty() && !file.contains("/.git/") => {
+                let content = whole(
+                    field,
+                    packed.get_ref().len(),
+                    FOLDER_BYTES_MAX,
+                    "This folder is too large: pack it as an archive.",
+                )
+                .await?;
+                let mut about = tar::Header::new_gnu();
+                about.set_size(content.len() as u64);
+                about.set_mode(0o644);
+                packed
+                    .append_data(&mut about, &file, content.as_slice())
+                    .map_err(unfit)?;
+                folder = file.split('/').next().map(str::to_owned);
             }
             _ => {}
         }
     }
-    Err(Refused::new(StatusCode::BAD_REQUEST, "No archive was chosen."))
+    let (id, path) = said.place(
+        &folder.ok_or_else(|| Refused::new(StatusCode::BAD_REQUEST, "Neither an archive nor a folder was chosen."))?,
+    );
+    visitor
+        .api
+        .upload(Method::PUT, &path, packed.into_inner().map_err(unfit)?.into())
+        .await
+        .map(|_| id)
 }
 
-/// A text that is no longer than a name.
-async fn short(mut field: Field<'_>) -> Result<String, Refused> {
+impl Said {
+    /// The blueprint's name, and where it goes in the API.
+    fn place(&self, file: &str) -> (String, String) {
+        let id = Some(self.id.trim()).filter(|id| !id.is_empty()).unwrap_or(file);
+        let main = if self.main.is_empty() { MAIN } else { &self.main };
+        (
+            id.to_owned(),
+            format!("/blueprints/{}?application_file_name={}", encode(id), encode(main)),
+        )
+    }
+}
+
+fn broken(error: MultipartError) -> Refused {
+    Refused::new(error.status(), error.body_text())
+}
+
+async fn short(field: Field<'_>) -> Result<String, Refused> {
+    Ok(String::from_utf8_lossy(&whole(field, 0, NAME_BYTES_MAX, "This name is too long.").await?).into_owned())
+}
+
+/// A field that has no more than `most` bytes with those that are `held` already.
+async fn whole(mut field: Field<'_>, held: usize, most: usize, otherwise: &str) -> Result<Vec<u8>, Refused> {
     let mut bytes = Vec::new();
-    while let Some(part) = field
-        .chunk()
-        .await
-        .map_err(|error| Refused::new(error.status(), error.body_text()))?
-    {
-        if bytes.len() + part.len() > NAME_BYTES_MAX {
-            return Err(Refused::new(StatusCode::BAD_REQUEST, "This name is too long."));
-        }
+    while held + bytes.len() <= most {
+        let Some(part) = field.chunk().await.map_err(broken)? else {
+            return Ok(bytes);
+        };
         bytes.extend(part);
     }
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    Err(Refused::new(StatusCode::BAD_REQUEST, otherwise))
 }
 
 async fn hand_on(visitor: &Visitor, path: &str, mut field: Field<'_>) -> Result<Value, Refused> {

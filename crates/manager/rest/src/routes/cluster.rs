@@ -4,11 +4,13 @@ use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use conclave_store::Resource;
 use serde_json::{Map, Value, json};
 
+use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
-use crate::list::{flag, pairs, shape, whole};
+use crate::list::{envelope, flag, listed, pairs, shape, whole};
 use crate::state::{NodeView, Object, RestState};
 use crate::table::{Access, Routes};
 
@@ -25,6 +27,8 @@ pub(super) fn routes() -> Routes {
         .get("/license-check", Access::Login, license_check)
         .get("/managers", "manager_get", managers)
         .delete("/managers/{name}", "manager_manage", remove)
+        .get("/cluster/switches", "cluster_status_get", switches)
+        .get("/backups", "snapshot_list", backups)
         .get("/brokers", "broker_get", brokers)
         .get("/db-nodes", "db_nodes_get", db_nodes)
         .get("/cluster-status", "cluster_status_get", cluster_status)
@@ -108,6 +112,33 @@ async fn remove(State(state): State<RestState>, Path(name): Path<String>) -> Res
         &super::formation::take_out(&state, &name).await?,
         &state.cluster.ca_certificate(),
     )))
+}
+
+async fn switches(
+    State(state): State<RestState>,
+    caller: Caller,
+    RawQuery(query): RawQuery,
+) -> Result<Json<Object>, ApiError> {
+    listed(&state, &caller, Resource::SWITCHES, query.as_deref()).await
+}
+
+async fn backups(State(state): State<RestState>, RawQuery(query): RawQuery) -> Result<Json<Object>, ApiError> {
+    let asked = Body::from(
+        pairs(query.as_deref())
+            .into_iter()
+            .map(|(name, value)| (name, value.into()))
+            .collect::<Map<_, _>>(),
+    );
+    asked.only(&["_size", "_offset", "_search"])?;
+    let (size, offset, part) = (
+        asked.number("_size")?.unwrap_or(1000),
+        asked.number("_offset")?.unwrap_or(0),
+        asked.text("_search")?.unwrap_or_default(),
+    );
+    let mut all = state.cluster.backups().await?;
+    all.retain(|backup| backup["id"].as_str().is_some_and(|id| id.contains(part)));
+    let page = all.iter().skip(offset as usize).take(size as usize).cloned().collect();
+    Ok(envelope(page, all.len() as i64, size.into(), offset.into()))
 }
 
 async fn brokers(State(state): State<RestState>) -> Json<Object> {

@@ -69,6 +69,10 @@ impl Resource {
             "last_seen", "node_instance_id", "node_id", "deployment_id"]
     );
     resource!(
+        /// Changes of the primary.
+        SWITCHES, "Switch", "api_switches", search "node", order "at", seen by Guard::None, ["at", "node", "former", "is_planned", "pause_ms", "epoch"]
+    );
+    resource!(
         /// Executions.
         EXECUTIONS, "Execution", "api_executions", search "id", order "created_at, id", seen by Guard::Execution("id"),
         ["id", "tenant_name", "workflow_id", "status", "status_display", "created_at", "started_at", "ended_at",

@@ -1,0 +1,69 @@
+//! The REST API's description, for people.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::body::Body;
+use maud::{Markup, html};
+use serde_json::Value;
+
+use super::overview::copy;
+use crate::api::{Refused, ask, text};
+use crate::frame::Page;
+use crate::visitor::Visitor;
+
+const DOCUMENT: &str = "/api/openapi.json";
+
+pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
+    let document = ask(
+        &visitor.console.rest,
+        http::Request::get(DOCUMENT).body(Body::empty()).unwrap_or_default(),
+    )
+    .await?;
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for operation in document["paths"]
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter_map(|(_, methods)| methods.as_object())
+        .flat_map(|methods| methods.values())
+    {
+        groups
+            .entry(operation["tags"][0].as_str().unwrap_or_default())
+            .or_default()
+            .push(operation);
+    }
+    let chosen = Some(visitor.asked("search"))
+        .filter(|name| groups.contains_key(name))
+        .unwrap_or("deployments");
+    let main = html! {
+        div.head { div { h1 { "REST API " span.dim { (chosen) } } } a.button href=(DOCUMENT) download { "OpenAPI 3.1" } }
+        div.split {
+            ul.todo { @for operation in groups.get(chosen).into_iter().flatten() { li { (route(&visitor, operation)) } } }
+            aside.area aria-label="Resources" { ul.many { @for name in groups.keys() { li { a href=(visitor.with("search", name)) { (name) } } } } }
+        }
+    };
+    Ok(Page {
+        title: "REST API".into(),
+        tab: None,
+        main,
+    })
+}
+
+fn route(visitor: &Visitor, operation: &Value) -> Markup {
+    let (method, path) = text(operation, "operationId").split_once(' ').unwrap_or_default();
+    let parameters: Vec<_> = operation["parameters"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|parameter| parameter["in"] == "query")
+        .collect();
+    html! {
+        div.title { h2 { code { (method) " " (path) } } span.dim { (text(operation, "description")) } }
+        details.fold {
+            summary { "How to ask" }
+            div.cmd.area { code { "curl --cacert ca.pem -u USER -H 'Tenant: " (visitor.tenant) "' -X " (method) " https://NODE/api/v3.1" (path) } (copy()) }
+            @if !parameters.is_empty() { dl.pairs { @for parameter in parameters { dt { code { (text(parameter, "name")) } } dd { (text(parameter, "description")) } } } }
+        }
+    }
+}

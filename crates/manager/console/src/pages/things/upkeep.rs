@@ -1,0 +1,126 @@
+//! What operators look after.
+
+use http::Method;
+use maud::html;
+use serde_json::json;
+
+use super::{Act, Kind, New, at, when};
+use crate::api::{encode, text};
+use crate::frame::Tab;
+use crate::marks::Mark;
+use crate::words::sentence;
+
+pub(super) const KINDS: &[Kind] = &[
+    Kind {
+        path: "/agents",
+        title: "Agents",
+        tab: Tab::Resources,
+        may: "agent_list",
+        one: "agent",
+        keys: &["name"],
+        query: &[("_sort", "name")],
+        columns: &[
+            ("Agent", |agent, visitor| {
+                html! {
+                    a href={(visitor.of("deployments", text(agent, "deployment_id"))) "?instance=" (encode(text(agent, "node_instance_id")))} { (text(agent, "name")) }
+                }
+            }),
+            ("State", |agent, _| state(text(agent, "state"))),
+            ("Last seen", |agent, _| when(&agent["last_seen"])),
+            ("Deployment", |agent, _| html! { (text(agent, "deployment_id")) }),
+            (
+                "Host",
+                |agent, _| html! { (text(agent, "ip")) " " span.dim { (text(agent, "system")) } },
+            ),
+            ("Version", |agent, _| html! { (text(agent, "version")) }),
+        ],
+        forms: &[],
+        acts: &[],
+        about: "One comes with each host that is installed, and runs the operations there.",
+    },
+    Kind {
+        path: "/snapshots",
+        title: "Snapshots",
+        tab: Tab::Resources,
+        may: "snapshot_list",
+        one: "snapshot",
+        keys: &["id"],
+        query: &[("_sort", "-created_at")],
+        columns: &[
+            ("Snapshot", |snapshot, _| html! { strong { (text(snapshot, "id")) } }),
+            (
+                "State",
+                |snapshot, _| html! { (state(text(snapshot, "status"))) " " (text(snapshot, "error")) },
+            ),
+            ("Made", |snapshot, _| when(&snapshot["created_at"])),
+            ("File", |snapshot, visitor| {
+                html! {
+                    @if ["created", "uploaded"].contains(&text(snapshot, "status")) { a href=(visitor.of("snapshots", text(snapshot, "id"))) download { "Download" } }
+                }
+            }),
+        ],
+        forms: &[New {
+            words: "New snapshot",
+            may: "snapshot_create",
+            fields: || {
+                json!({
+                    "id": {"type": "string", "display_label": "Name"},
+                    "without_logs": {"type": "boolean", "default": false, "display_label": "Leave the logs out"},
+                })
+            },
+            request: |values| {
+                (
+                    Method::PUT,
+                    at("snapshots", values, "id"),
+                    json!({"include_logs": values["without_logs"] != true}),
+                )
+            },
+            tells: None,
+        }],
+        acts: &[Act::delete(
+            "snapshot_delete",
+            "Nobody can go back to it then.",
+            |snapshot| at("snapshots", snapshot, "id"),
+        )],
+        about: "All that users have made, in one file. cfy snapshots restore goes back to one.",
+    },
+    Kind {
+        path: "/backups",
+        title: "Backups",
+        tab: Tab::Resources,
+        may: "snapshot_list",
+        one: "backup",
+        keys: &["id"],
+        query: &[],
+        columns: &[
+            ("Backup", |backup, _| html! { strong { (text(backup, "id")) } }),
+            ("Made", |backup, _| when(&backup["created_at"])),
+            (
+                "Size",
+                |backup, _| html! { (backup["bytes"].as_u64().unwrap_or_default() >> 20) " MiB" },
+            ),
+            ("Read back", |backup, _| {
+                if backup["verified_at"].is_null() {
+                    Mark::Drift.with("Never")
+                } else {
+                    when(&backup["verified_at"])
+                }
+            }),
+            ("Log last archived", |backup, _| when(&backup["archived_at"])),
+        ],
+        forms: &[],
+        acts: &[],
+        about: "With backup.target in the nodes' configuration, conclave backup create makes one of the whole database.",
+    },
+];
+
+fn state(state: &str) -> maud::Markup {
+    let mark = match state {
+        "started" => Mark::Run,
+        "failed" | "nonresponsive" => Mark::Ill,
+        "created" | "uploaded" => Mark::Done,
+        _ if state.ends_with("ing") => Mark::Come,
+        _ => Mark::None,
+    };
+    mark.with(&sentence(state))
+}
