@@ -108,7 +108,7 @@ fn two_hundred_agents_work() {
     });
 }
 
-/// As Alpine is: BusyBox, no glibc, and a helper for the TLS of `wget`.
+/// Much as Alpine is: BusyBox, no glibc, and a helper for TLS.
 #[test]
 #[ignore = "needs the static agent"]
 fn a_host_needs_no_more_than_busybox() {

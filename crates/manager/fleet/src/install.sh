@@ -2,13 +2,27 @@
 fail() { echo "$*" >&2; exit 1; }
 has() { command -v "$1" >/dev/null 2>&1; }
 
+# BusyBox's wget would call it too, but takes the port for a part of the address that the certificate has to name.
+by_openssl() {
+    server=${1%%/*}
+    printf 'GET /%s HTTP/1.0\r\n\r\n' "${1#*/}" |
+        timeout 300 openssl s_client -quiet -verify_quiet -verify_return_error -CAfile "$ca" -verify_ip "$(echo "${server%:*}" | tr -d '][')" -connect "$server" | {
+        read -r _ status _ && [ "$status" = 200 ] || return 1
+        while read -r line && [ ${#line} -gt 1 ]; do :; done
+        cat
+    }
+}
+
 download() {
     if has curl; then
         curl --silent --show-error --fail --globoff --noproxy '*' --connect-timeout 5 --speed-time 30 --cacert "$ca" --output "$2" "$1"
     elif wget --help 2>&1 | grep -q -e --ca-certificate; then
         wget --no-verbose --no-proxy --tries 1 --connect-timeout 5 --read-timeout 30 --ca-certificate "$ca" -O "$2" "$1"
+    elif has openssl; then
+        by_openssl "${1#https://}" > "$2"
     else
-        SSL_CERT_FILE=$ca wget -q -Y off -O "$2" "$1"
+        said=$(SSL_CERT_FILE=$ca wget -q -Y off -O "$2" "$1" 2>&1) || { echo "$said" >&2; return 1; }
+        case $said in *"not implemented"*) rm -f "$2"; fail "this wget checks no certificates: install curl or openssl" ;; esac
     fi
 }
 
