@@ -7,6 +7,7 @@ import hashlib
 import hmac
 import io
 import json
+import os
 import pathlib
 import pickle
 import sys
@@ -173,7 +174,7 @@ assert 'cfy users set-password' in restore(as_objects())
 check()
 refused(401, 'unauthorized_error', Nodes(cluster, username='ada', password='salted').next.deployments.list)
 
-for real in sorted(pathlib.Path(__file__).resolve().parent.glob('../../../shared/cases/snapshots/*.zip')):
+for real in map(pathlib.Path, os.environ.get('CONCLAVE_SNAPSHOTS', '').split()):
     restore(real.read_bytes())
     old = admin.deployments.list()[0]
     assert admin.blueprints.download(old.blueprint_id, path()) and admin.executions.list(deployment_id=old.id).items

@@ -241,7 +241,7 @@ impl FromIterator<(Text, Arc<Operation>)> for Operations {
     }
 }
 
-/// What runs when an operation is called. One that does nothing has empty texts for plugin and operation.
+/// What runs when an operation is called. One that does nothing has empty texts for plugin and operation. Plans of Cloudify 4 have fewer fields.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Operation {
     /// The plugin's name.
@@ -253,14 +253,19 @@ pub struct Operation {
     /// Arguments by name.
     pub inputs: Map,
     /// Whether a call that only a running deployment can answer is left in the inputs.
+    #[serde(default)]
     pub has_intrinsic_functions: bool,
     /// A whole number, −1 for endless, null for the manager's default.
+    #[serde(default)]
     pub max_retries: Value,
     /// Seconds, null for the manager's default.
+    #[serde(default)]
     pub retry_interval: Value,
     /// Seconds, or null.
+    #[serde(default)]
     pub timeout: Value,
     /// A truth value, or null.
+    #[serde(default)]
     pub timeout_recoverable: Value,
     /// Types of inputs whose type was written into their value; absent when there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
