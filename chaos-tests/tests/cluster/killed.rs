@@ -194,6 +194,11 @@ async fn round(test: &TestCluster, trial: &Trial, all: &[Lanes], workflow: &str,
             test.cluster.kill(owner);
         } else {
             test.cluster.manager(owner).unwrap().signal(Signal::SIGKILL);
+            // One that is still dying would not be started again.
+            wait_for("its end", LONG, || async {
+                test.cluster.manager(owner).is_none().then_some(())
+            })
+            .await;
         }
         deaths += 1;
         alive = owner % 3 + 1;
