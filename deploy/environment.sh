@@ -120,7 +120,7 @@ need_aws_plugin() {
 
 # What looks at the console: a linter, a checker of types, and one of what people with disabilities would run into.
 need_console_tools() {
-    local dir="$cache/console-tools" packages="axe-core@4.14.1 eslint@9.9.1 typescript@7.1.2"
+    local dir="$cache/console-tools" packages="axe-core@4.14.1 eslint@9.9.1 playwright-core@1.55.1 typescript@7.1.2"
     [ "$(cat "$dir/complete" 2>/dev/null)" = "$packages" ] && return
     command -v npm >/dev/null 2>&1 || need_packages nodejs npm
     say "installing $packages"

@@ -86,7 +86,7 @@ def check_upkeep(admin):
     manager.update_context("cloud", {"region": "south"})
     assert manager.get_context(_include=["context"]) == {"context": {"region": "south"}}
     refused(404, "not_found_error", lambda: manager.put_config("nothing", 1))
-    refused(409, "conflict_error", lambda: manager.put_config("task_retries", 1))
+    refused(409, "conflict_error", lambda: manager.put_config("task_retries", -2))
     assert {"role": "viewer", "permission": "deployment_list"} in admin.next.permissions.list("viewer").items
     refused(404, "not_found_error", lambda: admin.next.permissions.list("gardener"))
     assert list(admin.next.license.list()) == []

@@ -106,6 +106,8 @@ assert [item['id'] for item in ask('GET', 'deployments?blueprint_id=talk&_size=1
 line = ask('GET', f'events?execution_id={run}&_size=1', version='v2').json()['items'][0]
 assert (line['message']['text'], line['context']['deployment_id']) == (lines[0]['message'], 'hidden')
 assert ask('GET', 'status', version='v2').json()['services'][0]['instances'] == [{'state': 'running'}]
+assert [item['id'] for item in ask('GET', 'deployments?deployment_status=good&_sort=installation_status').json()['items']] == ['hidden']
+assert ask('GET', 'summary/deployments?_target_field=deployment_status').json()['items'][0] == {'deployment_status': 'good', 'deployments': 1}
 
 for name in ('hidden', 'open'):
     ask('DELETE', f'deployments/{name}?force=true')
@@ -113,3 +115,18 @@ for auth, gone in [(ADMIN, ['hidden', 'open']), (VIEWER, ['open'])]:
     assert [change['id'] for change in until(changes(start, 'kind=deployments&kind=node_instances', auth=auth), id='open', action='deleted')] == gone
 for cursor, status in [(0, 410), (10 ** 12, 410), ('x', 400)]:
     ask('GET', f'changes/stream?cursor={cursor}', status)
+
+ask('PUT', 'sites/north', 403, auth=VIEWER, json={})
+ask('PUT', 'permissions/viewer/site_create')
+ask('PUT', 'sites/north', node=2, auth=VIEWER, json={})
+ask('DELETE', 'permissions/viewer/site_get')
+ask('GET', 'sites/north', 403, node=2, auth=VIEWER)
+assert 'dry_run' in ask('DELETE', 'sites/north?dry_run=true', 400).text
+ask('GET', 'sites/north')
+assert 'cfy deployments update' in ask('DELETE', 'nodes/open/n', 405).text
+assert ask('GET', 'blueprints?_include=id,plan').json()['items'][0]['plan'] == ask('GET', 'blueprints/talk').json()['plan']
+for path, status in [('blueprints/default_tenant/talk/talk.sh', 200), ('snapshots/s/s.zip', 403)]:
+    ask('GET', 'file-server-auth', status, auth=VIEWER, headers={'X-Original-URI': f'/resources/{path}'})
+ask('DELETE', 'permissions/viewer/deployment_list')
+ask('PUT', 'deployments/last', json={'blueprint_id': 'talk'})
+assert 'deployments' not in {change['kind'] for change in until(changes(start, auth=VIEWER), kind='executions')}

@@ -1,18 +1,19 @@
-"""What open pages of the web console cost a node, and how soon they are sent a change. It asks as their script does, without a browser."""
+"""What open pages of the web console cost a node, asked as their script does; then what console.cjs measures in a browser."""
 import contextlib
 import http.client
+import json
 import pathlib
 import re
 import statistics
+import subprocess
 import sys
 import tempfile
 import threading
 import time
 
 import scripts
-from manager import HEAD, timed
 
-SECONDS = 30
+SECONDS = 20
 INSTANCES = 10000
 
 
@@ -34,15 +35,26 @@ class Page:
                 self.ask()
 
 
-def measure(facts: dict) -> None:
+def deploy(manager: scripts.Manager, name: str, count: int) -> str:
+    """Installs so many instances, each with a script that writes 100 lines. Answers one of them."""
+    nodes = f'  n: {{type: scripted, instances: {{deploy: {count}}}}}\n'
+    manager.upload_files(name, {'blueprint.yaml': scripts.HEAD + nodes, 'true.sh': '#!/bin/sh\nexec seq 100'})
+    manager.install(name, name)
+    return manager.call('GET', f'/node-instances?deployment_id={name}&_size=1')['items'][0]['id']
+
+
+def in_a_browser(facts: dict) -> None:
     manager = scripts.Manager(facts)
-    for name, count in (('small', 20), ('large', INSTANCES)):
-        manager.upload_files(name, {'blueprint.yaml': HEAD + f'  n: {{type: cloudify.nodes.Root, instances: {{deploy: {count}}}}}\n'})
-        manager.install(name, name)
-    token = manager.call('POST', '/tokens', {})['value']
-    taken = statistics.median(timed(Page(facts, token, '/deployments/large').ask) for _ in range(9))
-    print(f'the page of {INSTANCES} instances: {taken * 1000:.0f} ms')
-    instance = manager.call('GET', '/node-instances?deployment_id=small')['items'][0]['id']
+    instance = deploy(manager, 'small', 20)
+    deploy(manager, 'large', INSTANCES)
+    execution = manager.call('GET', '/executions?deployment_id=large&workflow_id=install')['items'][0]['id']
+    given = json.dumps({**facts, 'instance': instance, 'execution': execution})
+    subprocess.run(['node', pathlib.Path(__file__).with_suffix('.cjs')], input=given, text=True, check=True, timeout=600)
+
+
+def many_pages(facts: dict) -> None:
+    manager = scripts.Manager(facts)
+    instance, token = deploy(manager, 'small', 20), manager.call('POST', '/tokens', {})['value']
     stat = pathlib.Path('/proc', pathlib.Path(facts['nodes'][0]['data_dir'], 'manager.lock').read_text().strip(), 'stat')
     pages: list[Page] = []
     print('open pages  manager (% of a core)  MiB  median age of what they show (s); 100 changes a second, which all of them show')
@@ -62,5 +74,6 @@ def measure(facts: dict) -> None:
 
 
 if __name__ == '__main__':
-    with tempfile.TemporaryDirectory(dir=scripts.PLACE) as folder, scripts.cluster(sys.argv[1], folder) as started:
-        measure(started)
+    for measure, size in ((many_pages, 1), (in_a_browser, 3)):
+        with tempfile.TemporaryDirectory(dir=scripts.PLACE) as folder, scripts.cluster(sys.argv[1], folder, size) as started:
+            measure(started)

@@ -27,7 +27,10 @@ groups:
     policies:
       silent:
         type: silent
-        triggers: {heal: {type: cloudify.policies.triggers.execute_workflow, parameters: {workflow: heal}}}
+        triggers:
+          heal:
+            type: cloudify.policies.triggers.execute_workflow
+            parameters: {workflow: heal, workflow_parameters: {node_instance_id: {get_property: [SELF, node_id]}}}
 ''' % SILENCE
 TABLE = f'''CREATE TABLE points (series int, time timestamptz, value float8, PRIMARY KEY (series, time));
 \\timing

@@ -89,11 +89,11 @@ class Manager:
 
 
 @contextlib.contextmanager
-def cluster(local, folder):
-    """The facts of a cluster of one node, which ends with the block."""
+def cluster(local, folder, nodes=1):
+    """The facts of a cluster, which ends with the block."""
     os.chmod(folder, 0o755)
     place = ['--dir', f'{folder}/cluster']
-    up = [local, 'up', '--nodes', '1', '--first-address', '127.0.0.41', '--no-demo', '--json', *place]
+    up = [local, 'up', '--nodes', str(nodes), '--first-address', '127.0.0.41', '--no-demo', '--json', *place]
     try:
         yield json.loads(subprocess.run(up, check=True, stdout=subprocess.PIPE).stdout.splitlines()[-1])
     finally:

@@ -128,6 +128,10 @@ async fn a_database_comes_back_to_a_point_between_two_writes() {
     let backups = list["databases"][0]["backups"].as_array().unwrap();
     assert_eq!(backups.len(), 1, "{list}");
     assert_eq!(backups[0]["id"], kept["id"]);
+    let shown = conclave_chaos_tests::call(&test.client(1), "GET", "/api/v3.1/backups", Value::Null)
+        .await
+        .unwrap();
+    assert_eq!(shown["items"][0]["id"], kept["id"]);
 
     // A new machine tries the backups out: a cluster of its own, which writes nothing there until it is told to take over.
     test.stop(1).await;

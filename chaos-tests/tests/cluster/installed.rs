@@ -168,6 +168,21 @@ async fn the_package_brings_a_node_with_all_that_it_needs() {
     assert!(ended.success(), "{ended}");
 }
 
+/// Without an engine or a registry: Buildah builds it on a fresh Debian, and runs its entry point in a chroot.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "installs a Debian: deploy/test --extended"]
+async fn the_image_has_all_that_a_node_needs() {
+    let (_turn, dir) = (TestTurn::wait().await, folder());
+    unpacked(dir.path());
+    let said = done(
+        Command::new("bash")
+            .arg(package_dir().join("clients/image.sh"))
+            .arg(PACKAGED)
+            .current_dir(dir.path()),
+    );
+    assert!(said.contains("Hello, World!"), "{said}");
+}
+
 /// HAProxy with the example of the documentation, whose addresses are changed; ends with this value.
 struct Balancer(std::process::Child);
 

@@ -14,6 +14,7 @@ mod consul;
 mod deployments;
 mod described;
 mod drills;
+mod every_command;
 mod external;
 mod failover;
 mod file_server;

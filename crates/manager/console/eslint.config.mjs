@@ -1,7 +1,7 @@
-// What TypeScript does not look for in the console's script.
+// What TypeScript does not look for in the console's script; also for what drives the browser.
 export default [
   {
-    files: ['web/*.js'],
+    files: ['web/*.js', '**/*.cjs'],
     languageOptions: { sourceType: 'script' },
     rules: {
       curly: ['error', 'multi-line'], eqeqeq: 'error', 'no-eval': 'error', 'no-implied-eval': 'error', 'no-loss-of-precision': 'error',

@@ -201,7 +201,7 @@ async fn lists_show_what_is_seen(page: &Page, people: &[Person], differences: &m
 
 /// What is asked of a single thing so that nothing about it changes; `None` when the route is about nothing that has a visibility.
 fn harmless(route: &Route) -> Option<Value> {
-    const WITHOUT: [&str; 12] = [
+    const WITHOUT: [&str; 13] = [
         "users",
         "managers",
         "tenants",
@@ -215,6 +215,7 @@ fn harmless(route: &Route) -> Option<Value> {
         "agents",
         // For administrators alone.
         "snapshots",
+        "log-bundles",
     ];
     let (method, path) = (route.method.as_str(), route.path.as_str());
     if !path.contains('{') || WITHOUT.contains(&path.split('/').nth(1)?) {

@@ -152,7 +152,7 @@ impl Things {
 /// A route's path with this in the place of its braces.
 pub fn filled(path: &str, id: &str) -> String {
     match (path.split_once('{'), path.split_once('}')) {
-        (Some((before, _)), Some((_, after))) => format!("{before}{id}{after}"),
+        (Some((before, _)), Some((_, after))) => format!("{before}{id}{}", filled(after, id)),
         _ => path.to_owned(),
     }
 }

@@ -2,12 +2,21 @@
 
 use std::path::Path;
 
-use conclave_chaos_tests::{TestCluster, call, package_dir};
+use conclave_chaos_tests::{TestCluster, call, install, package_dir, upload};
 use serde_json::Value;
 
 use super::browser::Browser;
 
 const TENANT: &str = "/console/tenants/default_tenant";
+
+const GATE: &str = "
+tosca_definitions_version: cloudify_dsl_1_3
+imports: [cloudify/types/types.yaml]
+node_templates:
+  gate:
+    type: cloudify.nodes.Root
+    interfaces: {cloudify.interfaces.lifecycle: {start: {implementation: open.sh, executor: central_deployment_agent, max_retries: 0}}}
+";
 
 /// The example, packed after a change of its main file.
 fn packed(folder: &Path, name: &str, change: impl Fn(String) -> String) -> String {
@@ -30,26 +39,26 @@ async fn a_blueprint_is_mended_uploaded_and_installed_without_a_mouse() {
     let test = TestCluster::one().await;
     let (client, admin) = (test.client(1), test.cluster.admin());
     let folder = tempfile::tempdir().unwrap();
-    let browser = Browser::start().await;
+    let browser = Browser::start();
     let base = test.cluster.node(1).rest;
     let at = |page: &str| format!("{base}{TENANT}{page}");
-    browser.go(&at("/upload")).await;
-    browser.fill("#username", &admin.username).await;
-    browser.enter("#password", &admin.password).await;
-    browser.shows("h1", "Upload a blueprint").await;
+    browser.go(&at("/upload"));
+    browser.fill("#username", &admin.username);
+    browser.enter("#password", &admin.password);
+    browser.shows("h1", "Upload a blueprint");
 
     // Every fault in its lines, and nothing is stored.
     let wrong = packed(folder.path(), "wrong", |text| {
         text.replace("type: hello.nodes.Page\n", "type: hello.nodes.Pag\n")
             .replace("get_input: greeting", "get_input: greting")
     });
-    browser.fill("#id", "greeter").await;
-    browser.fill("#archive", &wrong).await;
-    browser.press("#upload button").await;
-    browser.shows("h1", "to mend").await;
-    browser.shows(".source .at mark", "hello.nodes.Pag").await;
-    browser.shows(".fault p", "hello.nodes.Page").await;
-    browser.photograph("faults").await;
+    browser.fill("#id", "greeter");
+    browser.choose("#archive", &wrong);
+    browser.press("#upload button");
+    browser.shows("h1", "to mend");
+    browser.shows(".source .at mark", "hello.nodes.Pag");
+    browser.shows(".fault p", "hello.nodes.Page");
+    browser.photograph("faults");
     let stored = call(&client, "GET", "/api/v3.1/blueprints", Value::Null).await.unwrap();
     assert_eq!(stored["items"], Value::Array(Vec::new()));
 
@@ -59,61 +68,89 @@ async fn a_blueprint_is_mended_uploaded_and_installed_without_a_mouse() {
             "inputs:\n  port:\n    type: integer\n    display_label: Port\n    constraints: [{in_range: [1, 65535]}]\n";
         text.replace("inputs:\n  greeting:", &format!("{more}  greeting:"))
     });
-    browser.fill("#folder", right.trim_end_matches(".tar.gz")).await;
-    browser.press("#upload button").await;
-    browser.shows("h1", "greeter").await;
-    browser.shows(".plan", "folder").await;
-    browser.press("a.main").await;
-    browser.shows("h1", "Create a deployment").await;
-    browser.enter("[id='input.port']", "70000").await;
-    browser.shows(".field .ill", "1 to 65535").await;
-    browser.photograph("deploy").await;
-    let port = browser
-        .client
-        .find(fantoccini::Locator::Id("input.port"))
-        .await
-        .unwrap();
-    port.clear().await.unwrap();
-    browser.enter("[id='input.port']", "8080").await;
-    browser.shows(".say", "Done").await;
-    browser.shows("#log", "workflow execution succeeded").await;
+    browser.choose("#folder", right.trim_end_matches(".tar.gz"));
+    browser.press("#upload button");
+    browser.shows("h1", "greeter");
+    browser.shows(".plan", "folder");
+    browser.press("a.main");
+    browser.shows("h1", "Create a deployment");
+    browser.enter("[id='input.port']", "70000");
+    browser.shows(".field .ill", "1 to 65535");
+    browser.photograph("deploy");
+    browser.enter("[id='input.port']", "8080");
+    browser.shows(".say", "Done");
+    browser.shows("#log", "workflow execution succeeded");
 
     // What runs is seen in the picture; a workflow asks for what it needs.
-    browser.fill("body", "gd").await;
-    browser.shows("h1", "One deployment").await;
-    browser.fill("body", "j").await;
-    browser.press(":focus").await;
-    browser.shows(".legend", "2 run").await;
-    browser.shows(".plan", "page").await;
-    browser
-        .go(&at("/deployments/greeter/run?workflow=execute_operation"))
-        .await;
-    browser
-        .enter("[id='input.operation']", "cloudify.interfaces.lifecycle.start")
-        .await;
-    browser.shows(".say", "Done").await;
+    browser.keys("g d");
+    browser.shows("h1", "One deployment");
+    browser.keys("j Enter");
+    browser.shows(".legend", "2 run");
+    browser.shows(".plan", "page");
+    browser.go(&at("/deployments/greeter/run?workflow=execute_operation"));
+    browser.enter("[id='input.operation']", "cloudify.interfaces.lifecycle.start");
+    browser.shows(".say", "Done");
+
+    browser.go(&at("/deployments/greeter"));
+    browser.press(".head a:text('Update')");
+    browser.enter("[id='input.blueprint_id']", "greeter");
+    browser.shows("tbody", "Successful");
+
+    // A failure is found from the first page, mended and resumed.
+    let files = [
+        ("blueprint.yaml", GATE.to_owned()),
+        (
+            "open.sh",
+            "#!/bin/sh\n[ -e key ] && exit\ntouch key; echo the gate is locked; exit 1".into(),
+        ),
+    ];
+    upload(&client, "gate", &files.into()).await.unwrap();
+    install(&client, "gate", "gate").await.unwrap();
+    browser.go(&at(""));
+    browser.press(".needs a[href*='/executions/']");
+    browser.shows(".say", ": exit code 1, stdout: the gate is locked");
+    browser.photograph("execution");
+    browser.press("button[value=resume]");
+    browser.shows(".say", "Done");
+
+    browser.go(&at("/events?until=2020-01-01T00:00"));
+    browser.shows("#log", "There is no such line");
+    browser.enter("[name=until]", "2099-01-01T00:00");
+    browser.shows("#log", "the gate is locked");
+    assert_eq!(browser.barriers(), Vec::<String>::new());
+    browser.photograph_into("CONCLAVE_ALL_PICTURES", "until");
 
     // A secret is made, hidden, shown when it is asked for, and deleted.
-    browser.go(&at("/secrets?new=New%20secret&key=pass")).await;
-    browser.fill("[id='input.value']", "<b>swordfish</b>").await;
-    browser.press(".form button.main").await;
-    browser.shows("td strong", "pass").await;
-    assert!(!browser.client.source().await.unwrap().contains("swordfish"));
-    browser.press("button[value=Show]").await;
-    browser.shows(".revealed", "<b>swordfish</b>").await;
-    browser.press(".acts > .danger").await;
-    browser.press("button[value=Delete]").await;
-    browser.shows("h1", "No secrets").await;
+    browser.go(&at("/secrets?new=New%20secret&key=pass"));
+    browser.fill("[id='input.value']", "<b>swordfish</b>");
+    browser.press(".form button.main");
+    browser.shows("td strong", "pass");
+    assert_eq!(
+        browser.run("return (await page.content()).includes(a)", &["swordfish"]),
+        false
+    );
+    browser.press("button[value=Show]");
+    browser.shows(".revealed", "<b>swordfish</b>");
+    browser.press(".acts > .danger");
+    browser.press(".sure summary");
+    browser.shows(".sure code", "cfy secrets delete pass");
+    browser.fill(".sure input[pattern]", "pas");
+    assert_eq!(
+        browser.run("return page.locator(a).count()", &["main .sure:invalid"]),
+        1
+    );
+    browser.keys("s Enter");
+    browser.shows("h1", "No secrets");
 
     // Control and K lead anywhere.
-    browser.fill("body", "\u{e009}k").await;
-    browser.enter("#wanted", "snap").await;
-    browser.shows("h1", "No snapshots").await;
-    browser.press(".head .button").await;
-    browser.shows("#new", "New snapshot").await;
-    browser.enter("[id='input.id']", "monday").await;
-    browser.shows("tbody", "Download").await;
+    browser.keys("Control+k");
+    browser.enter("#wanted", "snap");
+    browser.shows("h1", "No snapshots");
+    browser.press(".head .button");
+    browser.shows("#new", "New snapshot");
+    browser.enter("[id='input.id']", "monday");
+    browser.shows("tbody", "Download");
     let start = "return (await (await fetch(document.querySelector(given).href)).text()).slice(0, 2);";
-    assert_eq!(browser.ask(start, vec!["td a".into()]).await, "PK");
-    assert_eq!(browser.complaints().await, Vec::<String>::new());
+    assert_eq!(browser.ask(start, "td a"), "PK");
+    assert_eq!(browser.complaints(), Vec::<String>::new());
 }

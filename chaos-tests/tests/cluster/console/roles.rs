@@ -14,26 +14,19 @@ const PASSWORD: &str = "secret-enough";
 const TENANT: &str = "/console/tenants/default_tenant";
 
 /// The ways on from a page, as its visitor sees them: pages of the tenant, without what only narrows or turns them.
-const WAYS: &str = "return [...document.querySelectorAll('a[href]:not([download])')].map((link) => new URL(link.getAttribute('href'), location.href)).filter((way) => way.pathname.startsWith(given))
-    .map((way) => { for (const name of ['search', 'from', 'level', 'status', 'node', 'instance', 'span']) way.searchParams.delete(name); return way.pathname + way.search; });";
+const WAYS: &str = "return [...document.querySelectorAll('a[href]:not([download])')].map((link) => new URL(link.getAttribute('href'), location.href)).filter((way) => way.pathname.startsWith(given)).map((way) => { for (const name of ['search', 'from', 'level', 'status', 'node', 'instance', 'span']) way.searchParams.delete(name); return way.pathname + way.search; });";
 
 impl Browser {
     /// Follows all that the visitor is offered. Answers the pages, with one for each kind of thing.
-    async fn explore(&self, base: &str) -> BTreeSet<String> {
+    fn explore(&self, base: &str) -> BTreeSet<String> {
         let (mut seen, mut next) = (BTreeSet::new(), vec![TENANT.to_owned()]);
         while let Some(page) = next.pop() {
             if !seen.insert(page.clone()) {
                 continue;
             }
-            let found = self
-                .ask(
-                    "const answer = await fetch(given); return `${answer.status}`;",
-                    vec![json!(page)],
-                )
-                .await;
-            assert_eq!(found, "200", "{page} is offered");
-            self.go(&format!("{base}{page}")).await;
-            let ways = self.ask(WAYS, vec![json!(TENANT)]).await;
+            let status = self.run("return (await page.goto(a)).status()", &[&format!("{base}{page}")]);
+            assert_eq!(status, 200, "{page} is offered");
+            let ways = self.ask(WAYS, TENANT);
             let ways = ways.as_array().unwrap_or_else(|| panic!("{page}: {ways}"));
             next.extend(ways.iter().map(|way| way.as_str().unwrap().to_owned()));
         }
@@ -58,7 +51,7 @@ async fn every_role_is_offered_what_it_may_do_and_can_read_it() {
         let member = json!({"tenant_name": "default_tenant", "username": role, "role": role});
         make("PUT", "/tenants/users", member).await;
     }
-    let browser = Browser::start().await;
+    let browser = Browser::start();
     let base = test.cluster.node(1).rest;
     let people = ROLES.map(|role| (role, PASSWORD));
     let people = people
@@ -66,10 +59,9 @@ async fn every_role_is_offered_what_it_may_do_and_can_read_it() {
         .chain([(admin.username.as_str(), admin.password.as_str())]);
     let mut pages = BTreeSet::new();
     for (name, password) in people {
-        browser.client.delete_all_cookies().await.unwrap();
-        browser.log_in(&format!("{base}{TENANT}"), name, password).await;
-        browser.shows(".bar", name).await;
-        let offered = browser.explore(&base).await;
+        browser.log_in(&format!("{base}{TENANT}"), name, password);
+        browser.shows(".bar", name);
+        let offered = browser.explore(&base);
         let may_upload = offered.contains(&format!("{TENANT}/upload"));
         assert_eq!(
             may_upload,
@@ -83,13 +75,16 @@ async fn every_role_is_offered_what_it_may_do_and_can_read_it() {
     // The administrator has seen all of them. Workflows have one form.
     pages.retain(|page| !page.contains("workflow=") || page.ends_with("=scale"));
     let mut barriers = Vec::new();
-    for (theme, width) in [("light", 1280), ("dark", 1280), ("light", 360)] {
-        browser.client.set_window_size(width, 900).await.unwrap();
-        for page in &pages {
-            browser.go(&format!("{base}{page}")).await;
-            let script = "document.documentElement.dataset.theme = arguments[0]; return document.documentElement.scrollWidth > innerWidth;";
-            let is_cut = browser.client.execute(script, vec![json!(theme)]).await.unwrap();
-            let found = browser.barriers().await;
+    for (number, page) in pages.iter().enumerate() {
+        browser.go(&format!("{base}{page}"));
+        for (theme, width) in [("light", 1280), ("dark", 1280), ("light", 320)] {
+            browser.resize(width, 760);
+            let is_cut = browser.ask(
+                "root.dataset.theme = given; return root.scrollWidth > innerWidth;",
+                theme,
+            );
+            browser.photograph_into("CONCLAVE_ALL_PICTURES", &format!("{theme}-{width}-{number:02}"));
+            let found = browser.barriers();
             if is_cut == true || !found.is_empty() {
                 barriers.push(format!(
                     "{page}, {theme}, {width}: wider than the window: {is_cut}; {found:#?}"
@@ -98,10 +93,10 @@ async fn every_role_is_offered_what_it_may_do_and_can_read_it() {
         }
     }
     assert!(barriers.is_empty(), "{}", barriers.join("\n"));
-    assert_eq!(browser.complaints().await, Vec::<String>::new());
-    browser.client.set_window_size(1280, 800).await.unwrap();
+    assert_eq!(browser.complaints(), Vec::<String>::new());
+    browser.resize(1280, 660);
     for (name, page) in [("overview", ""), ("deployment", "/deployments/hello-world?node=page")] {
-        browser.go(&format!("{base}{TENANT}{page}")).await;
-        browser.photograph(name).await;
+        browser.go(&format!("{base}{TENANT}{page}"));
+        browser.photograph(name);
     }
 }

@@ -10,37 +10,36 @@ use super::browser::Browser;
 fn a_page_makes_a_node_active_and_leaves_those_that_fail() {
     let Some(hosts) = Hosts::new(3) else { return };
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let (test, browser) = (TestCluster::among(&hosts, 3).await, Browser::start().await);
+        let (test, browser) = (TestCluster::among(&hosts, 3).await, Browser::start());
         let (admin, page) = (test.cluster.admin(), |node| format!("{}/console/tenants/default_tenant/cluster", test.cluster.node(node).rest));
-        browser.log_in(&page(1), &admin.username, &admin.password).await;
-        browser.shows("h1", "Healthy").await;
+        browser.log_in(&page(1), &admin.username, &admin.password);
+        browser.shows("h1", "Healthy");
         let watch = "window.steps = []; new MutationObserver(() => steps.push(root.dataset.step)).observe(root, {attributeFilter: ['data-step']});";
-        browser.client.execute(watch, Vec::new()).await.unwrap();
+        browser.ask(watch, "");
         let next = if test.leader(1).await == Some(2) { 3 } else { 2 };
-        browser.press(&format!("[popovertarget=active-node{next}]")).await;
-        browser.photograph("make-active").await;
-        browser.press(&format!("button[value=node{next}]")).await;
-        browser.shows("#history", &format!("→ node{next}")).await;
-        assert_eq!(browser.ask("return steps.some(Boolean);", vec![0.into()]).await, true);
-        browser.shows("h1", "Healthy").await;
+        browser.press(&format!("[popovertarget=active-node{next}]"));
+        browser.press(&format!("button[value=node{next}]"));
+        browser.shows("#history", &format!("→ node{next}"));
+        assert_eq!(browser.ask("return steps.some(Boolean);", ""), true);
+        browser.shows("h1", "Healthy");
 
         let manager = test.cluster.manager(1).unwrap();
         manager.signal(Signal::SIGSTOP);
-        browser.shows("h1", "A further loss would stop writes").await;
+        browser.shows("h1", "A further loss would stop writes");
         manager.signal(Signal::SIGCONT);
-        browser.shows("h1", "Healthy").await;
+        browser.shows("h1", "Healthy");
 
         // The browser still reaches it.
-        browser.log_in(&page(next), &admin.username, &admin.password).await;
-        browser.shows("h1", "Healthy").await;
+        browser.log_in(&page(next), &admin.username, &admin.password);
+        browser.shows("h1", "Healthy");
         hosts.isolate(next);
-        browser.shows(".notice", "Now through node").await;
-        browser.shows("#history", "After a failure").await;
+        browser.shows(".notice", "Now through node");
+        browser.shows("#history", "After a failure");
         hosts.mend();
-        browser.shows("h1", "Healthy").await;
-        browser.shows("#charts", "Requests a second").await;
-        assert_eq!(browser.barriers().await, Vec::<String>::new());
-        browser.client.set_window_size(1280, 1150).await.unwrap();
-        browser.photograph("cluster").await;
+        browser.shows("h1", "Healthy");
+        browser.shows("#charts", "Requests a second");
+        assert_eq!(browser.barriers(), Vec::<String>::new());
+        browser.resize(1280, 1060);
+        browser.photograph("cluster");
     });
 }

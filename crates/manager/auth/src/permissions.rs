@@ -260,11 +260,11 @@ pub const PERMISSIONS: &[(&str, &[&str])] = &[
     ("widget_custom_admin", MANAGERS),
 ];
 
-/// Whether one of the roles holds the permission. A permission that is not in the table is held by nobody but the
+/// Whether the role holds the permission as the program comes. A permission that is not in the table is held by nobody but the
 /// first administrator.
-pub(crate) fn is_held(permission: &str, roles: &[&str]) -> bool {
+pub(crate) fn is_held(permission: &str, role: &str) -> bool {
     let row = PERMISSIONS.binary_search_by_key(&permission, |(name, _)| name);
-    row.is_ok_and(|row| PERMISSIONS[row].1.iter().any(|role| roles.contains(role)))
+    row.is_ok_and(|row| PERMISSIONS[row].1.contains(&role))
 }
 
 #[cfg(test)]
@@ -290,10 +290,10 @@ mod tests {
 
     #[test]
     fn roles_hold_what_the_table_says() {
-        assert!(is_held("blueprint_upload", &["user"]));
-        assert!(!is_held("blueprint_upload", &["operations"]));
-        assert!(is_held("blueprint_list", &["viewer"]));
-        assert!(!is_held("blueprint_list", &["default"]));
-        assert!(!is_held("no_such_permission", &["sys_admin"]));
+        assert!(is_held("blueprint_upload", "user"));
+        assert!(!is_held("blueprint_upload", "operations"));
+        assert!(is_held("blueprint_list", "viewer"));
+        assert!(!is_held("blueprint_list", "default"));
+        assert!(!is_held("no_such_permission", "sys_admin"));
     }
 }

@@ -79,7 +79,7 @@ impl Principal {
     /// # Errors
     /// [`AuthError::Forbidden`].
     pub fn authorize(&self, permission: &str, tenant: Option<&str>) -> Result<(), AuthError> {
-        if self.is_bootstrap_admin() || is_held(permission, &self.roles(tenant)) {
+        if self.is_bootstrap_admin() || self.roles(tenant).iter().any(|role| self.role_holds(role, permission)) {
             return Ok(());
         }
         let place = tenant.map_or_else(String::new, |tenant| format!(" in the tenant {tenant}"));
@@ -91,6 +91,13 @@ impl Principal {
             "{who} `{}` is not permitted to perform the action {permission}{place}",
             self.user.username
         )))
+    }
+
+    /// Whether any role holds a permission, as the cluster had it when the request came.
+    #[must_use]
+    pub fn role_holds(&self, role: &str, permission: &str) -> bool {
+        let changed = self.user.permission_changes[permission][role].as_bool();
+        changed.unwrap_or_else(|| is_held(permission, role))
     }
 
     /// The roles that count in a tenant, or for the whole system.
@@ -127,6 +134,7 @@ mod tests {
             roles: vec![role.into()],
             active: true,
             doubted_from: Vec::new(),
+            permission_changes: Default::default(),
             tenants: tenants.collect::<BTreeMap<_, _>>(),
         };
         Principal { user, execution: None }

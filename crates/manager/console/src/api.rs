@@ -18,11 +18,13 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'
 
 /// Why there is no answer.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("{message}")]
+#[error("{message}{trace}")]
 pub(crate) struct Refused {
     pub(crate) status: StatusCode,
     /// For people, as the API says it.
     pub(crate) message: String,
+    /// What was tried, and by what the log finds it.
+    trace: Box<str>,
     /// The whole answer.
     pub(crate) answer: Value,
 }
@@ -33,6 +35,7 @@ impl Refused {
             status,
             message: message.into(),
             answer: Value::Null,
+            trace: Box::default(),
         }
     }
 }
@@ -64,7 +67,20 @@ impl Api {
     }
 
     pub(crate) async fn send(&self, method: Method, path: &str, body: &Value) -> Result<Value, Refused> {
-        self.call(method, path, JSON, Body::from(body.to_string())).await
+        let answer = self
+            .call(method.clone(), path, JSON, Body::from(body.to_string()))
+            .await;
+        answer.map_err(|refused| {
+            let (request, code) = (
+                format!("{:x}", conclave_runtime::clock::now().as_microsecond()),
+                text(&refused.answer, "error_code"),
+            );
+            tracing::info!(request, %method, path, code, "what a page has asked for is refused");
+            Refused {
+                trace: format!(" ({method} {path}: {code}, request {request})").into(),
+                ..refused
+            }
+        })
     }
 
     /// Sends a file as it comes in.
@@ -120,6 +136,7 @@ pub(crate) async fn ask(router: &Router, request: Request<Body>) -> Result<Value
         status,
         message: message.to_owned(),
         answer: value,
+        trace: Box::default(),
     })
 }
 

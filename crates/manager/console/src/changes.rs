@@ -11,9 +11,9 @@ use crate::api::text;
 use crate::cluster::Cluster;
 
 /// What has been committed is on the screen that much later, at most.
-const PERIOD: Duration = Duration::from_millis(200);
+const PERIOD: Duration = Duration::from_millis(125);
 /// All nodes are asked how they are at each of so many looks at the record.
-const LOOKS: usize = 5;
+const LOOKS: usize = 8;
 /// While the database is away nothing is committed, but nodes may change.
 const PATIENCE: Duration = Duration::from_secs(1);
 

@@ -7,7 +7,7 @@ use axum::Router;
 use axum::body::Body;
 use http::Request;
 use serde_json::Value;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
 use crate::api::{Refused, ask};
@@ -22,28 +22,42 @@ type Answer = (Instant, Arc<Value>);
 #[derive(Clone)]
 pub(crate) struct Cluster {
     api: Router,
-    last: Arc<Mutex<Option<Answer>>>,
+    asking: Arc<Mutex<()>>,
+    last: watch::Sender<Option<Answer>>,
 }
 
 impl Cluster {
     pub(crate) fn new(api: Router) -> Self {
         Self {
             api,
-            last: Arc::default(),
+            asking: Arc::default(),
+            last: watch::Sender::default(),
         }
+    }
+
+    /// For the frame: the last answer where a new one takes long, so that a node that hangs holds up no page.
+    pub(crate) async fn at_hand(&self) -> Arc<Value> {
+        let Some((_, last)) = self.last.borrow().clone() else {
+            return self.status().await.unwrap_or_default();
+        };
+        tokio::time::timeout(FRESH / 10, self.status())
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .unwrap_or(last)
     }
 
     /// As `/v1/cluster/status` says it.
     pub(crate) async fn status(&self) -> Result<Arc<Value>, Refused> {
-        let mut last = self.last.lock().await;
-        if let Some((at, status)) = &*last
+        let _turn = self.asking.lock().await;
+        if let Some((at, status)) = &*self.last.borrow()
             && at.elapsed() < FRESH
         {
             return Ok(Arc::clone(status));
         }
         let request = Request::get("/v1/cluster/status").body(Body::empty());
         let status = Arc::new(ask(&self.api, request.unwrap_or_default()).await?);
-        *last = Some((Instant::now(), Arc::clone(&status)));
+        self.last.send_replace(Some((Instant::now(), Arc::clone(&status))));
         Ok(status)
     }
 }

@@ -60,7 +60,7 @@ pub(crate) fn refusal(refused: &Refused) -> Page {
         title: title.to_owned(),
         tab: None,
         main: html! {
-            div.head { div { h1 { (title) } p { (refused.message) } } }
+            div.head { div { h1 { (title) } p { (refused) } } }
         },
     }
 }
@@ -93,12 +93,11 @@ pub(crate) fn nodes(cluster: &Value) -> Vec<String> {
 
 pub(crate) async fn frame(visitor: &Visitor, page: Page) -> Framed {
     let (cluster, tenants, rights) = tokio::join!(
-        visitor.console.cluster.status(),
+        visitor.console.cluster.at_hand(),
         visitor.api.get("/tenants", &[("_include", "name")]),
         visitor.rights(),
     );
     // A bar that lacks something is better than no page.
-    let cluster = cluster.unwrap_or_default();
     let tenants = tenants.unwrap_or_default();
     let rights = rights.ok();
     let username = rights.map_or("", |rights| &rights.username);
@@ -135,6 +134,8 @@ pub(crate) async fn frame(visitor: &Visitor, page: Page) -> Framed {
             }
         }
         main #main { (page.main) }
+        // The script writes these.
+        footer #ways data-own { p role="status" {} p.sr role="status" {} div {} }
         (keys(visitor))
     };
     Framed {

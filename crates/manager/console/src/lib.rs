@@ -88,6 +88,7 @@ pub fn start(options: ConsoleOptions, tasks: &Tasks) -> Result<Router, NetError>
     let router = Router::new()
         .route("/", lead())
         .route("/stage", lead())
+        .route("/console/ready", get(live::ready))
         .merge(assets::routes())
         .merge(login::routes())
         .merge(pages::routes())

@@ -74,6 +74,12 @@ pub(crate) async fn answer(visitor: Arc<Visitor>, headers: HeaderMap, render: Re
     }
 }
 
+/// A page of another node tries whether it could come here. It would want to know of the cluster at once then.
+pub(crate) async fn ready(console: axum::extract::State<crate::Console>) -> StatusCode {
+    console.cluster.at_hand().await;
+    StatusCode::NO_CONTENT
+}
+
 /// A page that says why there is none.
 pub(crate) async fn refusal(visitor: &Visitor, refused: &Refused) -> Response {
     if refused.status == StatusCode::UNAUTHORIZED {
@@ -118,7 +124,7 @@ const GUARDS: [(HeaderName, &str); 4] = [
 async fn renewed(visitor: Arc<Visitor>, shown: String, render: Render) -> Response {
     // With these the script goes on when this node is gone.
     let pass = visitor.console.passes.issue(&visitor.api.credentials.1, clock::now());
-    let nodes = nodes(&visitor.console.cluster.status().await.unwrap_or_default()).join(" ");
+    let nodes = nodes(&*visitor.console.cluster.at_hand().await).join(" ");
     let ways = [(PASS, pass), (NODES, HeaderValue::try_from(nodes).ok())];
     let ways = ways.into_iter().filter_map(|(name, value)| Some((name, value?)));
     let ways: HeaderMap = ways.collect();

@@ -75,6 +75,25 @@ pub(crate) fn clock(at: Timestamp) -> Markup {
     html! { time datetime=(at) title={(at.strftime("%Y-%m-%d %H:%M:%S")) " UTC"} { (at.strftime("%H:%M:%S")) } }
 }
 
+/// What went wrong, without the function and the file in which it did.
+pub(crate) fn gist(error: &str) -> String {
+    let line = error.lines().next().unwrap_or_default();
+    let of_task = || {
+        let (place, what) = line
+            .strip_prefix("Task failed: ")?
+            .split_once(" (")?
+            .1
+            .split_once("): ")?;
+        let (instance, operation) = place.split_once(':')?;
+        let what = match what.split_once(", exit_code: ") {
+            Some((_, end)) => format!("exit code {}", end.trim_end_matches('`')),
+            None => what.to_owned(),
+        };
+        Some(format!("{} of {instance}: {what}", operation.rsplit('.').next()?))
+    };
+    of_task().unwrap_or_else(|| line.to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

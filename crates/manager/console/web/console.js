@@ -6,6 +6,8 @@ const root = document.documentElement;
 const PATIENCE = 1500;
 /** Milliseconds before the next question after a failure, doubled each time. */
 const PAUSES = [200, 5000];
+/** Milliseconds for which a form is sent again that does its work only once. */
+const INSISTENCE = 10_000;
 
 /** @type {Record<string, string>} The step of a change of the primary that a sign of life stands for. */
 const STEPS = { '\t': '1', ' ': '2' };
@@ -18,8 +20,11 @@ const PLACES = { b: 'blueprints', c: 'cluster', d: 'deployments', e: 'executions
 const policy = /** @type {any} */ (window).trustedTypes?.createPolicy('conclave', { createHTML: (/** @type {string} */ text) => text })
   ?? { createHTML: (text) => text };
 
-/** @param {number} time */
-const pause = (time) => new Promise((resolve) => setTimeout(resolve, time));
+/** Ends early when the network is back. @param {number} time */
+const pause = (time) => new Promise((resolve) => {
+  setTimeout(resolve, time);
+  window.ononline = resolve;
+});
 
 /**
  * Whether one takes the place of the other as it is: fields of another name have nothing of each other.
@@ -34,6 +39,7 @@ const isSame = (old, next) => old.tagName === next.tagName && old.getAttribute('
  * @param {Element} next
  */
 function patch(old, next) {
+  if (old.hasAttribute('data-own')) return;
   const kept = old.matches('details, dialog') ? ['open'] : old.matches('input') ? ['value', 'checked'] : ['aria-busy'];
   for (const { name } of [...old.attributes]) {
     if (!next.hasAttribute(name) && !kept.includes(name)) old.removeAttribute(name);
@@ -71,6 +77,8 @@ const HOME = location.origin;
 const way = { node: HOME, nodes: [HOME], pass: '' };
 /** Ends the question that is open. */
 let question = new AbortController();
+/** Ends what waits for a node that the page has left. */
+let leaving = new AbortController();
 /** Pages that were gone to without a new document. What is asked for one of them says nothing of the next. */
 let visits = 0;
 
@@ -86,8 +94,39 @@ async function ask(address, options) {
   way.pass = answer.headers.get('Conclave-Pass') || way.pass;
   const nodes = answer.headers.get('Conclave-Nodes')?.split(' ') ?? [];
   // Home may be known to the cluster by another name.
+  const isFirst = way.nodes.length < nodes.length;
   if (nodes.length) way.nodes = [HOME, ...nodes.filter((node) => node !== HOME)];
+  if (isFirst) tryWays();
   return answer;
+}
+
+/** Below the page: how old it is, what screen readers are told, and the nodes that are out of reach. */
+const [age, announced, closedWays] = document.getElementById('ways')?.children ?? [];
+
+/** Says beforehand which nodes could not take over: a browser asks none whose certificate it does not trust. */
+async function tryWays() {
+  const lines = await Promise.all(way.nodes.filter((node) => node !== way.node).map((node) => fetch(`${node}/console/ready`, {
+    mode: 'no-cors', credentials: 'omit', cache: 'no-store', signal: AbortSignal.timeout(PAUSES[1]),
+  }).then(() => [], () => {
+    const line = document.createElement('p');
+    const link = Object.assign(document.createElement('a'), { href: node + location.pathname + location.search, target: '_blank', text: 'open it once' });
+    line.append(`${new URL(node).host} can't take over this page: `, link, '.');
+    return [line];
+  })));
+  closedWays.replaceChildren(...lines.flat());
+}
+addEventListener('focus', () => closedWays?.hasChildNodes() && tryWays());
+
+/** When a node has last said that the page is up to date. */
+let heard = new Date();
+
+/** @param {boolean} isStale */
+function markStale(isStale) {
+  if (!isStale) heard = new Date();
+  if (isStale === root.hasAttribute('data-stale')) return;
+  root.toggleAttribute('data-stale', isStale);
+  age.textContent = isStale ? `No node answers. This is how it was at ${heard.toLocaleTimeString(undefined, { hour12: false })}.` : '';
+  tryWays();
 }
 
 /** @param {string} text */
@@ -119,7 +158,7 @@ async function changed() {
       text += part.value;
       if (text.endsWith(CUT_OFF)) throw new Error('cut off');
       root.dataset.step = text.trim() ? '' : STEPS[text.slice(-1)] ?? '';
-      if (text.endsWith('\n')) root.removeAttribute('data-stale');
+      if (text.endsWith('\n')) markStale(false);
     }
   } finally {
     clearTimeout(watchdog);
@@ -141,32 +180,49 @@ async function follow() {
         show(body);
       }
       [wait, failures] = [PAUSES[0], 0];
-      root.removeAttribute('data-stale');
+      markStale(false);
     } catch {
       if (asked !== visits) continue;
       // The next node at once; a pause when all have been asked.
       way.node = way.nodes[(way.nodes.indexOf(way.node) + 1) % way.nodes.length];
+      leaving.abort();
+      leaving = new AbortController();
       failures += 1;
       if (failures % way.nodes.length) continue;
-      root.setAttribute('data-stale', '');
+      markStale(true);
       await pause(wait);
       wait = Math.min(wait * 2, PAUSES[1]);
     }
   }
 }
 
+/** Goes to another page while the node of this one is gone. @param {string} address */
+const visit = async (address) => arrive(await ask(address, {}));
+
 /**
- * Goes to another page while the node of this one is gone.
+ * Sends a form that carries an id of its own, through whichever node the page has, until it is known what came of it.
  * @param {string} address
- * @param {RequestInit} [options]
+ * @param {URLSearchParams} body
  */
-async function visit(address, options = {}) {
-  const answer = await ask(address, /** @type {any} */ (options));
+async function insist(address, body) {
+  body.set('once', crypto.randomUUID());
+  for (const end = Date.now() + INSISTENCE; Date.now() < end; body.set('again', 'true')) {
+    const answer = await ask(address, { method: 'POST', body, signal: leaving.signal }).catch(() => null);
+    if (answer && answer.status !== 503) return answer;
+    await pause(PAUSES[0]);
+  }
+  throw new Error('no answer');
+}
+
+/** Shows an answer in place of this page. @param {Response} answer */
+async function arrive(answer) {
   const page = parse(await answer.text());
   const { pathname, search, hash } = new URL(answer.url);
   if (pathname + search !== location.pathname + location.search) history.pushState(null, '', pathname + search + hash);
   document.title = page.title;
   visits += 1;
+  // A secret that is shown has its own half minute.
+  document.querySelector('.revealed')?.remove();
   show(page.body);
   scrollTo(0, 0);
   question.abort();
@@ -184,10 +240,10 @@ document.addEventListener('click', (event) => {
 
 document.addEventListener('submit', async (event) => {
   const form = /** @type {HTMLFormElement} */ (event.target);
-  // What a form with a file answers is put around it: so the file stays chosen.
-  const hasFile = form.enctype === 'multipart/form-data';
-  if (way.node === HOME && !hasFile && !form.hasAttribute('data-stay')) return;
+  const isOfPage = form.method === 'post' && form.closest('.bar ~ main');
+  if (way.node === HOME && !isOfPage) return;
   event.preventDefault();
+  if (form.hasAttribute('aria-busy')) return;
   const given = new FormData(form, event.submitter);
   const fields = new URLSearchParams(/** @type {any} */ (given));
   // `form.action` may be a button of that name.
@@ -195,8 +251,12 @@ document.addEventListener('submit', async (event) => {
   root.removeAttribute('data-unsure');
   form.setAttribute('aria-busy', 'true');
   try {
-    if (form.method === 'post') await visit(pathname + search, { method: 'POST', body: hasFile ? given : fields });
-    else await visit(`${pathname}?${fields}`);
+    if (form.method !== 'post') return await visit(`${pathname}?${fields}`);
+    const body = form.enctype === 'multipart/form-data' ? given : fields;
+    const answer = await (form.hasAttribute('data-once') ? insist(pathname + search, fields) : ask(pathname + search, { method: 'POST', body }));
+    if (answer.redirected && way.node === HOME && !form.hasAttribute('data-stay')) return location.assign(answer.url);
+    // What is refused is put around the form: so what was typed and chosen stays.
+    await arrive(answer);
   } catch {
     root.setAttribute('data-unsure', '');
   } finally {
@@ -219,7 +279,16 @@ try {
 } catch { /* The browser keeps nothing for us. */ }
 
 localise(document);
-if (document.getElementById('nav')) follow();
+if (announced) {
+  follow();
+  // Screen readers hear of another state, and not of each time or count that comes with it.
+  const state = () => document.querySelector('.head .say use')?.getAttribute('href') ?? document.querySelector('h1')?.textContent;
+  let known = state();
+  setInterval(() => {
+    if (known !== state()) announced.textContent = (document.querySelector('.head .say') ?? document.querySelector('h1'))?.textContent ?? '';
+    known = state();
+  }, 5000);
+}
 
 document.addEventListener('click', (event) => {
   const target = /** @type {Element} */ (event.target);

@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
+use crate::availability::broken_rule;
 use crate::data::{DataError, DeploymentData, Evaluated};
 use crate::error::StartError;
 use crate::handle::Executor;
@@ -76,6 +77,14 @@ impl Executor {
                 workflow: workflow.clone(),
                 deployment: deployment.clone(),
                 known: workflows.keys().cloned().collect::<Vec<_>>().join(", "),
+            });
+        }
+        if !request.force
+            && let Some(rule) = broken_rule(self.store(), tenant, deployment, &workflows[workflow]).await?
+        {
+            return Err(StartError::Unavailable {
+                workflow: workflow.clone(),
+                rule,
             });
         }
         let declared = parameters::declared(workflow, &rows);

@@ -16,6 +16,14 @@ pub enum StartError {
         /// What there is.
         known: String,
     },
+    /// One of the workflow's `availability_rules` does not hold.
+    #[error("workflow {workflow} is not available now, by its rule {rule}; --force starts it all the same")]
+    Unavailable {
+        /// As asked for.
+        workflow: String,
+        /// As it is written.
+        rule: String,
+    },
     /// Parameters are missing, unknown or of the wrong type.
     #[error("{0}")]
     Parameters(String),

@@ -9,6 +9,7 @@
 
 mod admission;
 mod assumptions;
+mod availability;
 mod children;
 mod create;
 mod data;
@@ -36,6 +37,7 @@ mod update;
 mod workflow_record;
 
 pub use assumptions::{Assumptions, Named};
+pub use availability::broken_rule;
 pub use create::NewRequest;
 pub use data::{DataError, DeploymentData, Section};
 pub use error::{StartError, UpdateError};

@@ -11,7 +11,7 @@ use crate::data::Evaluated;
 use crate::error::StartError;
 
 /// The plugin of the built-in workflows.
-const BUILTIN: &str = "default_workflows";
+pub(crate) const BUILTIN: &str = "default_workflows";
 
 /// What is declared of a workflow's parameters, by name.
 pub(crate) fn declared(workflow: &str, rows: &DeploymentRows) -> Map<String, Value> {

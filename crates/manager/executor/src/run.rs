@@ -249,10 +249,13 @@ impl Run {
     }
 
     pub(crate) fn settings(&self) -> Settings {
+        let (set, own) = (&self.claim.settings, &self.executor.inner.options.settings);
         Settings {
             wait_after_fail: f64::from(self.claim.wait_after_fail),
             is_dry_run: self.claim.is_dry_run,
-            ..self.executor.inner.options.settings.clone()
+            max_retries: set["task_retries"].as_i64().unwrap_or(own.max_retries),
+            retry_interval: set["task_retry_interval"].as_f64().unwrap_or(own.retry_interval),
+            lifecycle_retries: set["subgraph_retries"].as_i64().unwrap_or(own.lifecycle_retries),
         }
     }
 

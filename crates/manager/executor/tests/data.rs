@@ -116,6 +116,7 @@ async fn deploy(store: &Store, tenant: &str, id: &str, visibility: Visibility, c
         instances,
         dependencies: Vec::new(),
         schedules: Vec::new(),
+        default_groups: Vec::new(),
     };
     store.deployment_create(&deployment).await.unwrap();
     let patch = InstancePatch {
@@ -226,6 +227,7 @@ async fn functions_read_their_deployment_and_others() {
         "timeout": null, "timeout_recoverable": false, "retry_number": 0, "retried_task": null, "execute_after_ms": 0,
     });
     let claim = ClaimedExecution {
+        settings: json!({}),
         id: ExecutionId(Uuid::now_v7()),
         owner_epoch: 1,
         tenant: TENANT.into(),

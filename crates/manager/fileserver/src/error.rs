@@ -105,6 +105,7 @@ impl IntoResponse for FileServerError {
             message = "this is a defect; the manager's log says more".into();
         }
         let body = json!({"message": message, "error_code": code, "server_traceback": null});
-        (status, Json(body)).into_response()
+        let again = (status == StatusCode::SERVICE_UNAVAILABLE).then_some([(http::header::RETRY_AFTER, "1")]);
+        (status, again, Json(body)).into_response()
     }
 }

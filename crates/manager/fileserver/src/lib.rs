@@ -11,13 +11,13 @@ mod place;
 mod sight;
 mod write;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use axum::Router;
-use axum::extract::DefaultBodyLimit;
+use axum::extract::{DefaultBodyLimit, State};
 use axum::routing::get;
+use axum::{Extension, Json, Router};
 use conclave_auth::Authenticator;
 use conclave_filesync::{Budget, FileSync};
 use conclave_store::Store;
@@ -56,7 +56,27 @@ pub fn router(server: FileServer) -> Router {
         .post(write::put)
         .delete(write::delete)
         .layer(DefaultBodyLimit::max(UPLOAD_BYTES_MAX));
-    Router::new().route("/resources/{*path}", methods).with_state(server)
+    Router::new()
+        .route("/resources/{*path}", methods)
+        .route("/api/v3.1/file-server-auth", get(for_proxy))
+        .with_state(server)
+}
+
+/// Tells a proxy that serves files by itself whether to let a request through.
+async fn for_proxy(
+    State(server): State<FileServer>,
+    Extension(from): Extension<SocketAddr>,
+    headers: HeaderMap,
+) -> Result<Json<serde_json::Value>, FileServerError> {
+    let said = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    let uri: http::Uri = said("x-original-uri")
+        .and_then(|uri| uri.parse().ok())
+        .unwrap_or_default();
+    match said("x-original-method") {
+        None | Some("GET" | "HEAD") => drop(server.readable(encoded(&uri), &headers, from.ip()).await?),
+        Some(_) => drop(server.writable(encoded(&uri), &headers, from.ip()).await?),
+    }
+    Ok(Json(serde_json::json!({})))
 }
 
 impl FileServer {

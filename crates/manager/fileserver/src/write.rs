@@ -50,8 +50,15 @@ pub(crate) async fn put(
             Ok((upload, files))
         });
         // The upload holds the folder until its files have been taken from it.
-        let (_upload, files) = unpacking.await?;
-        server.files.put_trees(files).await?;
+        let (upload, files) = unpacking.await?;
+        let stored = server.files.put_trees(files).await;
+        // Thousands of files take seconds to remove.
+        blocking(move || {
+            drop(upload);
+            Ok(())
+        })
+        .await?;
+        stored?;
     } else {
         let failed = || FileServerError::system("read an upload");
         let file = File::open(&upload.file).map_err(failed())?;

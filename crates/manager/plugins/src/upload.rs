@@ -17,6 +17,8 @@ const ICON: &str = "icon.png";
 /// A plugin as it was uploaded.
 #[derive(Debug)]
 pub struct UploadedPlugin {
+    /// Whether it came in a bundle, even as its only one.
+    pub is_bundled: bool,
     /// What its wagon says.
     pub package: Package,
     /// A folder with all its files: the wagon under its own name, YAML files, and an icon if there is one.
@@ -72,7 +74,13 @@ pub fn read_upload(archive: &Path, work: &Path) -> Result<Vec<UploadedPlugin>, U
     }
     let root = single_folder(&unpacked).unwrap_or(unpacked);
     if root.join(BUNDLE_LIST).is_file() {
-        return read_bundle(&root, work);
+        let plugins = read_bundle(&root, work)?.into_iter();
+        return Ok(plugins
+            .map(|plugin| UploadedPlugin {
+                is_bundled: true,
+                ..plugin
+            })
+            .collect());
     }
     let mut files = BTreeMap::new();
     for entry in std::fs::read_dir(&root).map_err(system(&root))? {
@@ -261,6 +269,7 @@ fn assemble(
     let nothing = Value::Null;
     let main = main.map_or(&nothing, |(_, content)| content);
     Ok(UploadedPlugin {
+        is_bundled: false,
         labels: labels(main, "labels")?,
         blueprint_labels: labels(main, "blueprint_labels")?,
         resource_tags: main.get("resource_tags").filter(|tags| !tags.is_null()).cloned(),

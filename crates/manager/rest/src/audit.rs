@@ -91,6 +91,8 @@ impl Pending {
 
 fn operation(method: &Method, path: &str) -> &'static str {
     match *method {
+        // Members come and go; the tenant or group stays.
+        _ if ["/tenants/users", "/tenants/user-groups", "/user-groups/users"].contains(&path) => "update",
         Method::DELETE => "delete",
         Method::PUT if path.ends_with('}') => "create",
         Method::PUT | Method::POST if !path.contains('{') => "create",

@@ -1,7 +1,7 @@
 //! Errors as clients know them (docs/reference/rest-api.md#errors): the one place that maps them.
 
 use axum::Json;
-use axum::http::{StatusCode, Uri, header};
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use conclave_auth::AuthError;
 use conclave_blueprint::{Class, Fault};
@@ -235,6 +235,7 @@ impl From<StartError> for ApiError {
         let bad = |code| Self::new(StatusCode::BAD_REQUEST, code, message.clone());
         match error {
             StartError::UnknownWorkflow { .. } => bad("nonexistent_workflow_error"),
+            StartError::Unavailable { .. } => bad("unavailable_workflow_error"),
             StartError::Parameters(_) => bad("illegal_execution_parameters_error"),
             StartError::Running(_) => bad("existing_running_execution_error"),
             StartError::Illegal(_) => bad("illegal_action_error"),
@@ -323,13 +324,4 @@ impl From<Fault> for ApiError {
         };
         Self::new(StatusCode::BAD_REQUEST, code, fault.message)
     }
-}
-
-pub(crate) async fn unknown_path(uri: Uri) -> ApiError {
-    ApiError::not_found(format!("there is no {} here", uri.path()))
-}
-
-pub(crate) async fn wrong_method(uri: Uri) -> ApiError {
-    let message = format!("{} does not take this method", uri.path());
-    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed_error", message)
 }

@@ -163,6 +163,18 @@ impl Caller {
         }
     }
 
+    /// The same by another permission than the route's, if the caller holds it.
+    pub(crate) fn scope_by(&self, permission: &'static str) -> Option<TenantScope> {
+        self.may(permission).ok()?;
+        Some(
+            Self {
+                permission: Some(permission),
+                ..self.clone()
+            }
+            .scope(),
+        )
+    }
+
     /// Something of the request's tenant that the caller is about to change. Every route that changes what is there begins with this.
     pub(crate) async fn own(&self, state: &RestState, resource: Resource, id: &str) -> Result<Own, ApiError> {
         Ok(state.store.own(&self.reader()?, resource, id).await?)

@@ -135,7 +135,7 @@ impl Labels {
         self.shown(creator, now).collect()
     }
 
-    fn shown(&self, creator: &str, now: jiff::Timestamp) -> impl Iterator<Item = Value> {
+    pub(crate) fn shown(&self, creator: &str, now: jiff::Timestamp) -> impl Iterator<Item = Value> {
         let at = now.strftime("%Y-%m-%dT%H:%M:%S.%3fZ").to_string();
         let pairs = self.0.iter();
         pairs.map(move |(key, value)| json!({"key": key, "value": value, "created_at": at, "created_by": creator}))

@@ -20,12 +20,15 @@ mod maintenance;
 mod narrow;
 mod older;
 mod openapi;
+mod parameters;
 mod resolver;
 mod routes;
 mod rules;
 mod state;
 mod table;
+mod unserved;
 mod visibility;
+mod zipped;
 
 pub use admission::Admission;
 pub use for_agents::for_agents;
@@ -57,8 +60,8 @@ pub fn router(state: RestState) -> Router {
             routes::api().into_router().layer(from_fn_with_state(1, older::reshape)),
         )
         .merge(routes::unversioned().into_router())
-        .fallback(error::unknown_path)
-        .method_not_allowed_fallback(error::wrong_method)
+        .fallback(unserved::unknown_path)
+        .method_not_allowed_fallback(unserved::wrong_method)
         .layer(map_response(exact::write_out))
         .layer(from_fn(again::read_again))
         .with_state(state)

@@ -118,6 +118,7 @@ impl Asked {
                 }
             },
             "_offset" => self.query.offset = number()?,
+            "_count" => self.query.is_counted = !value.eq_ignore_ascii_case("false"),
             "_get_all_results" => *all = value.eq_ignore_ascii_case("true"),
             "_include" => self.include = Some(value.split(',').map(str::to_owned).collect()),
             "_sort" => {
@@ -224,7 +225,7 @@ impl Asked {
         Ok(self.enveloped(items.collect::<Result<_, _>>()?, page.total, None))
     }
 
-    fn enveloped(&self, items: Vec<Value>, total: i64, filtered: Option<i64>) -> Json<Value> {
+    pub(crate) fn enveloped(&self, items: Vec<Value>, total: i64, filtered: Option<i64>) -> Json<Value> {
         let Json(mut answer) = envelope(items, total, self.size, self.query.offset);
         answer["metadata"]["filtered"] = filtered.into();
         Json(answer)
@@ -280,6 +281,30 @@ pub(crate) fn envelope(items: Vec<Value>, total: i64, size: i64, offset: i64) ->
     // The macro would copy them.
     answer["items"] = items.into();
     Json(answer)
+}
+
+/// A page of what is not in the record. `_search` looks at the field `name`.
+pub(crate) fn paged(mut items: Vec<Value>, name: &str, query: Option<&str>) -> Result<Json<Value>, ApiError> {
+    let asked = crate::body::Body::from(
+        pairs(query)
+            .into_iter()
+            .map(|(name, value)| (name, value.into()))
+            .collect::<Map<_, _>>(),
+    );
+    asked.only(&["_size", "_offset", "_search", "_include"])?;
+    let size = asked.number("_size")?.map_or(DEFAULT_SIZE, i64::from);
+    let (offset, part) = (
+        asked.number("_offset")?.unwrap_or(0),
+        asked.text("_search")?.unwrap_or_default(),
+    );
+    items.retain(|item| item[name].as_str().is_some_and(|name| name.contains(part)));
+    let total = items.len() as i64;
+    let page = items
+        .into_iter()
+        .skip(offset as usize)
+        .take(size as usize)
+        .map(|item| shape(query, item));
+    Ok(envelope(page.collect::<Result<_, _>>()?, total, size, offset.into()))
 }
 
 /// A whole list that is not paged.

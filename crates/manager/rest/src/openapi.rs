@@ -86,6 +86,12 @@ fn operation(route: &Route) -> Value {
             |(name, kind, about)| json!({"name": name, "in": "query", "description": about, "schema": {"type": kind}});
         parameters.extend(OF_LISTS.map(parameter));
     }
+    let of_change = crate::parameters::of(&route.method, route.path).unwrap_or_default();
+    parameters.extend(
+        of_change
+            .iter()
+            .map(|name| json!({"name": name, "in": "query", "schema": {"type": "string"}})),
+    );
     let tag = route.path.split('/').nth(1).unwrap_or_default();
     let mut operation = json!({
         "operationId": format!("{} {}", route.method, route.path),

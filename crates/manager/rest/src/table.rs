@@ -126,6 +126,7 @@ async fn serve(
     }
     let (mut parts, body) = request.into_parts();
     let caller = Caller::admit(&parts, &state, access).await?;
+    crate::parameters::check(&parts.method, path, parts.uri.query())?;
     let turn = state
         .admission
         .enter(caller.principal.user.id, &parts.method, path)

@@ -214,6 +214,34 @@ async fn group_row(transaction: &Transaction<'_>, reader: &Reader, id: &str) -> 
     Ok(row.ok_or_else(|| StoreError::unknown("DeploymentGroup", id))?.get(0))
 }
 
+/// Takes a new deployment into a group that its blueprint names.
+pub(crate) async fn join(
+    transaction: &Transaction<'_>,
+    id: &str,
+    new: &NewDeployment,
+    deployment: i64,
+) -> Result<(), StoreError> {
+    claim(
+        transaction,
+        Resource::DEPLOYMENT_GROUPS,
+        &new.tenant,
+        id,
+        Visibility::TENANT,
+    )
+    .await?;
+    let sql = "WITH made AS (INSERT INTO deployment_groups (tenant_name, id, created_by, visibility, default_inputs)
+            VALUES ($1, $2, $3, 'tenant', '{}') ON CONFLICT DO NOTHING)
+        SELECT username FROM users WHERE id = $3";
+    let user = transaction.query_one(sql, &[&new.tenant, &id, &new.creator]).await;
+    let reader = Reader {
+        tenant: new.tenant.clone(),
+        user: user.map_err(StoreError::writing)?.get(0),
+    };
+    let group = group_row(transaction, &reader, id).await?;
+    insert_members(transaction, group, &[deployment]).await?;
+    label_members(transaction, &new.tenant, group).await
+}
+
 async fn add(
     transaction: &Transaction<'_>,
     reader: &Reader,

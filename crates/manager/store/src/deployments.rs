@@ -7,6 +7,7 @@ use crate::access::{claim, fit, seen_row};
 use crate::children::refuse_ring;
 use crate::connection::{BATCH, Transaction};
 use crate::dependencies::{NewDependency, insert_dependencies, refuse_while_used};
+use crate::deployment_groups::join;
 use crate::events::insert_system_execution;
 use crate::schedules::{ScheduleTerms, insert_schedule};
 use crate::sites::place;
@@ -59,6 +60,8 @@ pub struct NewDeployment {
     pub dependencies: Vec<NewDependency>,
     /// Those that its blueprint declares, with their ids.
     pub schedules: Vec<(String, ScheduleTerms)>,
+    /// The groups of deployments that it joins; those that are not there are made.
+    pub default_groups: Vec<String>,
 }
 
 /// A node of a new deployment.
@@ -289,6 +292,9 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
     .await?;
     for (id, terms) in &new.schedules {
         insert_schedule(transaction, deployment_row, new.creator, id, terms).await?;
+    }
+    for group in &new.default_groups {
+        join(transaction, group, new, deployment_row).await?;
     }
     let workflow = "create_deployment_environment";
     insert_system_execution(

@@ -46,6 +46,8 @@ pub struct ClaimedExecution {
     pub wait_after_fail: i32,
     /// Who started it.
     pub creator: String,
+    /// What was set for all workflows at the claim, by name.
+    pub settings: Value,
 }
 
 /// A workflow as a deployment's plan declares it.
@@ -90,7 +92,8 @@ const FORMER: &str = "(SELECT f.id FROM deployment_updates x JOIN blueprints f O
 /// Whether somebody is to run the execution `e`.
 const ACTIVE: &str = "e.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')";
 
-const CLAIMED: &str = "e.tenant_name, d.id, b.id, e.workflow_id, e.parameters, e.status, e.resume, e.is_dry_run, e.wait_after_fail, u.username";
+const CLAIMED: &str = "e.tenant_name, d.id, b.id, e.workflow_id, e.parameters, e.status, e.resume, e.is_dry_run, e.wait_after_fail, u.username,
+    (SELECT coalesce(jsonb_object_agg(name, value), '{}') FROM settings WHERE scope = 'workflow')";
 
 /// What has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,8 +120,9 @@ fn claimed(id: ExecutionId, row: &tokio_postgres::Row) -> Result<ClaimedExecutio
         is_dry_run: row.get(8),
         wait_after_fail: row.get(9),
         creator: row.get(10),
-        former_blueprint: row.get(11),
-        deployment_number: row.get(12),
+        settings: row.get(11),
+        former_blueprint: row.get(12),
+        deployment_number: row.get(13),
     })
 }
 

@@ -48,6 +48,8 @@ pub struct ListQuery {
     pub search_name: Option<String>,
     /// What else must hold.
     pub rules: Vec<Rule>,
+    /// Without it, the total of a full page is one more than its end.
+    pub is_counted: bool,
 }
 
 impl ListQuery {
@@ -64,6 +66,7 @@ impl ListQuery {
             search: None,
             search_name: None,
             rules: Vec::new(),
+            is_counted: true,
         }
     }
 
@@ -182,7 +185,7 @@ pub(crate) fn conditions(resource: Resource, query: &ListQuery) -> Result<Condit
     let mut conditions = Conditions::default();
     conditions.scope(resource, &query.scope);
     for (field, values) in &query.equal {
-        conditions.equal(resource, resource.column(field)?, values);
+        conditions.equal(resource, resource.attribute(field)?, values);
     }
     for (field, pattern) in &query.like {
         let column = resource.column(field)?;
@@ -219,7 +222,7 @@ pub(crate) fn conditions(resource: Resource, query: &ListQuery) -> Result<Condit
 
 /// The ORDER BY clause of a list, or of the list turned round.
 fn order(resource: Resource, sort: &[(String, bool)], is_turned: bool) -> Result<String, StoreError> {
-    let wanted = sort.iter().map(|(field, down)| Ok((resource.column(field)?, *down)));
+    let wanted = sort.iter().map(|(field, down)| Ok((resource.attribute(field)?, *down)));
     let mut keys = wanted.collect::<Result<Vec<_>, StoreError>>()?;
     // Ties are broken in the direction of the first key, so that a list turned round is the same list.
     let downwards = sort.first().is_some_and(|(_, down)| *down);
@@ -288,6 +291,8 @@ impl Store {
         let is_last = query.size.is_none_or(|size| found < size) && (found > 0 || query.offset == 0);
         let total = if is_last {
             query.offset + found
+        } else if !query.is_counted {
+            query.offset + found + i64::from(found > 0)
         } else {
             self.totals.of(&client, resource, query, found).await?
         };

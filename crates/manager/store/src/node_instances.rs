@@ -20,6 +20,22 @@ pub struct InstancePatch {
 }
 
 impl Store {
+    /// How many instances of a deployment have started (`all`, `partial` or `none`), and the types of its nodes with their ancestors.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`].
+    pub async fn deployment_outline(&self, tenant: &str, id: &str) -> Result<(String, Vec<String>), StoreError> {
+        let sql = "SELECT (SELECT CASE WHEN bool_and(state = 'started') THEN 'all' WHEN bool_or(state = 'started') THEN 'partial' ELSE 'none' END
+                FROM node_instances WHERE deployment_row_id = d.row_id),
+            ARRAY(SELECT DISTINCT jsonb_array_elements_text(to_jsonb(type_hierarchy)) FROM nodes WHERE deployment_row_id = d.row_id)
+            FROM deployments d WHERE tenant_name = $1 AND id = $2";
+        let row = self.client().await?.query_opt(sql, &[&tenant, &id]).await;
+        let row = row
+            .map_err(StoreError::reading)?
+            .ok_or_else(|| StoreError::unknown("Deployment", id))?;
+        Ok((row.get(0), row.get(1)))
+    }
+
     /// Changes an instance and returns its new version. A stored version *greater* than the one given is a conflict
     /// (docs/reference/rest-api.md#node-instances).
     ///

@@ -7,20 +7,24 @@ use futures::{Stream, TryStreamExt};
 use crate::{Store, StoreError};
 
 /// What belongs to this cluster, not to what its users have made: no copy has it, and none replaces it. Events count themselves.
-const OF_THE_CLUSTER: [&str; 15] = [
+const OF_THE_CLUSTER: [&str; 19] = [
     "audit_log",
     "change_feed",
     "changes",
     "event_counts",
     "identity_providers",
     "installation",
+    "log_bundle_parts",
+    "log_bundles",
     "login_attempts",
     "maintenance",
+    "permission_changes",
     "plugin_states",
     "provider_context",
     "refinery_schema_history",
     "remote_tasks",
     "restoration",
+    "settings",
     "snapshots",
     "switches",
 ];

@@ -46,8 +46,8 @@ impl Store {
         let row = client.query_opt(&sql, &[&id]).await.map_err(StoreError::reading)?;
         Ok(row.map(|row| TokenRow {
             user: user(&row),
-            secret_hash: row.get(7),
-            expired: row.get(8),
+            secret_hash: row.get(8),
+            expired: row.get(9),
         }))
     }
 
@@ -123,6 +123,6 @@ impl Store {
         );
         let row = client.query_opt(&sql, &[&hash]).await;
         let row = row.map_err(StoreError::reading)?;
-        Ok(row.map(|row| (user(&row), ExecutionId(row.get(7)), row.get(8))))
+        Ok(row.map(|row| (user(&row), ExecutionId(row.get(8)), row.get(9))))
     }
 }

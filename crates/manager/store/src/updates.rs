@@ -1,6 +1,7 @@
 //! Updates of deployments: from the wish to the end, or to what was before.
 
 use serde_json::Value;
+use tokio_postgres::types::Json;
 use uuid::Uuid;
 
 use crate::connection::Transaction;
@@ -32,12 +33,23 @@ pub struct NewUpdate {
     pub new_inputs: Value,
     /// Whether functions are evaluated when they are asked for only.
     pub runtime_only_evaluation: bool,
-    /// As the API shows them.
-    pub labels_to_create: Value,
+    /// What it does beside the plan.
+    pub side_effects: SideEffects,
     /// The update of plugins that it is a part of.
     pub plugins_update: Option<Uuid>,
     /// What it does.
     pub foreseen: Foreseen,
+}
+
+/// What an update does to what a blueprint gives a deployment to begin with. As the API shows it.
+#[derive(Debug, Clone, Default)]
+pub struct SideEffects {
+    /// They come when it begins.
+    pub labels: Vec<Value>,
+    /// They come when it has succeeded.
+    pub schedules: Vec<Value>,
+    /// Ids of the schedules that go then.
+    pub former_schedules: Vec<String>,
 }
 
 /// What an update does, for people.
@@ -124,8 +136,8 @@ impl Store {
         let state = execution.map_or("preview", |_| "updating");
         let sql = "INSERT INTO deployment_updates (id, deployment_row_id, execution_id, state, created_by, old_blueprint_id,
                 new_blueprint_id, old_inputs, new_inputs, runtime_only_evaluation, labels_to_create, plan, steps, node_instances,
-                dependents)
-            VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15)";
+                dependents, schedules_to_create, schedules_to_delete)
+            VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)";
         let dependents = dependents(&transaction, deployment).await?;
         transaction
             .execute(
@@ -141,11 +153,13 @@ impl Store {
                     &new.old_inputs,
                     &new.new_inputs,
                     &new.runtime_only_evaluation,
-                    &new.labels_to_create,
+                    &Json(&new.side_effects.labels),
                     &new.foreseen.plan,
                     &new.foreseen.steps,
                     &new.foreseen.node_instances,
                     &dependents,
+                    &Json(&new.side_effects.schedules),
+                    &Json(&new.side_effects.former_schedules),
                 ],
             )
             .await
@@ -283,6 +297,7 @@ impl Store {
             let (deployment, before, after): (i64, Value, Value) = (row.get(0), row.get(1), row.get(2));
             if is_finished {
                 finish(&transaction, deployment, &after).await?;
+                reschedule(&transaction, claim).await?;
             } else {
                 restore(&transaction, deployment, &before).await?;
             }
@@ -346,6 +361,19 @@ async fn finish(transaction: &Transaction<'_>, deployment: i64, after: &Value) -
     settle_numbers(transaction, deployment, true).await?;
     let updated = "UPDATE deployments SET updated_at = now() WHERE row_id = $1";
     execute(transaction, updated, &[&deployment]).await.map(drop)
+}
+
+async fn reschedule(transaction: &Transaction<'_>, claim: &ClaimedExecution) -> Result<(), StoreError> {
+    let former = "DELETE FROM execution_schedules s USING deployment_updates u
+        WHERE u.execution_id = $1 AND s.deployment_row_id = u.deployment_row_id AND u.schedules_to_delete ? s.id";
+    let new = "INSERT INTO execution_schedules (deployment_row_id, id, created_by, workflow_id, parameters, execution_arguments, since, until,
+            rule, slip, stop_on_fail, enabled, next_occurrence)
+        SELECT u.deployment_row_id, s.id, u.created_by, one ->> 'workflow', one -> 'parameters', s.execution_arguments, s.since, s.until,
+            s.rule, s.slip, s.stop_on_fail, s.enabled, s.next_occurrence
+        FROM deployment_updates u, jsonb_array_elements(u.schedules_to_create) one, jsonb_populate_record(NULL::execution_schedules, one) s
+        WHERE u.execution_id = $1 ON CONFLICT DO NOTHING";
+    execute(transaction, former, &[&claim.id.0]).await?;
+    execute(transaction, new, &[&claim.id.0]).await.map(drop)
 }
 
 async fn restore(transaction: &Transaction<'_>, deployment: i64, before: &Value) -> Result<(), StoreError> {

@@ -22,6 +22,8 @@ pub struct UserRow {
     pub doubted_from: Vec<IpAddr>,
     /// Roles by tenant, its own and those of its groups.
     pub tenants: BTreeMap<String, Vec<String>>,
+    /// Whether a permission is held, by its name and then by role, where administrators have changed that.
+    pub permission_changes: serde_json::Value,
 }
 
 /// What is changed of a user.
@@ -39,7 +41,9 @@ pub(crate) const USER: &str = "u.id, u.username, u.password_hash,
     u.role || ARRAY(SELECT g.role FROM user_group_members m JOIN user_groups g ON g.id = m.group_id WHERE m.user_id = u.id),
     u.active, ARRAY(SELECT a.source FROM login_attempts a WHERE a.user_id = u.id AND a.forgotten_at > now()),
     (SELECT coalesce(jsonb_object_agg(t.tenant_name, t.roles), '{}') FROM (
-        SELECT r.tenant_name, jsonb_agg(DISTINCT r.role) AS roles FROM tenant_roles r WHERE r.user_id = u.id GROUP BY r.tenant_name) t)";
+        SELECT r.tenant_name, jsonb_agg(DISTINCT r.role) AS roles FROM tenant_roles r WHERE r.user_id = u.id GROUP BY r.tenant_name) t),
+    (SELECT coalesce(jsonb_object_agg(c.permission, c.roles), '{}') FROM (
+        SELECT permission, jsonb_object_agg(role, is_held) AS roles FROM permission_changes GROUP BY permission) c)";
 
 pub(crate) fn user(row: &tokio_postgres::Row) -> UserRow {
     let tenants: serde_json::Value = row.get(6);
@@ -50,6 +54,7 @@ pub(crate) fn user(row: &tokio_postgres::Row) -> UserRow {
         roles: row.get(3),
         active: row.get(4),
         doubted_from: row.get(5),
+        permission_changes: row.get(7),
         tenants: serde_json::from_value(tenants).unwrap_or_default(),
     }
 }

@@ -107,6 +107,7 @@ async fn deployed(store: &Store) {
         instances: vec![instance("a"), instance("b")],
         dependencies: Vec::new(),
         schedules: Vec::new(),
+        default_groups: Vec::new(),
     };
     store.deployment_create(&deployment).await.unwrap();
 }
@@ -404,7 +405,10 @@ async fn an_update_is_finished_or_taken_back() {
             old_inputs: json!({}),
             new_inputs: json!({"i": 1}),
             runtime_only_evaluation: false,
-            labels_to_create: json!([{"key": "k", "value": "v"}]),
+            side_effects: conclave_store::SideEffects {
+                labels: vec![json!({"key": "k", "value": "v"})],
+                ..Default::default()
+            },
             plugins_update: None,
             foreseen: start.foreseen.clone(),
         };

@@ -60,6 +60,7 @@ async fn deployment(store: &Store) {
         instances: Vec::new(),
         dependencies: Vec::new(),
         schedules: Vec::new(),
+        default_groups: Vec::new(),
     };
     store.deployment_create(&new).await.unwrap();
 }

@@ -110,6 +110,7 @@ fn deployment(tenant: &str, id: &str, visibility: Visibility, creator: i32) -> N
         instances: vec![instance],
         dependencies: Vec::new(),
         schedules: Vec::new(),
+        default_groups: Vec::new(),
     }
 }
 

@@ -11,6 +11,7 @@ mod disk;
 mod folder;
 mod links;
 mod listeners;
+mod log_bundles;
 mod loopback;
 mod messages;
 mod operations;
@@ -469,6 +470,15 @@ async fn start_node(
         clear_leftovers(
             store.clone(),
             config.data_dir.join("operations/deployments"),
+            services.shutdown(),
+        ),
+    );
+    services.spawn(
+        "log bundles",
+        log_bundles::contribute(
+            store.clone(),
+            config.node.name.clone(),
+            config.data_dir.clone(),
             services.shutdown(),
         ),
     );

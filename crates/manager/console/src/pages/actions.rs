@@ -7,10 +7,12 @@ use http::Method;
 use maud::{Markup, html};
 use serde_json::{Value, json};
 
+use super::commands::{Request, commands};
 use crate::api::{Refused, encode};
 use crate::live::refusal;
 use crate::sent::Sent;
 use crate::visitor::Visitor;
+use crate::words::sentence;
 
 /// Leads to a page, or says why it was not done.
 pub(super) async fn then(
@@ -24,20 +26,29 @@ pub(super) async fn then(
     }
 }
 
-/// A button that says what is lost before it does it. What it sends goes to the page that it is on.
-pub(super) fn sure(words: &str, action: &str, of: &str, lost: &str) -> Markup {
-    let id = format!("sure-{}-{}", encode(action), encode(of));
+/// A button that says what is lost, and asks for its name. What it sends goes to the page that it is on.
+pub(super) fn sure(visitor: &Visitor, words: &str, of: &str, name: &str, lost: &str, request: Request) -> Markup {
+    let id = format!("sure-{}-{}", encode(words), encode(of));
     html! {
         button.danger type="button" popovertarget=(id) { (words) }
         form.sure id=(id) popover method="post" {
-            p { (lost) }
+            h2 { (words) " " (name) "?" }
+            p { (sentence(lost)) }
             input type="hidden" name="of" value=(of);
+            label.field { "Type its name" input required autofocus autocomplete="off" pattern=(name.escape_unicode()); }
             div.row {
-                button.main.danger name="action" value=(action) { (words) }
+                button.main.danger name="action" value=(words) { (words) }
                 button type="button" popovertarget=(id) popovertargetaction="hide" { "Keep it" }
             }
+            (commands(visitor, &[request]))
         }
     }
+}
+
+/// The button for [`delete`].
+pub(super) fn deletion(visitor: &Visitor, kind: &str, lost: &str) -> Markup {
+    let request = (Method::DELETE, format!("/{kind}/{}", encode(&visitor.id)), Value::Null);
+    sure(visitor, "Delete", "", &visitor.id, lost, request)
 }
 
 /// Cancels or resumes an execution.
@@ -57,16 +68,16 @@ pub(super) async fn delete(visitor: Arc<Visitor>, kind: &str) -> Response {
 
 /// Lets another node lead.
 pub(super) async fn make_active(visitor: Arc<Visitor>, sent: Sent) -> Response {
-    let wanted = json!({"config": {"master": sent.get("node")}});
+    let wanted = json!({"master": sent.get("node")});
     let done = visitor.api.send(Method::PATCH, "/cluster", &wanted).await;
     then(&visitor, done, |_| visitor.at("/cluster")).await
 }
 
-/// The archive of a snapshot.
-pub(super) async fn download(visitor: Arc<Visitor>) -> Response {
+/// The archive of a snapshot or a log bundle.
+pub(super) async fn download(visitor: Arc<Visitor>, kind: &str) -> Response {
     match visitor
         .api
-        .download(&format!("/snapshots/{}/archive", encode(&visitor.id)))
+        .download(&format!("/{kind}/{}/archive", encode(&visitor.id)))
         .await
     {
         Ok(answer) => answer,

@@ -8,7 +8,7 @@ use conclave_runtime::clock;
 use maud::{Markup, html};
 use serde_json::Value;
 
-use super::actions::sure;
+use super::actions::deletion;
 use super::overview::name;
 use super::topology::picture;
 use crate::api::{Refused, encode, items, text};
@@ -50,7 +50,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
             }
             div.row {
                 @if rights.may("deployment_create") { a.button.main href={(visitor.of("blueprints", id)) "/deploy"} { "Create a deployment" } }
-                @if rights.may("blueprint_delete") { (sure("Delete", "delete", "", &format!("{id} and its files are gone then."))) }
+                @if rights.may("blueprint_delete") { (deletion(&visitor, "blueprints", "It is gone then, with its files.")) }
             }
         }
         div.split {

@@ -66,8 +66,8 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
             ul.nodes {
                 @for node in nodes { (card(&status, node, history.as_ref().ok().filter(|_| may_lead), now)) }
             }
-            (charts)
             @if let Ok(history) = &history { (switches::history(history)) }
+            (charts)
         }
     };
     Ok(Page::new("Cluster", Tab::Cluster, main))

@@ -7,14 +7,14 @@ use jiff::Timestamp;
 use maud::{Markup, html};
 use serde_json::Value;
 
-use super::actions::sure;
-use super::overview::{first_line, name};
+use super::actions::deletion;
+use super::overview::name;
 use super::{executions, instances, log, run};
 use crate::api::{Refused, encode, items, text};
 use crate::frame::{Page, Tab};
 use crate::marks::{Mark, of_deployment};
 use crate::visitor::Visitor;
-use crate::words::{ago, sentence, time};
+use crate::words::{ago, gist, sentence, time};
 
 const VIEWS: [(&str, &str); 4] = [
     ("", "Topology"),
@@ -46,8 +46,13 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
             div { h1 { (name(&deployment)) } (said(&visitor, &deployment, &latest, clock::now())) }
             div.row {
                 @if rights.may("execution_start") { (workflows(&here, &deployment)) }
-                @if rights.may("deployment_delete") && text(&deployment, "installation_status") != "active" {
-                    (sure("Delete", "delete", "", "It is gone then, with its executions and their log."))
+                @if rights.may("deployment_update_create") {
+                    a.button href={(visitor.at("/deployment-updates")) "?new=Update&deployment_id=" (encode(&visitor.id))} { "Update" }
+                }
+                @if rights.may("deployment_delete") && text(&deployment, "installation_status") == "active" {
+                    button disabled { "Delete (uninstall first)" }
+                } @else if rights.may("deployment_delete") {
+                    (deletion(&visitor, "deployments", "It is gone then, with its executions and their log."))
                 }
             }
         }
@@ -72,7 +77,7 @@ fn said(visitor: &Visitor, deployment: &Value, latest: &Value, now: Timestamp) -
             (mark.silent())
             span {
                 @match mark {
-                    Mark::Ill => { a href=(address) { (workflow) } " failed " (ended) ": " (first_line(text(latest, "error"))) },
+                    Mark::Ill => { a href=(address) { (workflow) } " failed " (ended) ": " (gist(text(latest, "error"))) },
                     Mark::Come => { a href=(address) { (workflow) } " is at work." },
                     _ => { (sentence(words)) "." },
                 }
@@ -91,7 +96,7 @@ fn workflows(here: &str, deployment: &Value) -> Markup {
     let next = if is_installed { "" } else { "install" };
     html! {
         @if names.contains(&next) {
-            form method="post" action={(here) "/run"} { button.main name="workflow" value=(next) { "Install" } }
+            form method="post" action={(here) "/run"} data-once { button.main name="workflow" value=(next) { "Install" } }
         }
         details.drop name="menu" {
             summary.button { "Run workflow" }

@@ -7,20 +7,19 @@ use jiff::Timestamp;
 use maud::{Markup, html};
 use serde_json::Value;
 
+use super::commands::commands;
 use super::executions::{meter, named, progress};
 use super::log;
-use super::overview::first_line;
 use crate::api::{Refused, encode, items, text, total};
 use crate::frame::{Page, Tab};
 use crate::marks::{Mark, of_execution, of_operation};
 use crate::visitor::Visitor;
-use crate::words::{ago, clock as time_of_day, grouped, lasting, time};
+use crate::words::{ago, clock as time_of_day, gist, grouped, lasting, time};
 
 /// Attempts that are drawn; those that are not well come first.
 const SHOWN: usize = 200;
-const ATTEMPTS: &str = "10000";
 /// Of the width; the rest is for words.
-const WIDTH: f64 = 78.0;
+const WIDTH: f64 = 62.0;
 
 /// What can be done about an execution: the action, its name, and the permission.
 fn actions(execution: &Value) -> &'static [(&'static str, &'static str)] {
@@ -36,15 +35,6 @@ fn actions(execution: &Value) -> &'static [(&'static str, &'static str)] {
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
     let path = format!("/executions/{}", encode(&visitor.id));
-    let of = [
-        ("execution_id", visitor.id.as_str()),
-        ("type", "RemoteWorkflowTask"),
-        ("_size", ATTEMPTS),
-        (
-            "_include",
-            "id,name,state,parameters,attempt,started_at,ended_at,execute_after,error",
-        ),
-    ];
     let mut own_lines = vec![
         ("execution_id", visitor.id.as_str()),
         ("node_instance_id", visitor.asked("instance")),
@@ -52,11 +42,11 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
     own_lines.retain(|(_, value)| !value.is_empty());
     let (execution, attempts, rights, log) = tokio::join!(
         visitor.api.get(&path, &[]),
-        visitor.api.get("/operations", &of),
+        attempts(&visitor),
         visitor.rights(),
         log::section(&visitor, &own_lines),
     );
-    let (execution, attempts, rights, log) = (execution?, attempts?, rights?, log?);
+    let (execution, (attempts, made), rights, log) = (execution?, attempts?, rights?, log?);
     let now = clock::now();
     let (workflow, deployment) = (text(&execution, "workflow_id"), text(&execution, "deployment_id"));
     let [all, finished] = progress(&execution);
@@ -64,6 +54,13 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
         .or_else(|| time(&execution["created_at"]))
         .unwrap_or(now);
     let ended = time(&execution["ended_at"]).unwrap_or(now);
+    let offered = if rights.may("execution_cancel") {
+        actions(&execution)
+    } else {
+        &[]
+    };
+    let request =
+        |(action, _): &(&str, &str)| (http::Method::POST, path.clone(), serde_json::json!({"action": action}));
     let main = html! {
         p.crumb { a.plain href=(visitor.at("/executions")) { "Executions" } }
         div.head {
@@ -71,27 +68,28 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
                 h1 { (workflow) " " @if !deployment.is_empty() { a.plain.dim href=(visitor.of("deployments", deployment)) { (named(&execution)) } } }
                 (said(&execution, now))
             }
-            @if rights.may("execution_cancel") {
+            @if !offered.is_empty() {
                 form.row method="post" {
-                    @for (action, words) in actions(&execution) {
+                    @for (action, words) in offered {
                         button.main[*action == "resume"] name="action" value=(action) { (words) }
                     }
                 }
             }
         }
-        div.stack {
+        div.split.halves {
             section aria-labelledby="operations" {
                 div.title {
                     h2 #operations { (grouped(finished)) " of " (grouped(all)) " operations" }
                     span.dim { (lasting(begun, ended)) ", begun " (time_of_day(begun)) " by " (text(&execution, "created_by")) }
                 }
                 @if execution["ended_at"].is_null() { (meter(all, finished)) }
-                (timeline(items(&attempts), begun, ended))
-                @if total(&attempts) > SHOWN { p.dim { "The " (SHOWN) " that matter most of " (grouped(total(&attempts))) " attempts." } }
+                (timeline(&attempts, begun, ended))
+                @if made > SHOWN { p.dim { "The " (SHOWN) " that matter most of " (grouped(made)) " attempts." } }
             }
             div {
                 @if let Some((_, instance)) = own_lines.get(1) { p.dim { "Of " (instance) " alone. " a href="?#log" { "All lines" } } }
                 (log)
+                (commands(&visitor, &offered.iter().map(request).collect::<Vec<_>>()))
             }
         }
     };
@@ -100,6 +98,30 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
         Tab::Executions,
         main,
     ))
+}
+
+/// With their number. Of many: the first, the last, among which are the retries, and those that run or have failed.
+async fn attempts(visitor: &Visitor) -> Result<(Vec<Value>, usize), Refused> {
+    let size = SHOWN.to_string();
+    let query = |last| {
+        [
+            ("execution_id", visitor.id.as_str()),
+            ("type", "RemoteWorkflowTask"),
+            ("_size", &size),
+            last,
+        ]
+    };
+    let first = visitor.api.get("/operations", &query(("_offset", "0"))).await?;
+    let (mut attempts, rest) = (items(&first).to_vec(), total(&first).saturating_sub(SHOWN).to_string());
+    if total(&first) > SHOWN {
+        for more in [("state", "failed"), ("state", "started"), ("_offset", &rest)] {
+            attempts.extend_from_slice(items(&visitor.api.get("/operations", &query(more)).await?));
+        }
+        let mut seen = std::collections::HashSet::new();
+        attempts.retain(|attempt| seen.insert(text(attempt, "id").to_owned()));
+        attempts.sort_by_key(|attempt| attempt["attempt"].as_u64());
+    }
+    Ok((attempts, total(&first)))
 }
 
 fn said(execution: &Value, now: Timestamp) -> Markup {
@@ -111,7 +133,7 @@ fn said(execution: &Value, now: Timestamp) -> Markup {
             (mark.silent())
             span {
                 (words)
-                @if mark == Mark::Ill || !error.is_empty() { ": " (first_line(error)) }
+                @if mark == Mark::Ill || !error.is_empty() { ": " (gist(error)) }
                 @else if let Some(thing) = awaited.first() {
                     ": waits for " (text(thing, "what"))
                     @if let Some(until) = time(&thing["until"]) { ", at " (time_of_day(until)) }
@@ -120,7 +142,7 @@ fn said(execution: &Value, now: Timestamp) -> Markup {
                 @else if let Some(ended) = time(&execution["ended_at"]) { " " (ago(ended, now)) }
             }
         }
-        @if error.lines().nth(1).is_some() { details.fold { summary { "Whole error" } pre { (error) } } }
+        @if error != gist(error) { details.fold { summary { "Whole error" } pre { (error) } } }
     }
 }
 

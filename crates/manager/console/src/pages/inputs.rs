@@ -146,7 +146,7 @@ impl<'d> Form<'d> {
         match refused {
             None => (StatusCode::BAD_REQUEST, None),
             Some(refused) if self.blame(&refused.message) => (refused.status, None),
-            Some(refused) => (refused.status, Some(refused.message)),
+            Some(refused) => (refused.status, Some(refused.to_string())),
         }
     }
 

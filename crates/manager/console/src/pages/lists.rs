@@ -49,6 +49,9 @@ impl List {
 
     /// The field that narrows the list. It keeps what else the address says.
     pub(super) fn search(&self, visitor: &Visitor, hint: &str) -> Markup {
+        if self.total() == 0 && visitor.asked("search").is_empty() {
+            return html! {};
+        }
         html! {
             form.find method="get" action=(visitor.at(self.path)) {
                 @for (name, value) in &visitor.query {
@@ -62,10 +65,10 @@ impl List {
 
     /// Why there is nothing, and what helps.
     pub(super) fn empty(&self, visitor: &Visitor, otherwise: &Markup) -> Markup {
-        let search = visitor.asked("search");
+        let is_whole = visitor.query.is_empty() || !visitor.asked("new").is_empty();
         html! {
             div.area {
-                @if search.is_empty() && self.offset == 0 {
+                @if is_whole {
                     (otherwise)
                 } @else {
                     h2 { "Nothing here matches" }

@@ -21,6 +21,7 @@ pub(super) async fn section(visitor: &Visitor, of: &[(&str, &str)]) -> Result<Ma
         &[
             ("_size", size.as_str()),
             ("_offset", &offset),
+            ("_count", "false"),
             ("_sort", "-reported_timestamp"),
         ],
     ]
@@ -29,6 +30,9 @@ pub(super) async fn section(visitor: &Visitor, of: &[(&str, &str)]) -> Result<Ma
     if !search.is_empty() {
         query.push(("_search", search));
     }
+    let until = visitor.asked("until");
+    let range = format!("reported_timestamp,,{until}Z");
+    query.extend((!until.is_empty()).then_some(("_range", range.as_str())));
     let answer = visitor.api.get("/events", &query).await?;
     let (lines, hidden) = (
         items(&answer),
@@ -36,14 +40,18 @@ pub(super) async fn section(visitor: &Visitor, of: &[(&str, &str)]) -> Result<Ma
     );
     Ok(html! {
         section #log aria-labelledby="lg" {
-            div.title { h2 #lg { "Log" } @if hidden > 0 { a.dim href=(to(later + LINES)) { (grouped(hidden)) " earlier lines" } } }
+            div.title { h2 #lg { "Log" } @if hidden > 0 { a.dim href=(to(later + LINES)) { "Earlier lines" } } }
             form.find method="get" {
                 @for (name, value) in &visitor.query {
-                    @if name != "search" && name != "from" { input type="hidden" name=(name) value=(value); }
+                    @if !["search", "from", "until"].contains(&name.as_str()) { input type="hidden" name=(name) value=(value); }
                 }
                 input type="search" name="search" value=(search) placeholder="Find in the log" aria-label="Find in the log" aria-keyshortcuts="/";
+                @if hidden + later > 0 || !until.is_empty() {
+                    label.row.dim { "Before (UTC)" input type="datetime-local" name="until" step="1" value=(until); }
+                    button { "Show" }
+                }
             }
-            @if lines.is_empty() { p.dim { @if search.is_empty() { "Nothing has been said yet." } @else { "No line says that." } } }
+            @if lines.is_empty() { p.dim { @if search.is_empty() && until.is_empty() && later == 0 { "Nothing has been said yet." } @else { "There is no such line." } } }
             ol.log { @for line in lines.iter().rev() { (shown(line)) } }
             @if later > 0 {
                 p.row.foot { a.button href=(to(later.saturating_sub(LINES))) { (grouped(later)) " later lines" } a.button href=(to(0)) { "Follow" } }

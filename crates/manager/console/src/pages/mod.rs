@@ -5,6 +5,7 @@ mod blueprint;
 mod blueprints;
 mod charts;
 mod cluster;
+mod commands;
 mod deploy;
 mod deployment;
 mod deployments;
@@ -62,7 +63,14 @@ pub(crate) fn routes() -> Router<Console> {
         .route("/api", view(|visitor| routes::page(visitor).boxed()))
         .route("/find", view(|visitor| find::page(visitor).boxed()))
         .route("/go", get(find::go))
-        .route("/snapshots/{id}", get(actions::download))
+        .route(
+            "/snapshots/{id}",
+            get(|visitor| actions::download(visitor, "snapshots")),
+        )
+        .route(
+            "/log-bundles/{id}",
+            get(|visitor| actions::download(visitor, "log-bundles")),
+        )
         .route("/events", view(|visitor| events::page(visitor).boxed()))
         .route("/blueprints", view(|visitor| blueprints::page(visitor).boxed()))
         .route(

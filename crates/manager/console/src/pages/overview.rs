@@ -12,7 +12,7 @@ use crate::api::{Refused, items, text, total};
 use crate::frame::{Page, Tab};
 use crate::marks::{Mark, of_deployment};
 use crate::visitor::Visitor;
-use crate::words::{ago, count, grouped, sentence, time};
+use crate::words::{ago, count, gist, grouped, sentence, time};
 
 /// Deployments that are looked at. More are counted.
 const DEPLOYMENTS: &str = "1000";
@@ -57,7 +57,9 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
         visitor.console.cluster.status(),
     );
     let (deployments, running, ended) = (deployments?, running?, ended?);
-    if total(&deployments) == 0 {
+    let cluster = cluster.unwrap_or_default();
+    let is_healthy = text(&cluster, "status") == "healthy";
+    if total(&deployments) == 0 && is_healthy {
         let may_upload = visitor.rights().await?.may("blueprint_upload");
         return Ok(Page::new("Overview", Tab::Overview, first_steps(&visitor, may_upload)));
     }
@@ -67,11 +69,10 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
         .collect();
     let causes = causes(&visitor, &ill).await?;
     let others = total(&deployments) - ill.len();
-    let cluster = cluster.unwrap_or_default();
     let main = html! {
         div.head { div { h1 {
             @if ill.is_empty() {
-                "All is well. "
+                @if is_healthy { "All is well. " } @else { "The cluster needs you. " }
                 span.dim { (sentence(&count(others, "deployment"))) " here." }
             } @else {
                 (sentence(&count(ill.len(), "deployment"))) @if ill.len() == 1 { " needs you. " } @else { " need you. " }
@@ -80,7 +81,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
         } } }
         div.split {
             div.stack {
-                @if !ill.is_empty() || text(&cluster, "status") != "healthy" {
+                @if !ill.is_empty() || !is_healthy {
                     section aria-labelledby="needs" {
                         h2.sr #needs { "Needs attention" }
                         ul.needs {
@@ -139,7 +140,9 @@ async fn causes(visitor: &Visitor, ill: &[&Value]) -> Result<Vec<Value>, Refused
 fn need(visitor: &Visitor, deployment: &Value, causes: &[Value], now: Timestamp) -> Markup {
     let id = text(deployment, "latest_execution");
     let execution = causes.iter().find(|execution| text(execution, "id") == id);
-    let cause = execution.map_or("", |execution| first_line(text(execution, "error")));
+    let cause = execution
+        .map(|execution| gist(text(execution, "error")))
+        .unwrap_or_default();
     let ended = execution.and_then(|execution| time(&execution["ended_at"]));
     html! {
         li {
@@ -156,11 +159,6 @@ fn need(visitor: &Visitor, deployment: &Value, causes: &[Value], now: Timestamp)
             div.row { a.button href=(visitor.of("executions", id)) { "Open" } }
         }
     }
-}
-
-/// What went wrong, without where in the code.
-pub(super) fn first_line(error: &str) -> &str {
-    error.lines().next().unwrap_or_default()
 }
 
 fn of_cluster(visitor: &Visitor, cluster: &Value) -> Markup {

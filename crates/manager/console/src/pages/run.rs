@@ -7,6 +7,7 @@ use http::{Method, StatusCode};
 use maud::html;
 use serde_json::{Value, json};
 
+use super::commands::commands;
 use super::inputs::Form;
 use super::overview::name;
 use crate::api::{Refused, encode, text};
@@ -51,11 +52,12 @@ fn shown(visitor: &Visitor, deployment: &Value, workflow: &Value, form: &Form<'_
             a.plain href=(visitor.of("deployments", &visitor.id)) { (name(deployment)) }
         }
         div.head { div { h1 { "Run " (workflow) } } }
-        form.form method="post" {
+        form.form method="post" data-once {
             @if let Some(fault) = fault { p.say role="alert" { (Mark::Ill.silent()) span { (fault) } } }
             input type="hidden" name="workflow" value=(workflow);
             (form.html())
             div.row { button.main { "Run" } a.button href=(visitor.of("deployments", &visitor.id)) { "Back" } }
+            (commands(visitor, &[(Method::POST, "/executions".into(), json!({"deployment_id": visitor.id, "workflow_id": workflow}))]))
         }
     };
     Page::new(format!("Run {workflow}"), Tab::Deployments, main)
@@ -76,8 +78,7 @@ pub(super) async fn take(visitor: Arc<Visitor>, sent: Sent) -> Response {
     let refused = match form.take(&sent) {
         None => None,
         Some(parameters) => {
-            let wanted =
-                json!({"deployment_id": visitor.id, "workflow_id": text(workflow, "name"), "parameters": parameters});
+            let wanted = json!({"deployment_id": visitor.id, "workflow_id": text(workflow, "name"), "parameters": parameters, "id": sent.given("once")});
             match visitor.api.send(Method::POST, "/executions", &wanted).await {
                 Ok(execution) => {
                     return Redirect::to(&visitor.of("executions", text(&execution, "id"))).into_response();

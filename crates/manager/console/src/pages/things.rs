@@ -14,6 +14,7 @@ use maud::{Markup, html};
 use serde_json::{Value, json};
 
 use super::actions::sure;
+use super::commands::{Request, commands};
 use super::inputs::Form;
 use super::lists::List;
 use crate::api::{Refused, encode, items, text};
@@ -24,9 +25,6 @@ use crate::rights::Rights;
 use crate::sent::Sent;
 use crate::visitor::Visitor;
 use crate::words::{ago, count, lasting, sentence, time};
-
-/// What is asked of the API: how, where, and with what.
-type Request = (Method, String, Value);
 
 /// A kind of things. Its pages are called like its lists in the API.
 pub(crate) struct Kind {
@@ -64,6 +62,20 @@ struct New {
     tells: Option<&'static str>,
 }
 
+impl New {
+    fn example(&self) -> Request {
+        let fields = (self.fields)();
+        (self.request)(&placeholders(
+            fields.as_object().into_iter().flatten().map(|(name, _)| name.as_str()),
+        ))
+    }
+}
+
+/// Each field with its name in capitals.
+fn placeholders<'n>(names: impl Iterator<Item = &'n str>) -> Value {
+    names.map(|name| (name, name.to_uppercase())).collect()
+}
+
 /// Something that is done to one of them.
 struct Act {
     words: &'static str,
@@ -78,6 +90,15 @@ struct Act {
 }
 
 impl Act {
+    fn request(&self, item: &Value) -> Request {
+        (self.method.clone(), (self.path)(item), (self.body)())
+    }
+
+    const fn only(mut self, is_offered: fn(&Value) -> bool) -> Self {
+        self.is_offered = is_offered;
+        self
+    }
+
     /// Deletes one, which others may need: `lost` says so.
     const fn delete(may: &'static str, lost: &'static str, path: fn(&Value) -> String) -> Self {
         Self {
@@ -132,6 +153,13 @@ async fn shown(visitor: &Visitor, kind: &'static Kind, outcome: &Outcome<'_>) ->
     let (list, rights) = (list?, rights?);
     let may_act = kind.acts.iter().any(|act| rights.may(act.may));
     let form = outcome.form.as_ref().filter(|(new, _)| rights.may(new.may));
+    let plain = kind
+        .acts
+        .iter()
+        .filter(|act| act.lost.is_empty() && rights.may(act.may));
+    let examples: Vec<_> = plain
+        .map(|act| act.request(&placeholders(kind.keys.iter().copied())))
+        .collect();
     let main = html! {
         div.head {
             div { h1 { (sentence(&count(list.total(), kind.one))) } }
@@ -162,10 +190,11 @@ async fn shown(visitor: &Visitor, kind: &'static Kind, outcome: &Outcome<'_>) ->
                         } }
                         tbody { @for item in list.items() { tr {
                             @for (_, cell) in kind.columns { td { (cell(item, visitor)) } }
-                            @if may_act { td { div.row.acts { (acts(kind, item, rights)) } } }
+                            @if may_act { td { div.row.acts { (acts(visitor, kind, item, rights)) } } }
                         } } }
                     } }
                     (list.pages(visitor))
+                    (commands(visitor, &examples))
                 }
             }
             @if let Some((new, form)) = form {
@@ -174,6 +203,7 @@ async fn shown(visitor: &Visitor, kind: &'static Kind, outcome: &Outcome<'_>) ->
                     form.form method="post" {
                         (form.html())
                         div.row { button.main name="new" value=(new.words) { (new.words) } }
+                        (commands(visitor, &[new.example()]))
                     }
                 }
             }
@@ -182,7 +212,7 @@ async fn shown(visitor: &Visitor, kind: &'static Kind, outcome: &Outcome<'_>) ->
     Ok(Page::new(kind.title, kind.tab, main))
 }
 
-fn acts(kind: &Kind, item: &Value, rights: &Rights) -> Markup {
+fn acts(visitor: &Visitor, kind: &Kind, item: &Value, rights: &Rights) -> Markup {
     let name = text(item, kind.keys[0]);
     let of: Vec<(&str, &str)> = kind.keys.iter().map(|key| (*key, text(item, key))).collect();
     let of = &serde_urlencoded::to_string(of).unwrap_or_default();
@@ -195,7 +225,7 @@ fn acts(kind: &Kind, item: &Value, rights: &Rights) -> Markup {
             @if act.lost.is_empty() {
                 form method="post" { input type="hidden" name="of" value=(of); button.quiet name="action" value=(act.words) { (act.words) } }
             } @else {
-                (sure(act.words, act.words, of, &format!("{name}: {}", act.lost)))
+                (sure(visitor, act.words, of, name, act.lost, act.request(item)))
             }
         }
     }
@@ -233,7 +263,7 @@ pub(super) async fn take(visitor: Arc<Visitor>, sent: Sent) -> Response {
         Ok(told) => outcome.told = told,
         Err(refused) => {
             status = refused.status;
-            outcome.fault = Some(refused.message);
+            outcome.fault = Some(refused.to_string());
         }
     }
     answer(&visitor, status, kind, &outcome).await
@@ -267,7 +297,7 @@ async fn act(visitor: &Visitor, kind: &Kind, sent: &Sent) -> Result<Option<(Stri
     let found = visitor.api.get(kind.path, &[kind.query, &of].concat()).await?;
     let item = items(&found).first().filter(|_| of.len() == kind.keys.len());
     let item = item.ok_or_else(|| Refused::new(StatusCode::NOT_FOUND, "It is not there any more."))?;
-    let told = ask(visitor, (act.method.clone(), (act.path)(item), (act.body)()), act.tells).await?;
+    let told = ask(visitor, act.request(item), act.tells).await?;
     if told.as_deref() == Some("") {
         return Err(Refused::new(StatusCode::FORBIDDEN, "This is hidden from you."));
     }

@@ -6,7 +6,7 @@ mod plugins;
 use std::collections::BTreeSet;
 
 use conclave_auth::{new_secret, secret_hash};
-use conclave_store::{NewExecution, NewUpdate, Reader, StoreError};
+use conclave_store::{NewExecution, NewUpdate, Reader, SideEffects, StoreError};
 use conclave_types::ExecutionId;
 use conclave_workflow::{Difference, Effect, Phase, Verdict};
 use serde_json::{Value, json};
@@ -73,7 +73,7 @@ impl Executor {
         &self,
         order: &UpdateOrder,
         outlook: Outlook,
-        labels_to_create: Value,
+        side_effects: SideEffects,
     ) -> Result<String, StoreError> {
         let (tenant, deployment) = (&order.reader.tenant, &order.deployment);
         let now = self.store().deployment_get(tenant, deployment).await?;
@@ -91,7 +91,7 @@ impl Executor {
             old_inputs: now["inputs"].clone(),
             new_inputs: outlook.inputs,
             runtime_only_evaluation: flag("runtime_only_evaluation"),
-            labels_to_create,
+            side_effects,
             plugins_update: plugins_update(&order.parameters),
             foreseen: outlook.start.foreseen,
         };

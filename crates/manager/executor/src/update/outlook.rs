@@ -22,11 +22,17 @@ use crate::rows::{RandomSuffix, new_dependencies, new_node};
 pub struct Outlook {
     /// All inputs of the new plan.
     pub inputs: Value,
-    /// The labels that the new plan declares: `values` by key.
-    pub labels: Value,
     /// What its inputs name, for whoever has given them to look for.
     pub named: Vec<Named>,
     pub(super) start: UpdateStart,
+}
+
+impl Outlook {
+    /// The new plan, with its inputs put in.
+    #[must_use]
+    pub fn plan(&self) -> &Value {
+        &self.start.foreseen.plan
+    }
 }
 
 /// Looks ahead. `parameters` are those of the workflow; `declared` is the plan of the new blueprint.
@@ -88,7 +94,6 @@ pub(super) fn outlook(
     Ok(Outlook {
         named: assumed.into_named(),
         inputs: whole["inputs"].clone(),
-        labels: whole["labels"].clone(),
         start: UpdateStart {
             difference: serde_json::to_value(future.difference(rows, &update.steps)).map_err(defect)?,
             sections: json!({

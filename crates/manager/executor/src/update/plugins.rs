@@ -130,7 +130,7 @@ impl Executor {
         };
         let begun = match self.update_foresee(&order).await {
             Ok(outlook) => self
-                .update_create(&order, outlook, json!([]))
+                .update_create(&order, outlook, Default::default())
                 .await
                 .map_err(UpdateError::Store),
             Err(error) => Err(error),

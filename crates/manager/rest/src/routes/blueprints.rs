@@ -17,7 +17,7 @@ use super::secrets::owner;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::labels::Labels;
-use crate::list::{Asked, flag, listed, shown};
+use crate::list::{Asked, flag, listed, pairs, shown};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 use crate::visibility;
@@ -37,6 +37,7 @@ pub(super) fn routes() -> Routes {
         )
 }
 
+const PLANS_MAX: usize = 100;
 const KINDS: [ArchiveKind; 4] = [
     ArchiveKind::TarGz,
     ArchiveKind::Zip,
@@ -49,7 +50,31 @@ async fn list(
     caller: Caller,
     RawQuery(query): RawQuery,
 ) -> Result<Json<Object>, ApiError> {
-    listed(&state, &caller, Resource::BLUEPRINTS, query.as_deref()).await
+    let query = query.as_deref();
+    // Plans are large: a list has them when it names them.
+    if !pairs(query)
+        .iter()
+        .any(|(name, fields)| name == "_include" && fields.split(',').any(|field| field == "plan"))
+    {
+        return listed(&state, &caller, Resource::BLUEPRINTS, query).await;
+    }
+    let asked = Asked::read(Resource::BLUEPRINTS, caller.scope(), query)?;
+    let page = state
+        .store
+        .list(Resource::BLUEPRINTS, &asked.narrowed(&state.store).await?)
+        .await?;
+    if page.items.len() > PLANS_MAX {
+        return Err(ApiError::bad(format!(
+            "_include: a page has {PLANS_MAX} plans at most; ask for that _size"
+        )));
+    }
+    let mut items = Vec::new();
+    for mut object in page.items {
+        let plan = plan_of(&state, tenant_of(&object), object["id"].as_str().unwrap_or_default()).await?;
+        object["plan"] = compute(move || plan.to_json()).await?;
+        items.push(asked.shape(object)?);
+    }
+    Ok(asked.enveloped(items, page.total, page.filtered))
 }
 
 async fn get(

@@ -16,7 +16,6 @@ use crate::list::pairs;
 use crate::state::RestState;
 use crate::table::Routes;
 
-/// The roles that have it have those of the other four lists.
 const PERMISSION: &str = "event_list";
 const LOOK: Duration = Duration::from_millis(200);
 /// So often a silent stream says where it is, and its caller is checked.
@@ -124,13 +123,21 @@ impl Follower {
         if positions.is_empty() && !is_due {
             return Ok(None);
         }
-        let (scope, mut events) = (
-            Caller::admit(&self.request, &self.state, PERMISSION.into())
-                .await?
-                .scope(),
+        let (caller, mut events) = (
+            Caller::admit(&self.request, &self.state, PERMISSION.into()).await?,
             Vec::new(),
         );
         for kind in self.kinds.iter().filter(|_| !positions.is_empty()) {
+            let permission = match kind.name {
+                "deployments" => "deployment_list",
+                "executions" => "execution_list",
+                "node_instances" => "node_instance_list",
+                "operations" => "operations",
+                _ => PERMISSION,
+            };
+            let Some(scope) = caller.scope_by(permission) else {
+                continue;
+            };
             let changes = store.changes(*kind, &scope, &positions).await?.into_iter();
             events.extend(changes.map(|(position, change)| {
                 (

@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
-use crate::list::{envelope, flag, listed, pairs, shape, whole};
+use crate::list::{flag, listed, paged, pairs, shape, whole};
 use crate::state::{NodeView, Object, RestState};
 use crate::table::{Access, Routes};
 
@@ -24,7 +24,9 @@ pub(super) fn routes() -> Routes {
         )
         .get("/ok", Access::Open, ok)
         .get("/snapshot-status", Access::Open, snapshot_status)
-        .get("/license-check", Access::Login, license_check)
+        .get("/ssl", "ssl_get", async || Json(TLS))
+        .post("/ssl", "ssl_set", keep_tls)
+        .post("/db-nodes", "cluster_node_config_update", db_nodes_anew)
         .get("/managers", "manager_get", managers)
         .delete("/managers/{name}", "manager_manage", remove)
         .get("/cluster/switches", "cluster_status_get", switches)
@@ -80,9 +82,23 @@ async fn snapshot_status(State(state): State<RestState>) -> Result<Json<Object>,
     Ok(Json(json!({"status": status})))
 }
 
-/// No license is needed.
-async fn license_check() -> Json<Object> {
-    Json(json!({"status": "ok"}))
+const TLS: &str = "SSL enabled";
+
+async fn keep_tls(body: Body) -> Result<Json<&'static str>, ApiError> {
+    body.only(&["state"])?;
+    match body.flag("state")? {
+        Some(true) => Ok(Json(TLS)),
+        _ => Err(ApiError::illegal("state: a manager always speaks TLS")),
+    }
+}
+
+/// The list is always up to date.
+async fn db_nodes_anew(state: State<RestState>, body: Body) -> Result<Json<Object>, ApiError> {
+    body.only(&["action"])?;
+    if body.text("action")? != Some("update") {
+        return Err(ApiError::bad_as("unknown_action", "action: update is expected"));
+    }
+    Ok(db_nodes(state).await)
 }
 
 fn manager(node: &NodeView, ca: &str) -> Value {
@@ -123,22 +139,7 @@ async fn switches(
 }
 
 async fn backups(State(state): State<RestState>, RawQuery(query): RawQuery) -> Result<Json<Object>, ApiError> {
-    let asked = Body::from(
-        pairs(query.as_deref())
-            .into_iter()
-            .map(|(name, value)| (name, value.into()))
-            .collect::<Map<_, _>>(),
-    );
-    asked.only(&["_size", "_offset", "_search"])?;
-    let (size, offset, part) = (
-        asked.number("_size")?.unwrap_or(1000),
-        asked.number("_offset")?.unwrap_or(0),
-        asked.text("_search")?.unwrap_or_default(),
-    );
-    let mut all = state.cluster.backups().await?;
-    all.retain(|backup| backup["id"].as_str().is_some_and(|id| id.contains(part)));
-    let page = all.iter().skip(offset as usize).take(size as usize).cloned().collect();
-    Ok(envelope(page, all.len() as i64, size.into(), offset.into()))
+    paged(state.cluster.backups().await?, "id", query.as_deref())
 }
 
 async fn brokers(State(state): State<RestState>) -> Json<Object> {

@@ -3,12 +3,12 @@
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
-use conclave_auth::{PERMISSIONS, ROLES};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::body::Body;
 use crate::error::ApiError;
-use crate::list::{flag, pairs, shape, whole};
+use crate::guard::Caller;
+use crate::list::{flag, pairs, shape};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 
@@ -16,98 +16,86 @@ pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/config", "manager_config_get", list)
         .get("/config/{name}", "manager_config_get", item)
-        .put("/config/{name}", "manager_config_put", set)
-        .get("/permissions", "administrators", permissions)
-        .get("/permissions/{role}", "administrators", permissions_of)
-        .get("/license", "license_list", license)
+        .put("/config/{name}", "manager_manage", set)
         .get("/provider/context", "provider_context_get", provider_context)
         .post("/provider/context", "manager_manage", provider_context_set)
 }
 
-/// Everything that is configured, as items of a scope each. They are changed in the nodes' files.
-fn items(state: &RestState) -> Vec<Value> {
-    let workflows = &state.workflows;
-    let item = |scope: &str, name: &str, value: Value| {
+/// The only scope there is.
+const SCOPE: &str = "workflow";
+
+/// What was set for the cluster, else what this node's file says.
+async fn items(state: &RestState) -> Result<Vec<Value>, ApiError> {
+    let (set, own) = (state.store.settings_get(SCOPE).await?, &state.workflows);
+    let item = |name: &str, own: Value, kind: &str, least: i32| {
+        let set = &set[name];
         json!({
-            "name": name, "value": value, "scope": scope, "schema": null, "is_editable": false, "admin_only": false,
-            "updated_at": null, "updater_name": null,
+            "name": name, "value": if set["value"].is_null() { &own } else { &set["value"] }, "scope": SCOPE,
+            "schema": {"type": kind, "minimum": least, "maximum": 1_000_000}, "is_editable": true, "admin_only": false,
+            "updated_at": set["updated_at"], "updater_name": set["updater_name"],
         })
     };
-    vec![
-        item("workflow", "task_retries", json!(workflows.task_retries)),
-        item("workflow", "task_retry_interval", json!(workflows.task_retry_interval)),
-        item("workflow", "subgraph_retries", json!(workflows.subgraph_retries)),
-    ]
+    Ok(vec![
+        item("task_retries", own.task_retries.into(), "integer", -1),
+        item("task_retry_interval", own.task_retry_interval.into(), "number", 0),
+        item("subgraph_retries", own.subgraph_retries.into(), "integer", -1),
+    ])
 }
 
-async fn list(State(state): State<RestState>, RawQuery(query): RawQuery) -> Json<Object> {
-    let asked = pairs(query.as_deref());
-    let scope = asked
-        .iter()
-        .find(|(key, _)| key == "scope")
-        .map(|(_, scope)| scope.as_str());
-    let mut items = items(&state);
-    items.retain(|item| scope.is_none_or(|scope| item["scope"] == scope));
-    let mut answer = json!({"metadata": {}, "items": items});
-    if scope.is_none_or(|scope| scope == "authorization") {
-        answer["authorization"] = authorization();
+async fn list(
+    State(state): State<RestState>,
+    caller: Caller,
+    RawQuery(query): RawQuery,
+) -> Result<Json<Object>, ApiError> {
+    let scope = pairs(query.as_deref()).into_iter().find(|(key, _)| key == "scope");
+    let is_wanted = |name: &str| scope.as_ref().is_none_or(|(_, scope)| scope == name);
+    let mut answer = json!({"metadata": {}, "items": []});
+    if is_wanted(SCOPE) {
+        answer["items"] = items(&state).await?.into();
     }
-    Json(answer)
-}
-
-fn authorization() -> Value {
-    let roles: Vec<Value> = ROLES
-        .iter()
-        .map(|role| json!({"name": role.name, "type": role.kind, "description": role.description}))
-        .collect();
-    let permissions: Map<String, Value> = PERMISSIONS
-        .iter()
-        .map(|(name, roles)| ((*name).to_owned(), json!(roles)))
-        .collect();
-    json!({"roles": roles, "permissions": permissions})
+    if is_wanted("authorization") {
+        answer["authorization"] = super::permissions::authorization(&caller);
+    }
+    Ok(Json(answer))
 }
 
 /// One item, named `name` or `scope.name`.
 async fn item(State(state): State<RestState>, Path(wanted): Path<String>) -> Result<Json<Object>, ApiError> {
-    let text = |item: &Value, key: &str| item[key].as_str().unwrap_or_default().to_owned();
-    let is_wanted = |item: &Value| {
-        let name = text(item, "name");
-        wanted == name || wanted == format!("{}.{name}", text(item, "scope"))
-    };
-    let found = items(&state).into_iter().find(is_wanted);
+    let name = wanted.strip_prefix(&format!("{SCOPE}.")).unwrap_or(&wanted);
+    let found = items(&state).await?.into_iter().find(|item| item["name"] == name);
     found
         .map(Json)
         .ok_or_else(|| ApiError::not_found(format!("Config {wanted} not found")))
 }
 
-/// Says where a setting is changed.
-async fn set(state: State<RestState>, name: Path<String>) -> Result<Json<Object>, ApiError> {
-    let Json(found) = item(state, name).await?;
-    Err(ApiError::conflict(format!(
-        "{} is not editable here: it is changed in the configuration file of each node",
-        found["name"]
-    )))
-}
-
-async fn permissions() -> Json<Object> {
-    whole(ROLES.iter().flat_map(|role| held_by(role.name)).collect())
-}
-
-async fn permissions_of(Path(role): Path<String>) -> Result<Json<Object>, ApiError> {
-    if !ROLES.iter().any(|known| known.name == role) {
-        return Err(ApiError::not_found(format!("Role {role} not found")));
+/// For all tenants, so not for who manages one. Null gives the nodes' files their say again.
+async fn set(
+    state: State<RestState>,
+    caller: Caller,
+    Path(wanted): Path<String>,
+    body: Body,
+) -> Result<Json<Object>, ApiError> {
+    body.only(&["value", "force"])?;
+    let Json(found) = item(state.clone(), Path(wanted.clone())).await?;
+    // `cfy` sends texts.
+    let given = body.get("value").cloned().unwrap_or_default();
+    let value = given
+        .as_str()
+        .and_then(|text| serde_json::from_str(text).ok())
+        .unwrap_or(given);
+    let is_fraction = found["schema"]["type"] == "integer" && value.is_f64();
+    if !value.is_null() && (is_fraction || !jsonschema::is_valid(&found["schema"], &value)) {
+        return Err(ApiError::conflict(format!(
+            "{wanted}: {value} does not fit {}",
+            found["schema"]
+        )));
     }
-    Ok(whole(held_by(&role).collect()))
-}
-
-fn held_by(role: &str) -> impl Iterator<Item = Value> {
-    let held = PERMISSIONS.iter().filter(move |(_, roles)| roles.contains(&role));
-    held.map(move |(name, _)| json!({"role": role, "permission": name}))
-}
-
-/// There is none, and none is needed.
-async fn license() -> Json<Object> {
-    whole(Vec::new())
+    let name = found["name"].as_str().unwrap_or_default();
+    state
+        .store
+        .setting_put(SCOPE, name, &value, &caller.principal.user.username)
+        .await?;
+    item(state, Path(wanted)).await
 }
 
 /// What the cloud is like that the cluster stands in. Plugins expect it to be there, also when nobody has said anything.

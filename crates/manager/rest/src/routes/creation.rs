@@ -163,6 +163,7 @@ impl Mould {
             capabilities: facts.capabilities,
             schedules: schedules::declared(&section(&made.plan.deployment_settings), &workflows, clock::now())?,
             workflows,
+            default_groups: default_groups(&section(&made.plan.deployment_settings))?,
             groups: section(&made.plan.groups),
             scaling_groups: section(&made.plan.scaling_groups),
             site,
@@ -175,6 +176,19 @@ impl Mould {
             dependencies: new_dependencies(&made.dependencies),
         })
     }
+}
+
+fn default_groups(settings: &Value) -> Result<Vec<String>, ApiError> {
+    let read = |id: &Value| {
+        let id = id.as_str().map_or_else(|| id.to_string(), str::to_owned);
+        check_id("default_groups", &id).map(|()| id)
+    };
+    settings["default_groups"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(read)
+        .collect()
 }
 
 /// Evaluates what of a new deployment is stored as a plain value, and may read other deployments.

@@ -61,6 +61,11 @@ async fn get(
     RawQuery(query): RawQuery,
 ) -> Result<Json<Object>, ApiError> {
     let (mut object, query) = (whole(&state, &caller, &id).await?, query.as_deref());
+    if flag(query, "include_workdir") {
+        return Err(ApiError::bad(
+            "this manager does not support include_workdir: /resources/deployments/TENANT/ID/?archive=true has the files",
+        ));
+    }
     let is_lowered =
         |(name, value): &(String, String)| name == "all_sub_deployments" && value.eq_ignore_ascii_case("false");
     if pairs(query).iter().any(is_lowered) {
@@ -74,7 +79,14 @@ async fn get(
 /// A deployment that the caller sees, with all of its fields.
 async fn whole(state: &RestState, caller: &Caller, id: &str) -> Result<Object, ApiError> {
     let Json(object) = shown(state, caller, Resource::DEPLOYMENTS, id, None).await?;
-    Ok(with_workflow_list(object))
+    let (tenant, mut object) = (tenant_of(&object).to_owned(), with_workflow_list(object));
+    for workflow in object["workflows"].as_array_mut().into_iter().flatten() {
+        workflow["is_available"] = conclave_executor::broken_rule(&state.store, &tenant, id, workflow)
+            .await?
+            .is_none()
+            .into();
+    }
+    Ok(object)
 }
 
 /// Clients read a deployment's workflows as a list of objects, in lists of deployments too: the 7.0.5 client cannot read the
@@ -96,7 +108,7 @@ pub(super) fn with_workflow_list(mut object: Value) -> Value {
 pub(super) fn workflow_object(workflow: &Value) -> Value {
     json!({
         "name": workflow["name"], "plugin": workflow["plugin"], "operation": workflow["operation"],
-        "parameters": workflow["parameters"], "is_cascading": workflow["is_cascading"], "is_available": true,
+        "parameters": workflow["parameters"], "is_cascading": workflow["is_cascading"], "is_available": workflow["availability_rules"]["available"] != false,
         "availability_rules": workflow["availability_rules"],
     })
 }

@@ -3,9 +3,9 @@
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
-use conclave_executor::NewRequest;
+use conclave_executor::{NewRequest, StartError};
 use conclave_runtime::clock;
-use conclave_store::{ListQuery, Resource, StoreError};
+use conclave_store::{ListQuery, NewExecution, Resource, StoreError};
 use conclave_types::ExecutionId;
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -24,6 +24,7 @@ pub(super) fn routes() -> Routes {
         .delete("/executions", "execution_delete", delete)
         .get("/executions/{id}", "execution_get", get)
         .post("/executions/{id}", "execution_cancel", act)
+        .get("/executions/{id}/should-start", "execution_should_start", should_start)
 }
 
 async fn list(
@@ -97,8 +98,22 @@ async fn get(
     Ok(Json(asked.shape(object)?))
 }
 
+/// Whether it has its turn. Managers decide that, and start it.
+async fn should_start(
+    State(state): State<RestState>,
+    caller: Caller,
+    Path(id): Path<String>,
+) -> Result<Json<bool>, ApiError> {
+    let Json(execution) = shown(&state, &caller, Resource::EXECUTIONS, &id, None).await?;
+    Ok(Json(matches!(
+        execution["status"].as_str(),
+        Some("pending" | "started")
+    )))
+}
+
 /// What `POST /executions` honours.
-const FIELDS: [&str; 9] = [
+const FIELDS: [&str; 10] = [
+    "id",
     "deployment_id",
     "workflow_id",
     "parameters",
@@ -160,9 +175,39 @@ async fn create(
             .and_then(|value| i32::try_from(value).ok())
             .unwrap_or(600),
     };
-    let id = state.executor.create(request).await?;
+    let id = match &body["id"] {
+        Value::Null => state.executor.create(request).await?,
+        id => create_once(&state, &caller, id, request).await?,
+    };
     let object = shown(&state, &caller, Resource::EXECUTIONS, &id.to_string(), None).await?;
     Ok((StatusCode::CREATED, object))
+}
+
+/// With an id of the client's making, so that it can repeat a request whose answer was lost.
+async fn create_once(
+    state: &RestState,
+    caller: &Caller,
+    id: &Value,
+    request: NewRequest,
+) -> Result<ExecutionId, ApiError> {
+    let parsed: Option<ExecutionId> = id.as_str().and_then(|id| id.parse().ok());
+    let id = parsed.ok_or_else(|| ApiError::bad(format!("id: {id} is no UUID")))?;
+    let same = ListQuery::all(caller.scope())
+        .with("id", &id.to_string())
+        .with("deployment_id", &request.deployment)
+        .with("workflow_id", &request.workflow)
+        .with("created_by", &request.username);
+    let created = async {
+        let new = NewExecution {
+            id,
+            ..state.executor.prepare(request).await?
+        };
+        state.store.execution_create(&new).await.map_err(StartError::from)
+    };
+    match created.await {
+        Err(error) if state.store.list(Resource::EXECUTIONS, &same).await?.items.is_empty() => Err(error.into()),
+        _ => Ok(id),
+    }
 }
 
 async fn act(
@@ -172,6 +217,7 @@ async fn act(
     Json(body): Json<Value>,
 ) -> Result<Json<Object>, ApiError> {
     let execution = caller.own(&state, Resource::EXECUTIONS, &id).await?;
+    only(&body, &["action"])?;
     let tenant = execution.tenant();
     let parsed: ExecutionId = id.parse().map_err(|_| StoreError::unknown("Execution", &id))?;
     match body["action"].as_str().unwrap_or_default() {

@@ -8,6 +8,7 @@ mod changes;
 mod cluster;
 mod config;
 mod creation;
+mod default_schedules;
 mod dependencies;
 mod deployment_groups;
 mod deployments;
@@ -20,10 +21,13 @@ mod formation;
 mod graphs;
 mod identity;
 mod labels;
+mod license;
+mod log_bundles;
 mod maintenance;
 pub(crate) mod metrics;
 mod modifications;
 mod named;
+mod permissions;
 mod plugin_hosts;
 mod plugins;
 mod plugins_updates;
@@ -71,6 +75,9 @@ pub(crate) fn api() -> Routes {
         .merge(config::routes())
         .merge(dependencies::routes())
         .merge(labels::routes())
+        .merge(license::routes())
+        .merge(log_bundles::routes())
+        .merge(permissions::routes())
         .merge(maintenance::routes())
         .merge(deployment_groups::routes())
         .merge(identity::routes())

@@ -118,7 +118,7 @@ async fn upload(
     }
     let read = tokio::task::spawn_blocking(move || read_upload(&archive, &folder)).await;
     let uploaded = read.map_err(|error| ApiError::internal(error.to_string()))??;
-    let is_one = uploaded.len() == 1;
+    let is_one = matches!(uploaded.as_slice(), [one] if !one.is_bundled);
     let mut trees = Vec::new();
     let mut new = Vec::new();
     for plugin in uploaded {
@@ -212,9 +212,20 @@ async fn archive(
 ) -> Result<Response, ApiError> {
     let plugin = found(&state, &caller, &id).await?;
     if flag(query.as_deref(), "full_archive") {
-        return Err(ApiError::bad(
-            "this manager does not support full_archive: the wagon and its YAML files are to be had one by one",
-        ));
+        let mut files = Vec::new();
+        for name in plugin.yaml_files.iter().chain([&plugin.package.archive_name]) {
+            files.push((
+                name.clone(),
+                state.files.read(&format!("plugins/{}/{name}", plugin.id)).await?,
+            ));
+        }
+        return crate::zipped::zipped(&state, &plugin.id.to_string(), move |zip| {
+            files.into_iter().try_for_each(|(name, content)| {
+                zip.start_file(name, zip::write::SimpleFileOptions::default())?;
+                Ok(std::io::Write::write_all(zip, &content)?)
+            })
+        })
+        .await;
     }
     file(&state, &plugin, &plugin.package.archive_name).await
 }

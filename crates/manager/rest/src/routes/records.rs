@@ -97,16 +97,21 @@ async fn node_instance_update(
     RawQuery(query): RawQuery,
     Json(body): Json<Value>,
 ) -> Result<Json<Object>, ApiError> {
+    crate::body::only(&body, &["version", "state", "runtime_properties", "system_properties"])?;
     let version = body["version"]
         .as_i64()
         .and_then(|version| i32::try_from(version).ok())
         .filter(|version| *version >= 0);
-    let object = |key: &str| body.get(key).filter(|value| value.is_object()).cloned();
+    let object = |key: &str| match &body[key] {
+        Value::Null => Ok(None),
+        Value::Object(_) => Ok(Some(body[key].clone())),
+        _ => Err(ApiError::bad(format!("{key}: an object is expected"))),
+    };
     let patch = InstancePatch {
         version: version.ok_or_else(|| ApiError::bad("version: a number from 0 on is needed"))?,
         state: body["state"].as_str().map(str::to_owned),
-        runtime_properties: object("runtime_properties"),
-        system_properties: object("system_properties"),
+        runtime_properties: object("runtime_properties")?,
+        system_properties: object("system_properties")?,
         force: flag(query.as_deref(), "force"),
     };
     let own = caller.own(&state, Resource::NODE_INSTANCES, &id).await?;

@@ -41,7 +41,7 @@ macro_rules! kinds {
 
 kinds! {
     blueprints BLUEPRINTS ["tenant_name", "visibility"];
-    deployments DEPLOYMENTS ["blueprint_id", "tenant_name", "visibility", "site_name"];
+    deployments DEPLOYMENTS ["blueprint_id", "tenant_name", "visibility", "site_name", "deployment_status"];
     nodes NODES ["deployment_id", "tenant_name", "visibility"];
     node_instances NODE_INSTANCES ["deployment_id", "index", "node_id", "state", "host_id", "tenant_name", "visibility"];
     executions EXECUTIONS ["status", "status_display", "blueprint_id", "deployment_id", "workflow_id", "tenant_name", "visibility"];

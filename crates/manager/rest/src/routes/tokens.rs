@@ -61,9 +61,7 @@ async fn create(
     Json(body): Json<Value>,
 ) -> Result<Json<Object>, ApiError> {
     caller.in_person()?;
-    let Value::Object(body) = body else {
-        return Err(ApiError::bad("the body of the request is expected to be a dict"));
-    };
+    crate::body::only(&body, &["description", "expiration_date"])?;
     let text = |key: &str| match body.get(key) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone())),

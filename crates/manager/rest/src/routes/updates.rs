@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use conclave_executor::{GroupOrder, Outlook, UpdateOrder};
 use conclave_runtime::clock;
-use conclave_store::{Resource, TenantScope};
+use conclave_store::{Resource, SideEffects, TenantScope};
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
@@ -56,8 +56,8 @@ async fn initiate(
     Path(deployment): Path<String>,
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
-    let (order, outlook, labels) = foresee(&state, &caller, deployment, &body, None).await?;
-    let id = state.executor.update_create(&order, outlook, labels).await;
+    let (order, outlook, side_effects) = foresee(&state, &caller, deployment, &body, None).await?;
+    let id = state.executor.update_create(&order, outlook, side_effects).await;
     let id = id.map_err(|error| ApiError::from(error).conflict_as("existing_running_execution_error"))?;
     shown(&state, &caller, &id, None).await
 }
@@ -73,12 +73,12 @@ pub(super) async fn initiate_all(state: &RestState, caller: &Caller, order: &Gro
         let body = Body::from(order.parameters_of(&deployment));
         // One after the other: each is as large as its deployment.
         let begun = match foresee(state, caller, deployment.clone(), &body, group).await {
-            Ok((mut update, outlook, labels)) => {
+            Ok((mut update, outlook, side_effects)) => {
                 if update.group.is_none() {
                     group = Some(state.executor.group_open(order).await?);
                     update.group = group;
                 }
-                let begun = state.executor.update_create(&update, outlook, labels).await;
+                let begun = state.executor.update_create(&update, outlook, side_effects).await;
                 begun.map(drop).map_err(ApiError::from)
             }
             Err(error) => Err(error),
@@ -100,14 +100,14 @@ pub(super) async fn initiate_all(state: &RestState, caller: &Caller, order: &Gro
     Ok(group)
 }
 
-/// What a request wants, with what it would do and the labels that it would add.
+/// What a request wants, with what it would do.
 async fn foresee(
     state: &RestState,
     caller: &Caller,
     deployment: String,
     body: &Body,
     group: Option<Uuid>,
-) -> Result<(UpdateOrder, Outlook, Value), ApiError> {
+) -> Result<(UpdateOrder, Outlook, SideEffects), ApiError> {
     let reader = caller.reader()?;
     let known: Vec<&str> = FLAGS.iter().chain(&OTHERS).copied().collect();
     body.only(&known)?;
@@ -150,11 +150,17 @@ async fn foresee(
     let outlook = state.executor.update_foresee(&order).await?;
     super::named::check(state, &order.reader, &outlook.named).await?;
     let labels = Labels::default()
-        .with_declared(&outlook.labels)?
+        .with_declared(&outlook.plan()["labels"])?
         .without(&now["labels"]);
     check_parents(state, &order.reader, &labels).await?;
-    let labels = labels.to_json(&caller.principal.user.username, clock::now());
-    Ok((order, outlook, labels))
+    let labels = labels.shown(&caller.principal.user.username, clock::now()).collect();
+    let (schedules, former_schedules) = super::default_schedules::changes(state, &order, &now, &outlook).await?;
+    let side_effects = SideEffects {
+        labels,
+        schedules,
+        former_schedules,
+    };
+    Ok((order, outlook, side_effects))
 }
 
 /// The instances that are to be installed anew; each must be there.

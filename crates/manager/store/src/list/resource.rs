@@ -57,7 +57,7 @@ impl Resource {
     );
     resource!(
         /// Node instances.
-        NODE_INSTANCES, "Node instance", "api_node_instances", search "id", order "deployment_row_id, node_id, index",
+        NODE_INSTANCES, "NodeInstance", "api_node_instances", search "id", order "deployment_row_id, node_id, index",
         seen by Guard::Own,
         ["id", "tenant_name", "deployment_id", "node_id", "host_id", "state", "index", "version", "visibility", "created_by"],
         large Some(&[])
@@ -67,6 +67,11 @@ impl Resource {
         AGENTS, "Agent", "api_agents", search "name", order "created_at, tenant_name, name", seen by Guard::Own,
         ["name", "id", "tenant_name", "created_at", "visibility", "created_by", "state", "install_method", "ip", "system", "version",
             "last_seen", "node_instance_id", "node_id", "deployment_id"]
+    );
+    resource!(
+        /// Logs of all nodes.
+        LOG_BUNDLES, "LogBundle", "api_log_bundles", search "id", order "created_at, id", seen by Guard::None,
+        ["id", "created_at", "created_by", "status"]
     );
     resource!(
         /// Changes of the primary.
@@ -285,6 +290,7 @@ impl Resource {
                 "(SELECT CASE WHEN bool_and(i.state = 'started') THEN 'active' ELSE 'inactive' END
                     FROM deployments t JOIN node_instances i ON i.deployment_row_id = t.row_id WHERE t.ctid = api_deployments.place)",
             ),
+(Self::DEPLOYMENTS, "deployment_status") => Ok("(object ->> 'deployment_status')"),
             (Self::DEPLOYMENTS, "schedules") => Ok("(SELECT min(s.id) FROM deployments t
                     JOIN execution_schedules s ON s.deployment_row_id = t.row_id WHERE t.ctid = api_deployments.place)"),
             _ => self.column(field),

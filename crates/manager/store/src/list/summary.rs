@@ -16,7 +16,7 @@ impl Store {
         fields: &[&str],
         query: &ListQuery,
     ) -> Result<Vec<(Vec<Value>, i64)>, StoreError> {
-        let columns = fields.iter().map(|field| resource.column(field));
+        let columns = fields.iter().map(|field| resource.attribute(field));
         let columns = columns.collect::<Result<Vec<_>, _>>()?.join(", ");
         let conditions = conditions(resource, query)?;
         let sql = format!(

@@ -86,9 +86,12 @@ pub(super) const KINDS: &[Kind] = &[
                 |user| at("users/active", user, "username"),
                 || json!({"action": "activate"}),
             ),
-            Act::delete("user_delete", "what this user has made stays.", |user| {
-                at("users", user, "username")
-            }),
+            Act::delete(
+                "user_delete",
+                "the user has to own nothing, and to be in no tenant or group.",
+                |user| at("users", user, "username"),
+            )
+            .only(|user| user["username"] != "admin"),
         ],
         about: "",
     },
@@ -179,7 +182,8 @@ pub(super) const KINDS: &[Kind] = &[
         }],
         acts: &[Act::delete("tenant_delete", "it has to be empty.", |tenant| {
             at("tenants", tenant, "name")
-        })],
+        })
+        .only(|tenant| tenant["name"] != "default_tenant")],
         about: "",
     },
     Kind {

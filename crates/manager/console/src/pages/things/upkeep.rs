@@ -12,6 +12,56 @@ use crate::words::sentence;
 
 pub(super) const KINDS: &[Kind] = &[
     Kind {
+        path: "/deployment-updates",
+        title: "Updates",
+        tab: Tab::Resources,
+        may: "deployment_update_list",
+        one: "update",
+        keys: &["id"],
+        query: &[("_sort", "-created_at")],
+        columns: &[
+            ("Deployment", |update, visitor| {
+                let id = text(update, "deployment_id");
+                html! { a href=(visitor.of("deployments", id)) { (id) } }
+            }),
+            ("State", |update, visitor| {
+                let shown = state(&text(update, "state").replace("_workflow", ""));
+                match text(update, "execution_id") {
+                    "" => shown,
+                    id => html! { a.plain href=(visitor.of("executions", id)) { (shown) } },
+                }
+            }),
+            ("From", |update, _| html! { (text(update, "old_blueprint_id")) }),
+            ("To", |update, _| html! { (text(update, "new_blueprint_id")) }),
+            ("Changed inputs", |update, _| {
+                let inputs = update["new_inputs"].as_object().into_iter().flatten();
+                html! { @for (name, value) in inputs { @if update["old_inputs"][name] != *value { (name) " " } } }
+            }),
+            ("Begun", |update, _| when(&update["created_at"])),
+        ],
+        forms: &[New {
+            words: "Update",
+            may: "deployment_update_create",
+            fields: || {
+                json!({
+                    "deployment_id": {"type": "deployment_id", "display_label": "Deployment"},
+                    "blueprint_id": {"type": "blueprint_id", "required": false, "display_label": "Another blueprint"},
+                    "inputs": {"type": "dict", "required": false, "display_label": "Inputs that change"},
+                })
+            },
+            request: |values| {
+                (
+                    Method::POST,
+                    at("deployment-updates", values, "deployment_id") + "/update/initiate",
+                    json!({"blueprint_id": values["blueprint_id"], "inputs": values["inputs"]}),
+                )
+            },
+            tells: None,
+        }],
+        acts: &[],
+        about: "A deployment gets another blueprint or other inputs while it runs. One that fails is rolled back.",
+    },
+    Kind {
         path: "/agents",
         title: "Agents",
         tab: Tab::Resources,
@@ -112,13 +162,48 @@ pub(super) const KINDS: &[Kind] = &[
         acts: &[],
         about: "With backup.target in the nodes' configuration, conclave backup create makes one of the whole database.",
     },
+    Kind {
+        path: "/log-bundles",
+        title: "Log bundles",
+        tab: Tab::Resources,
+        may: "log_bundle_list",
+        one: "log bundle",
+        keys: &["id"],
+        query: &[("_sort", "-created_at")],
+        columns: &[
+            ("Log bundle", |bundle, _| html! { strong { (text(bundle, "id")) } }),
+            (
+                "State",
+                |bundle, _| html! { (state(text(bundle, "status"))) " " (text(bundle, "error")) },
+            ),
+            ("Made", |bundle, _| when(&bundle["created_at"])),
+            ("File", |bundle, visitor| {
+                html! {
+                    @if bundle["status"] == "created" { a href=(visitor.of("log-bundles", text(bundle, "id"))) download { "Download" } }
+                }
+            }),
+        ],
+        forms: &[New {
+            words: "New log bundle",
+            may: "log_bundle_create",
+            fields: || json!({"id": {"type": "string", "display_label": "Name"}}),
+            request: |values| (Method::PUT, at("log-bundles", values, "id"), json!({"queue": false})),
+            tells: None,
+        }],
+        acts: &[Act::delete(
+            "log_bundle_delete",
+            "The nodes keep their logs.",
+            |bundle| at("log-bundles", bundle, "id"),
+        )],
+        about: "The logs of all nodes in one file.",
+    },
 ];
 
 fn state(state: &str) -> maud::Markup {
     let mark = match state {
         "started" => Mark::Run,
         "failed" | "nonresponsive" => Mark::Ill,
-        "created" | "uploaded" => Mark::Done,
+        "created" | "uploaded" | "successful" => Mark::Done,
         _ if state.ends_with("ing") => Mark::Come,
         _ => Mark::None,
     };

@@ -1,0 +1,41 @@
+// Playwright with the machine's Chromium. As a program it takes a line of JSON, [code, values], runs the code on one page, and answers with a line.
+'use strict';
+
+const { execSync } = require('node:child_process');
+const { createInterface } = require('node:readline');
+const { chromium } = require('playwright-core');
+
+async function open() {
+  const browser = await chromium.launch({
+    executablePath: process.env.CONCLAVE_CHROMIUM ?? execSync('command -v chromium').toString().trim(),
+    chromiumSandbox: process.getuid() !== 0,
+    args: ['--disable-gpu', '--disable-quic', '--ignore-certificate-errors'],
+  });
+  const page = await browser.newPage({ viewport: { width: 1280, height: 760 }, ignoreHTTPSErrors: true });
+  page.setDefaultTimeout(60_000);
+  const shows = (selector, hasText) => page.locator(selector, { hasText }).filter({ visible: true }).first().waitFor();
+  return { browser, page, shows };
+}
+
+async function serve() {
+  const { browser, page, shows } = await open();
+  const complaints = [];
+  page.on('pageerror', (error) => complaints.push(`${error}`));
+  page.on('console', (line) => {
+    // That a form was refused, or a node is gone, is an answer like others.
+    if (line.type() === 'error' && !line.text().startsWith('Failed to load resource')) complaints.push(line.text());
+  });
+  for await (const line of createInterface({ input: process.stdin })) {
+    const [code, values] = JSON.parse(line);
+    const run = serve.constructor('{ page, shows, complaints }', 'a', 'b', code);
+    const answer = await run({ page, shows, complaints }, ...values).then(
+      (value) => ({ value }),
+      async (error) => ({ error: `${error}\n${page.url()}\n${await page.innerText('body')}\n${complaints}` }),
+    );
+    console.log(JSON.stringify(answer));
+  }
+  await browser.close();
+}
+
+module.exports = { open };
+if (require.main === module) serve();

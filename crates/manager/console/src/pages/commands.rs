@@ -1,0 +1,175 @@
+//! What a button does, as commands to copy.
+
+use http::Method;
+use maud::{Markup, html};
+use percent_encoding::percent_decode_str;
+use serde_json::Value;
+
+use super::overview::copy;
+use crate::visitor::Visitor;
+
+/// What is asked of the API: how, where, and with what.
+pub(super) type Request = (Method, String, Value);
+
+/// The first request that fits says what `cfy` calls it. `*` is a part of the path, `key=value` a condition on the body, `$key` its field.
+const CFY: [(&str, &str); 27] = [
+    ("POST /executions", "executions start $workflow_id -d $deployment_id"),
+    ("POST /executions/* action=force-cancel", "executions cancel * --force"),
+    ("POST /executions/* action=kill", "executions cancel * --kill"),
+    ("POST /executions/*", "executions $action *"),
+    (
+        "PUT /deployments/*",
+        "deployments create * -b $blueprint_id -i inputs.yaml",
+    ),
+    ("GET /secrets/*", "secrets get *"),
+    ("PUT /secrets/*", "secrets create * -s $value"),
+    ("PUT /sites/*", "sites create * --location $location"),
+    ("PUT /snapshots/*", "snapshots create *"),
+    ("PUT /log-bundles/*", "log-bundles create *"),
+    (
+        "PUT /execution-schedules/*",
+        "deployments schedule create $deployment_id $workflow_id -n * -s $since -r $recurrence",
+    ),
+    (
+        "PATCH /execution-schedules/* enabled=true",
+        "deployments schedule enable $deployment_id *",
+    ),
+    (
+        "PATCH /execution-schedules/*",
+        "deployments schedule disable $deployment_id *",
+    ),
+    (
+        "DELETE /execution-schedules/*",
+        "deployments schedule delete $deployment_id *",
+    ),
+    ("DELETE /deployment-groups/*", "deployments groups delete *"),
+    ("PUT /users", "users create $username -p $password -r $role"),
+    ("POST /users/active/*", "users $action *"),
+    ("POST /users/unlock/*", "users unlock *"),
+    ("POST /user-groups", "user-groups create $group_name"),
+    (
+        "PUT /user-groups/users",
+        "user-groups add-user $username -g $group_name",
+    ),
+    (
+        "DELETE /user-groups/users",
+        "user-groups remove-user $username -g $group_name",
+    ),
+    (
+        "PUT /tenants/users",
+        "tenants add-user $username -r $role -t $tenant_name",
+    ),
+    (
+        "PATCH /tenants/users",
+        "tenants update-user $username -r $role -t $tenant_name",
+    ),
+    ("DELETE /tenants/users", "tenants remove-user $username -t $tenant_name"),
+    ("POST /tenants/*", "tenants create *"),
+    (
+        "POST /deployment-updates/*/update/initiate",
+        "deployments update * -b $blueprint_id -i $inputs",
+    ),
+    ("DELETE /*/*", "* delete *"),
+];
+
+/// One word of a shell, whatever it holds.
+fn quoted(text: &str) -> String {
+    let is_plain = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:".contains(c));
+    if is_plain {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
+
+fn cfy((method, address, body): &Request) -> Option<String> {
+    let (path, query) = address.split_once('?').unwrap_or((address, ""));
+    let query: Vec<(String, String)> = serde_urlencoded::from_str(query).ok()?;
+    let field = |name: &str| match &body[name] {
+        Value::Null => query
+            .iter()
+            .find(|(key, _)| key == name)
+            .map(|(_, value)| value.clone()),
+        Value::String(text) => Some(text.clone()),
+        other => Some(other.to_string()),
+    };
+    CFY.iter().find_map(|(request, command)| {
+        let mut words = request.split(' ');
+        let (verb, route) = (words.next()?, words.next()?.split('/'));
+        let parts = route.clone().zip(path.split('/'));
+        let fits = method == verb
+            && route.count() == path.split('/').count()
+            && parts.clone().all(|(part, given)| part == "*" || part == given)
+            && words
+                .filter_map(|condition| condition.split_once('='))
+                .all(|(key, value)| field(key).as_deref() == Some(value));
+        let mut names = parts
+            .filter(|(part, _)| *part == "*")
+            .map(|(_, name)| percent_decode_str(name).decode_utf8_lossy());
+        let words = command.split(' ').map(|word| match word.strip_prefix('$') {
+            Some(name) => field(name).map(|value| quoted(&value)),
+            None if word == "*" => names.next().map(|name| quoted(&name)),
+            None => Some(word.to_owned()),
+        });
+        Some(format!(
+            "cfy {}",
+            fits.then_some(words)?.collect::<Option<Vec<_>>>()?.join(" ")
+        ))
+    })
+}
+
+fn curl(tenant: &str, (method, path, body): &Request) -> String {
+    let body = body
+        .as_object()
+        .filter(|fields| !fields.is_empty())
+        .map(|_| format!(" --json {}", quoted(&body.to_string())));
+    let (tenant, address) = (
+        quoted(&format!("Tenant:{tenant}")),
+        quoted(&format!("https://NODE/api/v3.1{path}")),
+    );
+    format!(
+        "curl --cacert ca.pem -u USER -H {tenant} -X {method} {address}{}",
+        body.unwrap_or_default()
+    )
+}
+
+/// Folded away. Nothing that was typed is in them, so no secret is.
+pub(super) fn commands(visitor: &Visitor, requests: &[Request]) -> Markup {
+    let lines = requests
+        .iter()
+        .filter_map(cfy)
+        .chain(requests.iter().map(|request| curl(&visitor.tenant, request)));
+    html! {
+        @if !requests.is_empty() {
+            details.fold.commands { summary { "As a command" } @for line in lines { div.cmd { code { (line) } (copy()) } } }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn names_stay_one_word() {
+        let said = |method, path: &str, body| cfy(&(method, path.into(), body)).unwrap();
+        assert_eq!(
+            said(Method::DELETE, "/sites/a%27%3Bb", json!({})),
+            r"cfy sites delete 'a'\'';b'"
+        );
+        assert_eq!(
+            said(Method::POST, "/executions/7", json!({"action": "kill"})),
+            "cfy executions cancel 7 --kill"
+        );
+        assert_eq!(
+            said(
+                Method::PATCH,
+                "/execution-schedules/s?deployment_id=d",
+                json!({"enabled": false})
+            ),
+            "cfy deployments schedule disable d s"
+        );
+    }
+}

@@ -1,0 +1,108 @@
+//! Log bundles. Each node gives its part, and any of them ends the bundle: there is no owner to lose.
+
+use conclave_types::ExecutionId;
+
+use crate::{Store, StoreError, UserRow};
+
+impl Store {
+    /// Asks these nodes for their logs. Clients follow that by the execution.
+    ///
+    /// # Errors
+    /// [`StoreError::Conflict`] when the id is taken.
+    pub async fn log_bundle_create(
+        &self,
+        id: &str,
+        tenant: &str,
+        user: &UserRow,
+        execution: ExecutionId,
+        nodes: &[String],
+    ) -> Result<(), StoreError> {
+        let sql = "WITH bundle AS (INSERT INTO log_bundles (id, tenant_name, created_by, execution_id) VALUES ($1, $2, $3, $5)
+                ON CONFLICT DO NOTHING RETURNING *),
+            parts AS (INSERT INTO log_bundle_parts SELECT execution_id, unnest($6::text[]) FROM bundle)
+            INSERT INTO executions (id, tenant_name, workflow_id, parameters, status, started_at, created_by, is_system_workflow)
+            SELECT execution_id, tenant_name, 'create_log_bundle', jsonb_build_object('log_bundle_id', id), 'started', now(), $4, true FROM bundle";
+        let client = self.client().await?;
+        let made = client
+            .execute(sql, &[&id, &tenant, &user.username, &user.id, &execution.0, &nodes])
+            .await;
+        match made.map_err(StoreError::writing)? {
+            0 => Err(StoreError::Conflict(format!("there is a log bundle `{id}` already"))),
+            _ => Ok(()),
+        }
+    }
+
+    /// The executions of the bundles that are being made, each with whether it lacks the part of this node.
+    ///
+    /// # Errors
+    /// When the database cannot be read.
+    pub async fn log_bundles_open(&self, node: &str) -> Result<Vec<(ExecutionId, bool)>, StoreError> {
+        let sql = "SELECT execution_id, execution_id IN (SELECT execution_id FROM log_bundle_parts WHERE node = $1 AND archive IS NULL)
+            FROM log_bundles WHERE status = 'creating'";
+        let rows = self.client().await?.query(sql, &[&node]).await;
+        let rows = rows.map_err(StoreError::reading)?;
+        Ok(rows.iter().map(|row| (ExecutionId(row.get(0)), row.get(1))).collect())
+    }
+
+    /// Stores the part of a node.
+    ///
+    /// # Errors
+    /// When the database cannot be written.
+    pub async fn log_bundle_part_put(
+        &self,
+        execution: ExecutionId,
+        node: &str,
+        archive: &[u8],
+    ) -> Result<(), StoreError> {
+        let sql = "UPDATE log_bundle_parts SET archive = $3 WHERE execution_id = $1 AND node = $2";
+        let stored = self
+            .client()
+            .await?
+            .execute(sql, &[&execution.0, &node, &archive])
+            .await;
+        stored.map(drop).map_err(StoreError::writing)
+    }
+
+    /// Ends a bundle that has all parts, or has waited 20 s for them. Its error names the nodes that gave none.
+    ///
+    /// # Errors
+    /// When the database cannot be written.
+    pub async fn log_bundle_settle(&self, execution: ExecutionId) -> Result<(), StoreError> {
+        let sql = "WITH parts AS (SELECT count(archive) AS given, string_agg(node, ', ' ORDER BY node) FILTER (WHERE archive IS NULL) AS silent
+                FROM log_bundle_parts WHERE execution_id = $1),
+            ended AS (UPDATE log_bundles SET status = CASE given WHEN 0 THEN 'failed' ELSE 'created' END,
+                    error = coalesce('no logs came from ' || silent, '')
+                FROM parts WHERE execution_id = $1 AND status = 'creating' AND (silent IS NULL OR created_at < now() - interval '20 s')
+                RETURNING given, error)
+            UPDATE executions SET ended_at = now(), error = nullif(ended.error, ''),
+                status = CASE WHEN status <> 'started' THEN 'cancelled' WHEN given = 0 THEN 'failed' ELSE 'terminated' END
+            FROM ended WHERE id = $1";
+        let ended = self.client().await?.execute(sql, &[&execution.0]).await;
+        ended.map(drop).map_err(StoreError::writing)
+    }
+
+    /// The zips that the nodes have given.
+    ///
+    /// # Errors
+    /// When the database cannot be read.
+    pub async fn log_bundle_parts(&self, id: &str) -> Result<Vec<Vec<u8>>, StoreError> {
+        let sql = "SELECT archive FROM log_bundles JOIN log_bundle_parts USING (execution_id) WHERE id = $1 AND archive IS NOT NULL ORDER BY node";
+        let rows = self.client().await?.query(sql, &[&id]).await;
+        Ok(rows
+            .map_err(StoreError::reading)?
+            .iter()
+            .map(|row| row.get(0))
+            .collect())
+    }
+
+    /// Deletes a bundle. The execution of one that is being made is cancelled.
+    ///
+    /// # Errors
+    /// When the database cannot be written.
+    pub async fn log_bundle_delete(&self, id: &str) -> Result<(), StoreError> {
+        let sql = "WITH gone AS (DELETE FROM log_bundles WHERE id = $1 RETURNING execution_id)
+            UPDATE executions SET status = 'cancelled', ended_at = now() FROM gone WHERE id = execution_id AND ended_at IS NULL";
+        let deleted = self.client().await?.execute(sql, &[&id]).await;
+        deleted.map(drop).map_err(StoreError::writing)
+    }
+}
