@@ -136,7 +136,7 @@ assert not failures, failures
 rows = {}
 for name in known:
     group, _, others = name.partition(' ')
-    rows.setdefault((group, 'asks no manager' if name.startswith(LOCAL) else outcomes[name]), []).append(others)
+    rows.setdefault((group, 'work of the client' if name.startswith(LOCAL) else outcomes[name]), []).append(others)
 table = ''.join(f'| `{group}` | {", ".join(others)} | {outcome} |\n' for (group, outcome), others in rows.items())
 page = HERE / '../../docs/api.md'
 before, head, written = page.read_text().partition('| --- | --- | --- |\n')
