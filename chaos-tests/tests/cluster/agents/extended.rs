@@ -117,7 +117,7 @@ fn a_host_needs_no_more_than_busybox() {
         let (install, link) = expecting(site, "bare", &address, "detach").await;
         let ca = site.test.cluster.ca_file();
         site.machines[&address].run(&format!(
-            r#"mkdir /run/bare; cd /run/bare; mkdir bin etc proc dev root tmp helper
+            r#"mkdir /run/bare; cd /run/bare; mkdir -p var/spool/cron/crontabs bin etc proc dev root tmp helper
             cp /bin/busybox bin; chroot . /bin/busybox --install -s /bin; echo root:x:0:0::/root:/bin/sh > etc/passwd
             mount -t proc none proc; touch dev/null; mount --bind /dev/null dev/null
             cp /usr/bin/openssl $(ldd /usr/bin/openssl | grep -o '/[^ ]*') helper

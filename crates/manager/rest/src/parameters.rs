@@ -7,7 +7,7 @@ use crate::list::pairs;
 
 /// What a route takes. `None` where its handler refuses by itself what it does not know: reads, uploads, and deletions by filters.
 pub(crate) fn of(method: &Method, path: &str) -> Option<&'static [&'static str]> {
-    if method.is_safe() || path.starts_with("/searches/") || path.starts_with("/metrics/") {
+    if method.is_safe() || path.starts_with("/searches/") || path.contains("/query") {
         return None;
     }
     Some(match (method.as_str(), path) {
