@@ -194,12 +194,14 @@ async fn round(test: &TestCluster, trial: &Trial, all: &[Lanes], workflow: &str,
             test.cluster.kill(owner);
         } else {
             test.cluster.manager(owner).unwrap().signal(Signal::SIGKILL);
-            // One that is still dying would not be started again.
-            wait_for("its end", LONG, || async {
-                test.cluster.manager(owner).is_none().then_some(())
-            })
-            .await;
         }
+        // One that is still dying would not be started again, or would hold its folder.
+        let lock = test.cluster.node(owner).data_dir.join("manager.lock");
+        wait_for("its end", LONG, || async {
+            std::fs::File::open(&lock).unwrap().try_lock().ok()?;
+            test.cluster.manager(owner).is_none().then_some(())
+        })
+        .await;
         deaths += 1;
         alive = owner % 3 + 1;
         if trial.deaths_at_once == 1 {

@@ -118,8 +118,8 @@ fn a_host_needs_no_more_than_busybox() {
         let ca = site.test.cluster.ca_file();
         site.machines[&address].run(&format!(
             r#"mkdir /run/bare; cd /run/bare; mkdir -p var/spool/cron/crontabs bin etc proc dev root tmp helper
-            cp /bin/busybox bin; chroot . /bin/busybox --install -s /bin; echo root:x:0:0::/root:/bin/sh > etc/passwd
-            mount -t proc none proc; touch dev/null; mount --bind /dev/null dev/null
+            cp /bin/busybox bin; chroot . /bin/busybox --install -s /bin; echo root:x:0:0::/root:/bin/sh > etc/passwd; echo 127.0.0.1 localhost > etc/hosts
+            mount -t proc none proc; for one in null random urandom; do touch dev/$one; mount --bind /dev/$one dev/$one; done
             cp /usr/bin/openssl $(ldd /usr/bin/openssl | grep -o '/[^ ]*') helper
             printf '#!/bin/sh\nexec /helper/ld-* --library-path /helper /helper/openssl "$@"' > bin/openssl; chmod +x bin/openssl
             curl -sS --cacert {} -o tmp/install '{link}'; chroot . sh /tmp/install"#,
