@@ -18,8 +18,9 @@ use crate::first_word::FirstWord;
 use crate::places::{Place, Places};
 use crate::{NetError, PeerIdentity, ServerTls, unread};
 
-/// Whoever has not finished the handshake by then is dropped.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Whoever has not finished the handshake by then is dropped. On a busy machine an operation may take seconds, and Cloudify's
+/// library takes a dropped connection for a file that is not there.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 /// After a failed accept (no file descriptors left, say) the loop rests this long.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// HTTP/2 pings to clients, so that a vanished one does not hold its streams.

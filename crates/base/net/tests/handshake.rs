@@ -324,3 +324,16 @@ async fn one_address_cannot_take_all_connections_and_keeps_no_peer_out() {
     while connect().await.is_err() {}
     tasks.stop(Duration::from_secs(5)).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_client_has_half_a_minute_for_its_handshake() {
+    let tasks = Tasks::new("test");
+    let authority = CertificateAuthority::create("c1").unwrap();
+    let address = listen(&tasks, &identity(&authority, "c1", 1)).await;
+    let began = tokio::time::Instant::now();
+    let mut silent = tokio::net::TcpStream::connect(address).await.unwrap();
+    silent.read_u8().await.unwrap_err();
+    // The clock is simulated.
+    assert_eq!(began.elapsed().as_secs(), 30);
+    tasks.stop(Duration::from_secs(1)).await;
+}
