@@ -103,3 +103,23 @@ pub(super) async fn under_systemd(site: &Site, address: &str) {
     site.run("unit", "uninstall").await;
     site.is_clean(address).await;
 }
+
+pub(super) async fn by_a_plugin_with_two_workers(site: &Site, address: &str) {
+    site.upload("crowd");
+    let install = site.install("crowd", "crowd", json!({"ip": address})).await;
+    let link = async || {
+        site.instance("crowd", "host").await["runtime_properties"]
+            .get("link")
+            .map(text)
+    };
+    let (link, ca) = (site.until("a link", link).await, site.test.cluster.ca_file());
+    site.machines[address].run(&format!("curl -sS --cacert {} '{link}' | sh", ca.display()));
+    site.ends(&install, "terminated").await;
+    let guests = site.items("node-instances?deployment_id=crowd&node_id=guest").await;
+    let at_once = guests
+        .iter()
+        .map(|guest| guest["runtime_properties"]["at_once"].as_u64().unwrap());
+    assert_eq!((guests.len(), at_once.max()), (6, Some(2)));
+    site.run("crowd", "uninstall").await;
+    site.is_clean(address).await;
+}

@@ -258,5 +258,6 @@ fn a_shop_on_hosts_lives_through_the_deaths_of_managers_and_hosts() {
         installing::refusals(site, spare).await;
         installing::provided(site, spare).await;
         installing::under_systemd(site, spare).await;
+        installing::by_a_plugin_with_two_workers(site, spare).await;
     });
 }
