@@ -306,6 +306,8 @@ impl TestCluster {
     /// # Panics
     /// Always.
     pub fn fail(&self, why: &dyn std::fmt::Display) -> ! {
+        // Also before the logs: long output is often cut.
+        eprintln!("failed: {why}");
         for number in (1..).take(self.cluster.nodes().len()) {
             let node = self.cluster.layout().node(number);
             for file in [node.log_file(), node.data_dir().join("postgres/postgres.log")] {

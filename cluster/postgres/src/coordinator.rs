@@ -26,7 +26,7 @@ const PROMOTION_MS: u64 = 10_000;
 /// How long a majority is waited for before the one node that holds every commit by itself is taken.
 const HOLDER_MS: u64 = 1_000;
 /// How long the managers' own users may take to finish before a planned change cuts them off.
-const HOLD_MS: u64 = 400;
+const HOLD_MS: u64 = 1_000;
 /// How long a primary's clients may take to finish, and its successor to receive, before a planned change is given up.
 const DRAIN_MS: u64 = 5_000;
 /// A standby this close to the primary may enter the cohort.

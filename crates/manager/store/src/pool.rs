@@ -101,6 +101,8 @@ impl Store {
                 return Err(StoreError::Unavailable("the primary is being changed".into()));
             }
             let error = match tokio::time::timeout_at(end, self.pool.get()).await {
+                // The hold began while it was logging in, and this process may have been called quiet since.
+                Ok(Ok(_)) if *hold.borrow() && hold.has_changed().is_ok() => continue,
                 Ok(Ok(client)) => return Ok(Connection(client)),
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => return Err(StoreError::Unavailable("no connection in time".into())),
