@@ -187,7 +187,12 @@ async fn round(test: &TestCluster, trial: &Trial, all: &[Lanes], workflow: &str,
         let owner = "SELECT owner FROM executions WHERE status = 'started' AND owner IS NOT NULL GROUP BY owner ORDER BY count(*) DESC, owner";
         let owners = test.database(alive).run(owner).await.unwrap();
         let Some(owner) = owners.first() else { break };
-        let owner: u8 = owner.strip_prefix("node").unwrap().parse().unwrap();
+        let mut owner: u8 = owner.strip_prefix("node").unwrap().parse().unwrap();
+        // Every other time the primary's, so that the operations of those who live lose their database too.
+        if deaths % 2 == 1 {
+            let status = test.client(alive).get_status("/v1/cluster/status").await.unwrap();
+            owner = status["database"]["primary"].as_u64().unwrap().try_into().unwrap();
+        }
         let is_whole_node = random.random();
         eprintln!("{workflow}: node{owner} is killed, its servers too: {is_whole_node}");
         if is_whole_node {

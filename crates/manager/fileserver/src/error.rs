@@ -48,6 +48,11 @@ pub(crate) enum FileServerError {
 }
 
 impl FileServerError {
+    /// Whether the database went away while it was read.
+    pub(crate) fn is_interrupted(&self) -> bool {
+        matches!(self, Self::Auth(AuthError::Store(error)) | Self::Store(error) if error.is_unavailable())
+    }
+
     pub(crate) fn system(what: &'static str) -> impl FnOnce(std::io::Error) -> Self {
         move |source| Self::System { what, source }
     }

@@ -23,6 +23,7 @@ use conclave_filesync::{Budget, FileSync};
 use conclave_store::Store;
 use http::HeaderMap;
 use serde::Deserialize;
+use tokio::time::Instant;
 
 use crate::error::FileServerError;
 use crate::place::{Place, Readers};
@@ -79,6 +80,8 @@ async fn for_proxy(
     Ok(Json(serde_json::json!({})))
 }
 
+const PAUSE: Duration = Duration::from_millis(50);
+
 impl FileServer {
     /// The place that a request names, and what the caller sees there.
     async fn readable(
@@ -91,9 +94,18 @@ impl FileServer {
         if place.readers == Readers::Anybody {
             return Ok((place, Sight::whole()));
         }
-        let principal = self.authenticator.authenticate(headers, from).await?;
-        let sight = self.sight(&principal, &place).await?;
-        Ok((place, sight))
+        // Cloudify's library does not ask again: a failover would fail the operation that wants its script.
+        let end = Instant::now() + self.store.patience();
+        loop {
+            let look = async {
+                self.sight(&self.authenticator.authenticate(headers, from).await?, &place)
+                    .await
+            };
+            match look.await {
+                Err(error) if error.is_interrupted() && Instant::now() < end => tokio::time::sleep(PAUSE).await,
+                sight => return Ok((place, sight?)),
+            }
+        }
     }
 
     /// The place that a request names, if the caller may write it.

@@ -1,8 +1,13 @@
 //! Node instances.
 
+use std::time::Duration;
+
 use serde_json::Value;
+use tokio::time::Instant;
 
 use crate::{Store, StoreError};
+
+const PAUSE: Duration = Duration::from_millis(50);
 
 /// What changes of a node instance; absent parts stay.
 #[derive(Debug, Clone, Default)]
@@ -37,15 +42,39 @@ impl Store {
     }
 
     /// Changes an instance and returns its new version. A stored version *greater* than the one given is a conflict
-    /// (docs/reference/rest-api.md#node-instances).
+    /// (docs/reference/rest-api.md#node-instances). It is done again when the database is lost half-way: the caller, trying again, would meet
+    /// its own change as a conflict.
     ///
     /// # Errors
     /// [`StoreError::NotFound`], [`StoreError::Conflict`].
     pub async fn node_instance_update(&self, tenant: &str, id: &str, patch: &InstancePatch) -> Result<i32, StoreError> {
+        let (end, mut unanswered) = (Instant::now() + self.patience(), 0);
+        loop {
+            match self.node_instance_write(tenant, id, patch, unanswered).await {
+                Err(StoreError::UnknownOutcome) => unanswered += 1,
+                Err(StoreError::Unavailable(_)) if unanswered > 0 => {}
+                other => return other,
+            }
+            if Instant::now() >= end {
+                return Err(StoreError::UnknownOutcome);
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// Each `unanswered` write may have made the version greater. What it has left is written once more: to be seen is not to be on a standby.
+    async fn node_instance_write(
+        &self,
+        tenant: &str,
+        id: &str,
+        patch: &InstancePatch,
+        unanswered: i32,
+    ) -> Result<i32, StoreError> {
         let client = self.client().await?;
         let sql = "UPDATE node_instances SET version = greatest(version, $3) + 1, state = coalesce($4, state),
                 runtime_properties = coalesce($5, runtime_properties), system_properties = coalesce($6, system_properties)
-            WHERE tenant_name = $1 AND id = $2 AND (version <= $3 OR $7) RETURNING version";
+            WHERE tenant_name = $1 AND id = $2 AND (version <= $3 OR $7 OR version - $8 <= $3
+                AND (state = $4 AND runtime_properties = $5 AND system_properties = $6) IS NOT FALSE) RETURNING version";
         let row = client
             .query_opt(
                 sql,
@@ -57,6 +86,7 @@ impl Store {
                     &patch.runtime_properties,
                     &patch.system_properties,
                     &patch.force,
+                    &unanswered,
                 ],
             )
             .await

@@ -783,3 +783,41 @@ async fn plugins_belong_to_tenants_and_to_hosts() {
     let gone = store.plugin_state_set(one.plugin.id, &node, "installed", None).await;
     assert!(matches!(gone, Err(StoreError::NotFound(_))));
 }
+
+#[tokio::test]
+async fn a_change_whose_answer_was_lost_is_no_conflict_with_itself() {
+    let server = TestPostgres::start().await;
+    let store = store(&server).await;
+    deployed(&store).await;
+    let way = server.store_options();
+    let address = format!(
+        "host={} port={} user={} password={} dbname={}",
+        way.host, way.port, way.user, way.password, way.database
+    );
+    let (other, connection) = tokio_postgres::connect(&address, tokio_postgres::NoTls).await.unwrap();
+    let tasks = conclave_runtime::Tasks::new("test");
+    tasks.spawn("connection", connection);
+    // The store's connection is lost while it writes, and then it finds what it has written, or what another one has.
+    for (version, found, is_own) in [(10, "mine", true), (20, "theirs", false)] {
+        let write = format!("BEGIN; UPDATE node_instances SET version = {version} + 1, state = '{found}'");
+        other.batch_execute(&write).await.unwrap();
+        let cut = async {
+            let waiting = "SELECT pg_terminate_backend(pid, 10000) FROM pg_locks WHERE NOT granted";
+            while other.query(waiting, &[]).await.unwrap().is_empty() {}
+            other.batch_execute("COMMIT").await.unwrap();
+        };
+        let patch = InstancePatch {
+            version,
+            state: Some("mine".into()),
+            ..InstancePatch::default()
+        };
+        let (done, ()) = tokio::join!(store.node_instance_update(TENANT, "a_abc123", &patch), cut);
+        assert!(
+            matches!((&done, is_own), (Ok(12), true) | (Err(StoreError::Conflict(_)), false)),
+            "{done:?}"
+        );
+        // Two who count from the same number write the same, and one of them has to hear of it.
+        let again = store.node_instance_update(TENANT, "a_abc123", &patch).await;
+        assert!(matches!(again, Err(StoreError::Conflict(_))), "{again:?}");
+    }
+}

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::response::{IntoResponse, Response};
-use conclave_store::{InstancePatch, Resource};
+use conclave_store::{InstancePatch, Resource, StoreError, patiently};
 use serde_json::Value;
 
 use super::evaluated::Evaluation;
@@ -116,5 +116,9 @@ async fn node_instance_update(
     };
     let own = caller.own(&state, Resource::NODE_INSTANCES, &id).await?;
     state.store.node_instance_update(own.tenant(), &id, &patch).await?;
-    shown(&state, &caller, Resource::NODE_INSTANCES, &id, None).await
+    // It is done: a 503 now would make the client do it again.
+    let scope = caller.scope();
+    let read = patiently(|| state.store.one(Resource::NODE_INSTANCES, &scope, &id));
+    let read = tokio::time::timeout(state.store.patience(), read).await;
+    Ok(Json(read.map_err(|_| StoreError::UnknownOutcome)??))
 }
