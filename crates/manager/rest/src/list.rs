@@ -1,10 +1,13 @@
 //! List parameters and envelopes (docs/reference/rest-api.md#lists).
 
+use std::collections::BTreeMap;
+
 use axum::Json;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use conclave_store::{JsonText, ListQuery, Operator, Part, Resource, Store, TenantScope};
 use percent_encoding::percent_decode_str;
+use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 use unicode_normalization::UnicodeNormalization;
 
@@ -180,14 +183,15 @@ impl Asked {
         self.answer_as(store, resource, |item| item).await
     }
 
-    /// The same for who adds nothing to it: whole objects go out as the record has written them.
+    /// The same for who adds nothing to it: objects go out as the record has written them.
     pub(crate) async fn respond(&self, store: &Store, resource: Resource) -> Result<Response, ApiError> {
-        if self.include.is_some() {
-            return Ok(self.answer(store, resource).await?.into_response());
-        }
         let page = store.list_texts(resource, &self.narrowed(store).await?).await?;
         let Json(empty) = self.enveloped(Vec::new(), page.total, page.filtered);
-        let items: Vec<String> = page.items.into_iter().map(|JsonText(text)| text).collect();
+        let shape = |JsonText(text)| match &self.include {
+            Some(fields) => included_text(fields, &text),
+            None => Ok(text),
+        };
+        let items = page.items.into_iter().map(shape).collect::<Result<Vec<_>, _>>()?;
         let text = format!(r#"{{"items":[{}],"metadata":{}}}"#, items.join(","), empty["metadata"]);
         Ok(([(CONTENT_TYPE, "application/json")], text).into_response())
     }
@@ -245,10 +249,24 @@ fn included(fields: Option<&[String]>, object: Value) -> Result<Value, ApiError>
     };
     let mut shaped = Map::new();
     for field in fields {
-        let missing = || ApiError::bad_as("no_such_include_field_error", format!("there is no field {field}"));
-        shaped.insert(field.clone(), object.get(field).ok_or_else(missing)?.clone());
+        shaped.insert(field.clone(), object.get(field).ok_or_else(|| no_field(field))?.clone());
     }
     Ok(Value::Object(shaped))
+}
+
+/// The same without building what is in the fields.
+fn included_text(fields: &[String], object: &str) -> Result<String, ApiError> {
+    let defect = |error: serde_json::Error| ApiError::internal(error.to_string());
+    let mut object: BTreeMap<&str, &RawValue> = serde_json::from_str(object).map_err(defect)?;
+    if let Some(field) = fields.iter().find(|field| !object.contains_key(field.as_str())) {
+        return Err(no_field(field));
+    }
+    object.retain(|name, _| fields.iter().any(|field| field == name));
+    serde_json::to_string(&object).map_err(defect)
+}
+
+fn no_field(field: &str) -> ApiError {
+    ApiError::bad_as("no_such_include_field_error", format!("there is no field {field}"))
 }
 
 /// A page of what the caller sees.

@@ -98,19 +98,28 @@ pub(super) fn with_workflow_list(mut object: Value) -> Value {
         .unwrap_or_default();
     let shown = workflows.into_iter().map(|(name, mut workflow)| {
         workflow["name"] = name.into();
-        workflow_object(&workflow)
+        workflow_object(workflow)
     });
     object["workflows"] = shown.collect();
     object
 }
 
 /// A stored workflow with its name, as clients are shown it.
-pub(super) fn workflow_object(workflow: &Value) -> Value {
-    json!({
-        "name": workflow["name"], "plugin": workflow["plugin"], "operation": workflow["operation"],
-        "parameters": workflow["parameters"], "is_cascading": workflow["is_cascading"], "is_available": workflow["availability_rules"]["available"] != false,
-        "availability_rules": workflow["availability_rules"],
-    })
+pub(super) fn workflow_object(mut workflow: Value) -> Value {
+    let is_available = workflow["availability_rules"]["available"] != false;
+    let fields = [
+        "name",
+        "plugin",
+        "operation",
+        "parameters",
+        "is_cascading",
+        "availability_rules",
+    ];
+    let taken = fields.map(|field| (field, workflow[field].take()));
+    taken
+        .into_iter()
+        .chain([("is_available", is_available.into())])
+        .collect()
 }
 
 async fn create(

@@ -130,7 +130,7 @@ async fn search_parts(
         }
     }
     let present = |found| match part {
-        Part::Workflows => workflow_object(&found),
+        Part::Workflows => workflow_object(found),
         _ => found,
     };
     asked.answer_parts(&state.store, resource, &part, &names, present).await

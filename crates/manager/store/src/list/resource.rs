@@ -290,7 +290,7 @@ impl Resource {
                 "(SELECT CASE WHEN bool_and(i.state = 'started') THEN 'active' ELSE 'inactive' END
                     FROM deployments t JOIN node_instances i ON i.deployment_row_id = t.row_id WHERE t.ctid = api_deployments.place)",
             ),
-(Self::DEPLOYMENTS, "deployment_status") => Ok("(object ->> 'deployment_status')"),
+            (Self::DEPLOYMENTS, "deployment_status") => Ok("(object ->> 'deployment_status')"),
             (Self::DEPLOYMENTS, "schedules") => Ok("(SELECT min(s.id) FROM deployments t
                     JOIN execution_schedules s ON s.deployment_row_id = t.row_id WHERE t.ctid = api_deployments.place)"),
             _ => self.column(field),
