@@ -87,10 +87,29 @@ start = next(stream)['cursor']
 ask('PUT', 'deployments/hidden', json={'blueprint_id': 'talk', 'visibility': 'private'})
 run = ask('POST', 'executions', json={'deployment_id': 'hidden', 'workflow_id': 'install'}).json()['id']
 seen = until(stream, kind='node_instances', state='started')
+statuses, is_over = [], threading.Event()
+
+
+def fetch():
+    """As Cloudify's library fetches a script: once."""
+    session = requests.Session()
+    session.trust_env = False
+    address = f'https://{cluster["addresses"][1]}:{cluster["port"]}/resources/blueprints/default_tenant/talk/talk.sh'
+    while not is_over.is_set():
+        statuses.append(session.get(address, verify=cluster['ca'], auth=ADMIN, timeout=60).status_code)
+
+
+for _ in range(4):
+    threading.Thread(target=fetch, daemon=True).start()
+while len(statuses) < 8:
+    ask('GET', 'version')
 os.kill(cluster['managers'][0], signal.SIGKILL)
+ask('GET', 'blueprints')
+is_over.set()
 seen += until(stream, kind='executions', id=run, state='terminated')
 ask('PUT', 'deployments/open', json={'blueprint_id': 'talk'})
 seen += until(stream, kind='deployments', id='open')
+assert set(statuses) == {200}, statuses
 
 cursors = [int(change['cursor']) for change in seen]
 assert cursors == sorted(set(cursors))
@@ -103,6 +122,13 @@ for kind, path in [('node_instances', 'node-instances?deployment_id=hidden'), ('
 assert len(until(changes(start, auth=VIEWER), id='open')) == 1
 
 assert [item['id'] for item in ask('GET', 'deployments?blueprint_id=talk&_size=1&_sort=id', version='v1').json()] == ['hidden', 'open']
+assert [item['id'] for item in ask('GET', 'deployments?blueprint_id=talk&_sort=id', version='..').json()] == ['hidden', 'open']
+assert 'set-visibility' in ask('PATCH', 'blueprints/talk/set-global', 405).text
+ask('PUT', 'snapshots/0', 400, json={})
+for values in (['c', 'b'], ['c', 'b', 'a']):
+    ask('PATCH', 'deployments/open', json={'labels': [{'soil': value} for value in values]})
+asked = {'deployment_id': 'open', 'context': {}, 'payload': {'soil': {'get_label': 'soil'}}}
+assert ask('POST', 'evaluate/functions', json=asked).json()['payload'] == {'soil': ['b', 'c', 'a']}
 line = ask('GET', f'events?execution_id={run}&_size=1', version='v2').json()['items'][0]
 assert (line['message']['text'], line['context']['deployment_id']) == (lines[0]['message'], 'hidden')
 assert ask('GET', 'status', version='v2').json()['services'][0]['instances'] == [{'state': 'running'}]

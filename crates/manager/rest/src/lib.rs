@@ -60,7 +60,7 @@ pub fn router(state: RestState) -> Router {
             routes::api().into_router().layer(from_fn_with_state(1, older::reshape)),
         )
         .merge(routes::unversioned().into_router())
-        .fallback(unserved::unknown_path)
+        .fallback(older::without_version)
         .method_not_allowed_fallback(unserved::wrong_method)
         .layer(map_response(exact::write_out))
         .layer(from_fn(again::read_again))

@@ -3,9 +3,9 @@
 use axum::Json;
 use axum::body::to_bytes;
 use axum::extract::{Request, State};
-use axum::http::Method;
+use axum::http::{Method, Uri};
 use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 use serde_json::{Value, json};
 
 use crate::error::ApiError;
@@ -19,6 +19,34 @@ const LISTS: [&str; 6] = [
     "/nodes",
     "/node-instances",
 ];
+
+/// The oldest clients ask for these, and for the lists, without a version.
+const UNVERSIONED: [&str; 9] = [
+    "/evaluate",
+    "/events",
+    "/provider",
+    "/search",
+    "/snapshots",
+    "/status",
+    "/summary",
+    "/tokens",
+    "/version",
+];
+
+/// Leads them to version 1.
+pub(crate) async fn without_version(method: Method, uri: Uri) -> Result<Redirect, ApiError> {
+    let is_below = |known: &&str| {
+        uri.path()
+            .strip_prefix(known)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    };
+    match uri.path_and_query() {
+        Some(address) if LISTS.iter().chain(&UNVERSIONED).any(is_below) => {
+            Ok(Redirect::temporary(&format!("/api/v1{address}")))
+        }
+        _ => Err(crate::unserved::unknown_path(&method, &uri)),
+    }
+}
 
 pub(crate) async fn reshape(State(version): State<u8>, mut request: Request, next: Next) -> Result<Response, ApiError> {
     let shape: fn(Value) -> Value = match request.uri().path() {

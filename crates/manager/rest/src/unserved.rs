@@ -5,7 +5,7 @@ use axum::http::{Method, StatusCode, Uri};
 use crate::error::ApiError;
 
 /// Routes, with `*` for a name.
-const UNSERVED: [(&[&str], &str); 6] = [
+const UNSERVED: [(&[&str], &str); 9] = [
     (
         &[
             "POST managers",
@@ -47,6 +47,22 @@ const UNSERVED: [(&[&str], &str); 6] = [
         &["GET user-tokens/*"],
         "nobody gets a token of another user; `cfy tokens create` makes one's own",
     ),
+    (
+        &[
+            "PATCH blueprints/*/set-global",
+            "PATCH plugins/*/set-global",
+            "PATCH secrets/*/set-global",
+        ],
+        "`set-visibility` takes `global`",
+    ),
+    (
+        &["GET rest/config"],
+        "`GET config` has what can be set; the rest is in each node's file",
+    ),
+    (
+        &["GET monitoring-auth"],
+        "no proxy has to ask: `metrics/query` and `metrics/api/v1` take a user's credentials themselves",
+    ),
     (&["POST contacts"], "there is nobody to register with, and no need to"),
 ];
 
@@ -65,8 +81,8 @@ fn not_allowed(message: String) -> ApiError {
     ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed_error", message)
 }
 
-pub(crate) async fn unknown_path(method: Method, uri: Uri) -> ApiError {
-    explained(&method, &uri).unwrap_or_else(|| ApiError::not_found(format!("there is no {} here", uri.path())))
+pub(crate) fn unknown_path(method: &Method, uri: &Uri) -> ApiError {
+    explained(method, uri).unwrap_or_else(|| ApiError::not_found(format!("there is no {} here", uri.path())))
 }
 
 pub(crate) async fn wrong_method(method: Method, uri: Uri) -> ApiError {

@@ -319,9 +319,13 @@ impl Storage for Known<'_> {
     fn label(&self, key: &str) -> Result<Vec<Text>, Fault> {
         // Keys are stored in small letters.
         let lower = key.to_lowercase();
+        let labels = self.facts.labels.as_array().into_iter().flatten();
+        let mut labels: Vec<_> = labels.filter(|label| label["key"] == lower).collect();
+        // Blueprints ask for them by their place in this order.
+        labels.sort_by_key(|label| (label["created_at"].as_str(), label["value"].as_str()));
         let mut values: Vec<Text> = Vec::new();
-        for (name, value) in pairs(&self.facts.labels, "key", "value") {
-            if *name == *lower && !values.contains(&value) {
+        for value in labels.into_iter().map(|label| text(label, "value")) {
+            if !values.contains(&value) {
                 values.push(value);
             }
         }

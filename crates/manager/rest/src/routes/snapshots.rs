@@ -11,7 +11,7 @@ use conclave_filesync::Budget;
 use conclave_snapshots::Wishes;
 use conclave_store::{NewSnapshot, Resource, TenantScope};
 
-use super::identity::check_id;
+use super::identity::check_lettered_id;
 use crate::body::Body;
 use crate::error::ApiError;
 use crate::fetch::fetch;
@@ -81,7 +81,7 @@ async fn create(
     body: Body,
 ) -> Result<(StatusCode, Json<Object>), ApiError> {
     body.only(&CREATION)?;
-    check_id("snapshot_id", &id)?;
+    check_lettered_id("snapshot_id", &id)?;
     for name in ["include_credentials", "queue", "legacy"] {
         body.flag(name)?;
     }
@@ -173,7 +173,7 @@ async fn upload(
     RawQuery(query): RawQuery,
     request: Request,
 ) -> Result<(StatusCode, Json<Object>), ApiError> {
-    check_id("snapshot_id", &id)?;
+    check_lettered_id("snapshot_id", &id)?;
     let (mut url, mut named, mut private) = (None, None, None);
     for (key, value) in pairs(query.as_deref()) {
         match key.as_str() {
