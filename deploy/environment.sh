@@ -144,13 +144,13 @@ need_release_1() {
     rm -rf "$dir/source" "$dir/target"
 }
 
-# Prints the folder of a newer PostgreSQL than Debian's, where its account can run it; nothing where none can be had.
-find_newer_postgres() {
-    local dir=/var/cache/conclave/postgresql-17
-    if [ ! -x "$dir/bin/pg_upgrade" ] && [ "$(id -u)" -eq 0 ] && command -v micromamba >/dev/null 2>&1; then
-        micromamba create --quiet --yes --prefix "$dir" --channel conda-forge postgresql=17 >&2
+# A folder of a newer server than Debian's, where its account can reach it; nothing when there is none: find_newer PACKAGE VERSION FOLDER
+find_newer() {
+    local dir="/var/cache/conclave/${1%-server}-$2"
+    if [ ! -d "$dir/$3" ] && [ "$(id -u)" -eq 0 ] && command -v micromamba >/dev/null 2>&1; then
+        micromamba create --quiet --yes --prefix "$dir" --channel conda-forge "$1=$2" >&2
     fi
-    [ ! -x "$dir/bin/pg_upgrade" ] || printf '%s' "$dir/bin"
+    [ ! -d "$dir/$3" ] || printf '%s' "$dir/$3"
 }
 
 need_cargo_deny() {

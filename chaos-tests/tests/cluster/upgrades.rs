@@ -1,12 +1,13 @@
-//! Upgrades of the program and of PostgreSQL. `deploy/test --extended` gets the other versions.
+//! Upgrades of the program, of PostgreSQL and of RabbitMQ. `deploy/test --extended` gets the other versions.
 
 use std::cell::Cell;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use conclave_chaos_tests::{TestCluster, cached, call, program, wait_for};
-use serde_json::Value;
+use conclave_chaos_tests::{Quiet, TestCluster, cached, call, package_dir, program, wait_for};
+use conclave_localcluster::run_demo;
+use serde_json::{Value, json};
 
 const LONG: Duration = Duration::from_secs(120);
 
@@ -152,4 +153,29 @@ async fn the_database_is_brought_to_a_newer_postgresql() {
     for name in ["before", "alone"] {
         tenant(&test, 2, "GET", name).await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a newer RabbitMQ: deploy/test --extended"]
+async fn the_brokers_are_brought_to_a_newer_rabbitmq() {
+    let newer = std::env::var("CONCLAVE_NEWER_RABBITMQ").expect("CONCLAVE_NEWER_RABBITMQ names its folder");
+    let test = TestCluster::three().await;
+    for number in 1..=3 {
+        test.stop(number).await;
+        test.configure(number, &format!("rabbitmq_dir: {newer}\n"));
+        start(&test, number).await;
+        healthy(&test).await;
+        let broker = test.cluster.broker(number).unwrap().pid;
+        let environment = std::fs::read_to_string(format!("/proc/{broker}/environ")).unwrap();
+        assert!(environment.contains(&format!("RABBITMQ_HOME={newer}")), "{environment}");
+    }
+    let example = package_dir().join("../docs/examples/hello-world");
+    run_demo(
+        &test.client(1),
+        &example,
+        json!({"work_dir": test.dir().join("page")}),
+        &Quiet,
+    )
+    .await
+    .unwrap();
 }

@@ -36,7 +36,12 @@ impl Programs {
                 folder: home,
             });
         }
-        let erl = STARTERS.iter().map(PathBuf::from).find(|path| path.exists());
+        // A newer RabbitMQ needs a newer Erlang, which may have come with it.
+        let own = home.with_file_name("erlang").join("bin/erl");
+        let erl = [own]
+            .into_iter()
+            .chain(STARTERS.map(PathBuf::from))
+            .find(|path| path.exists());
         let erl = erl.ok_or_else(|| MessagingError::NotInstalled {
             what: "Erlang's program `erl`",
             folder: PathBuf::from(STARTERS[0]),
