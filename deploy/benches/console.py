@@ -13,7 +13,7 @@ import time
 
 import scripts
 
-SECONDS = 20
+SECONDS = 40
 INSTANCES = 10000
 
 
@@ -52,25 +52,36 @@ def in_a_browser(facts: dict) -> None:
     subprocess.run(['node', pathlib.Path(__file__).with_suffix('.cjs')], input=given, text=True, check=True, timeout=600)
 
 
+def age(page: Page) -> float:
+    return time.time() - float(re.findall(r'>at([\d.]+)', page.text)[0])
+
+
 def many_pages(facts: dict) -> None:
+    """The first page is of a deployment whose workflow runs, the others of one that is changed from outside."""
     manager = scripts.Manager(facts)
-    instance, token = deploy(manager, 'small', 20), manager.call('POST', '/tokens', {})['value']
+    instances, token = {'small': deploy(manager, 'small', 20)}, manager.call('POST', '/tokens', {})['value']
+    manager.upload_files('busy', {'blueprint.yaml': scripts.HEAD + '  n: {type: scripted}\n', 'true.sh': '#!/bin/sh\nexec sleep 600'})
+    manager.create('busy', 'busy')
+    manager.call('POST', '/executions', {'deployment_id': 'busy', 'workflow_id': 'install'})
+    instances['busy'] = manager.call('GET', '/node-instances?deployment_id=busy')['items'][0]['id']
     stat = pathlib.Path('/proc', pathlib.Path(facts['nodes'][0]['data_dir'], 'manager.lock').read_text().strip(), 'stat')
     pages: list[Page] = []
-    print('open pages  manager (% of a core)  MiB  median age of what they show (s); 100 changes a second, which all of them show')
-    for count in (0, 1, 10, 200):
+    print('open pages  manager (% of a core)  MiB  median age (s) of the page with work, of the others; 100 changes a second')
+    for count in (0, 2, 10, 200):
         while len(pages) < count:
-            pages.append(Page(facts, token, f'/deployments/small?instance={instance}'))
+            name = 'small' if pages else 'busy'
+            pages.append(Page(facts, token, f'/deployments/{name}?instance={instances[name]}'))
             pages[-1].ask()
             threading.Thread(target=pages[-1].follow, daemon=True).start()
         before, began, ages = stat.read_text().split(), time.time(), []
         for number in range(100 * SECONDS):
             time.sleep(max(0, began + number / 100 - time.time()))
-            manager.call('PATCH', f'/node-instances/{instance}?force=true', {'version': 1, 'runtime_properties': {'at': f'at{time.time()}'}})
-            ages.append(time.time() - float(re.findall(r'>at([\d.]+)', pages[number % count].text)[0]) if pages else 0)
+            change = {'version': 1, 'runtime_properties': {'at': f'at{time.time()}'}}
+            manager.call('PATCH', f'/node-instances/{instances["busy" if number % 2 else "small"]}?force=true', change)
+            ages.append((age(pages[0]), age(pages[1 + number % (count - 1)])) if pages else (0, 0))
         after = stat.read_text().split()
         used = sum(int(after[at]) - int(before[at]) for at in (13, 14)) / (time.time() - began)
-        print(f'{count:10}{used:23.1f}{int(after[23]) // 256:5}{statistics.median(ages):8.2f}')
+        print(f'{count:10}{used:23.1f}{int(after[23]) // 256:5}', *(f'{statistics.median(kind):8.2f}' for kind in zip(*ages)))
 
 
 if __name__ == '__main__':

@@ -104,7 +104,7 @@ def metrics(manager: scripts.Manager, facts: dict) -> None:
     host = Host(manager, facts, 'day', HOST)
     host.publish('single', 1, SINGLY, 1)
     host.publish('load', SERIES, DAY // STEP, STEP)
-    for count, pattern in ((1, '000'), (10, '00.'), (1000, '...')):
+    for count, pattern in ((1, '000'), (10, '00.'), (20, '0[01].'), (100, '0..'), (1000, '...')):
         query = path(f'SELECT mean(value) FROM /load_{pattern}$/ WHERE time > now() - 1d GROUP BY time(5m)')
         assert len(manager.call('GET', query)['results'][0]['series']) == count
         print(f'the day of {count} of these series, by five minutes: {latency(manager, query):.0f} ms')

@@ -1,8 +1,9 @@
 //! From an archive to something that runs, with the keyboard alone: faults are shown before anything is stored.
 
 use std::path::Path;
+use std::time::Duration;
 
-use conclave_chaos_tests::{TestCluster, call, install, package_dir, upload};
+use conclave_chaos_tests::{TestCluster, call, install, package_dir, upload, wait_for};
 use serde_json::Value;
 
 use super::browser::Browser;
@@ -152,5 +153,41 @@ async fn a_blueprint_is_mended_uploaded_and_installed_without_a_mouse() {
     browser.shows("tbody", "Download");
     let start = "return (await (await fetch(document.querySelector(given).href)).text()).slice(0, 2);";
     assert_eq!(browser.ask(start, "td a"), "PK");
+
+    one_workflow_runs_on_many(&browser, &at("/deployments"));
+    call(&client, "POST", "/api/v3.1/tenants/fresh", Value::Null)
+        .await
+        .unwrap();
+    browser.go(&format!("{base}/console/tenants/fresh"));
+    assert_eq!(browser.barriers(), Vec::<String>::new());
+    browser.photograph_into("CONCLAVE_ALL_PICTURES", "first");
+    browser.press("button:text('Install the example')");
+    browser.shows(".say", "Done");
+
+    // The snapshot is of before all that.
+    browser.go(&at("/snapshots"));
+    browser.press(".acts > button:text('Restore')");
+    browser.photograph_into("CONCLAVE_ALL_PICTURES", "restore");
+    browser.enter(":popover-open input[pattern]", "monday");
+    wait_for("the restore", Duration::from_secs(60), || async {
+        let tenants = call(&client, "GET", "/api/v3.1/tenants", Value::Null).await.ok()?;
+        (tenants["items"].as_array()?.len() == 1).then_some(())
+    })
+    .await;
+    browser.shows("h1", "One snapshot");
     assert_eq!(browser.complaints(), Vec::<String>::new());
+}
+
+fn one_workflow_runs_on_many(browser: &Browser, list: &str) {
+    browser.go(list);
+    browser.press(".head .button");
+    browser.shows("h1", "on two deployments");
+    browser.run("await page.selectOption(a, b)", &["#workflow", "uninstall"]);
+    assert_eq!(browser.barriers(), Vec::<String>::new());
+    browser.photograph_into("CONCLAVE_ALL_PICTURES", "bulk");
+    browser.enter("#many", "2");
+    browser.shows("h1", "Two executions begun together");
+    for name in ["gate", "greeter"] {
+        browser.shows(&format!("tr:has-text('{name}')"), "Done");
+    }
 }

@@ -41,5 +41,22 @@ fn a_page_makes_a_node_active_and_leaves_those_that_fail() {
         assert_eq!(browser.barriers(), Vec::<String>::new());
         browser.resize(1280, 1060);
         browser.photograph("cluster");
+
+        let active = 1;
+        test.conclave(active, &["cluster", "set-active", "node1"]).unwrap();
+        test.cluster.wait_healthy(active, std::time::Duration::from_secs(90)).await.unwrap();
+        browser.log_in(&page(active), &admin.username, &admin.password);
+        browser.press(".danger[popovertarget=sure-Remove-node3]");
+        browser.enter(":popover-open input[pattern]", "node3");
+        browser.shows("h1", "Healthy. A further loss would stop writes");
+        browser.press(".head .button");
+        browser.fill("#name", "node4");
+        browser.enter("#address", &test.cluster.node(active).address);
+        browser.shows(".say", "is in the cluster already");
+        browser.enter("#address", "192.0.2.4");
+        browser.shows(".revealed", "conclave cluster join");
+        let tokens = test.conclave(active, &["cluster", "join-token", "list"]).unwrap();
+        browser.shows(".revealed", tokens["tokens"][0]["id"].as_str().unwrap());
+        browser.photograph_into("CONCLAVE_ALL_PICTURES", "invite");
     });
 }

@@ -12,6 +12,7 @@ pub mod deployment;
 mod diagnostic;
 mod document;
 mod effort;
+mod example;
 mod fault;
 mod fold;
 mod folder;
@@ -34,6 +35,7 @@ mod version_spec;
 
 pub use class::Class;
 pub use diagnostic::{Diagnostic, Diagnostics};
+pub use example::EXAMPLE;
 pub use fault::Fault;
 pub use folder::FolderResolver;
 pub use parse::{Options, Validation, parse, parse_with, validate};

@@ -1,4 +1,4 @@
-//! Keeping pages up to date takes a tenth of the time, however many are open. They take turns.
+//! Keeping pages up to date takes a sixteenth of the time, however many are open. They take turns, and those that show work go first.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,31 +6,61 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-const SHARE: u32 = 10;
+const SHARE: u32 = 16;
 /// Quiet time that is made up for: a few pages never wait.
 const SAVED: Duration = Duration::from_secs(5);
 /// A page that takes longer mostly waits for something, and holds up no other.
 const TURN_MAX: Duration = Duration::from_millis(250);
 
-/// Until when time has been spent.
 #[derive(Clone)]
-pub(crate) struct Budget(Arc<Mutex<Instant>>);
+pub(crate) struct Budget {
+    /// Until when time has been spent.
+    spent: Arc<Mutex<Instant>>,
+    /// All pages that show no work have one place in the queue between them.
+    resting: Arc<Mutex<()>>,
+}
 
 impl Budget {
     pub(crate) fn new() -> Self {
-        Self(Arc::new(Mutex::new(Instant::now())))
+        Self {
+            spent: Arc::new(Mutex::new(Instant::now())),
+            resting: Arc::default(),
+        }
     }
 
-    pub(crate) async fn spend<T>(&self, work: impl Future<Output = T>) -> T {
-        let (mut spent, mut work) = (self.0.lock().await, Box::pin(work));
+    pub(crate) async fn spend<T>(&self, shows_work: bool, work: impl Future<Output = T>) -> T {
+        let place = if shows_work {
+            None
+        } else {
+            Some(self.resting.lock().await)
+        };
+        let (mut spent, mut work) = (self.spent.lock().await, Box::pin(work));
         tokio::time::sleep(spent.saturating_duration_since(Instant::now() + SAVED)).await;
         let began = Instant::now();
         let done = tokio::time::timeout(TURN_MAX, &mut work).await;
         *spent = began.max(*spent) + began.elapsed().min(TURN_MAX) * SHARE;
-        drop(spent);
+        drop((spent, place));
         match done {
             Ok(done) => done,
             Err(_longer) => work.await,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_page_that_shows_work_waits_for_one_of_the_others() {
+        let (budget, order) = (Budget::new(), RefCell::new(Vec::new()));
+        let page = async |number| {
+            tokio::task::yield_now().await;
+            order.borrow_mut().push(number);
+        };
+        futures::future::join_all((0..5).map(|number| budget.spend(number == 4, page(number)))).await;
+        assert_eq!(order.into_inner(), [0, 4, 1, 2, 3]);
     }
 }

@@ -36,6 +36,8 @@ pub(crate) struct Page {
     pub(crate) title: String,
     pub(crate) tab: Option<Tab>,
     pub(crate) main: Markup,
+    /// Whether something on it is under way, so that it is likely to change.
+    pub(crate) shows_work: bool,
 }
 
 impl Page {
@@ -44,7 +46,12 @@ impl Page {
             title: title.into(),
             tab: Some(tab),
             main,
+            shows_work: false,
         }
+    }
+
+    pub(crate) fn showing_work(self, shows_work: bool) -> Self {
+        Self { shows_work, ..self }
     }
 }
 
@@ -59,6 +66,7 @@ pub(crate) fn refusal(refused: &Refused) -> Page {
     Page {
         title: title.to_owned(),
         tab: None,
+        shows_work: false,
         main: html! {
             div.head { div { h1 { (title) } p { (refused) } } }
         },
@@ -74,6 +82,7 @@ pub(crate) struct Framed {
     pub(crate) nodes: Vec<String>,
     /// Whether it tells what came of a request, so that nothing takes its place.
     pub(crate) is_still: bool,
+    pub(crate) shows_work: bool,
 }
 
 /// The addresses of all nodes, that of the one which answers too.
@@ -143,6 +152,7 @@ pub(crate) async fn frame(visitor: &Visitor, page: Page) -> Framed {
         html,
         nodes: nodes(&cluster),
         is_still: visitor.has_sent,
+        shows_work: page.shows_work,
     }
 }
 

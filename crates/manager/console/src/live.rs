@@ -29,7 +29,9 @@ const SHOWN: HeaderName = HeaderName::from_static("conclave-shown");
 pub(crate) const NODES: HeaderName = HeaderName::from_static("conclave-nodes");
 /// In place of a mark, on a page that tells what came of a request.
 const STILL: &str = "still";
-const BEAT: Duration = Duration::from_millis(500);
+/// Ends the mark of a page that shows work.
+const AT_WORK: &str = "+";
+const BEAT_MS: u64 = 500;
 /// For what changes by itself, such as "3 min ago".
 const REFRESH: Duration = Duration::from_secs(20);
 /// One question is open that long at most. The pass that comes with its answer holds longer.
@@ -53,7 +55,7 @@ impl Content {
         let mark = if framed.is_still {
             STILL.to_owned()
         } else {
-            blake3::hash(html.as_bytes()).to_hex()[..16].to_owned()
+            blake3::hash(html.as_bytes()).to_hex()[..16].to_owned() + if framed.shows_work { AT_WORK } else { "" }
         };
         Self { html, mark }
     }
@@ -142,7 +144,7 @@ async fn renewed(visitor: Arc<Visitor>, shown: String, render: Render) -> Respon
         tokio::select! {
             body = &mut next => return Some((Ok::<_, Infallible>(Bytes::from(body)), None)),
             Ok(()) = standing.changed() => {}
-            () = tokio::time::sleep(BEAT) => {}
+            () = tokio::time::sleep(until_beat()) => {}
         }
         let beat = match *standing.borrow_and_update() {
             Standing::Serving => "\n",
@@ -153,6 +155,11 @@ async fn renewed(visitor: Arc<Visitor>, shown: String, render: Render) -> Respon
         Some((Ok(beat.into()), Some((next, standing))))
     });
     (ways, GUARDS, Body::from_stream(beats)).into_response()
+}
+
+/// All pages have their beats together: to wake up costs more than to send one.
+fn until_beat() -> Duration {
+    Duration::from_millis(BEAT_MS - clock::now().as_millisecond().unsigned_abs() % BEAT_MS)
 }
 
 /// The body as soon as it is another one; nothing when it stays the same for long. While the database is away the page stays as it is.
@@ -172,7 +179,7 @@ async fn next(visitor: Arc<Visitor>, shown: String, render: Render) -> String {
             };
             Ok(frame(&visitor, page).await)
         };
-        let content = match visitor.console.budget.spend(making).await {
+        let content = match visitor.console.budget.spend(shown.ends_with(AT_WORK), making).await {
             // The whole page is asked for again, and leads to the login.
             Err(StatusCode::UNAUTHORIZED) => return "<body data-reload></body>".to_owned(),
             made => made.ok(),

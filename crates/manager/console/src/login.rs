@@ -61,6 +61,7 @@ fn page(html: Markup) -> Framed {
         html,
         nodes: Vec::new(),
         is_still: false,
+        shows_work: false,
     }
 }
 

@@ -38,6 +38,10 @@ impl Rights {
     }
 
     pub(crate) fn may(&self, permission: &str) -> bool {
+        // No role gives this one.
+        if permission == "snapshot_restore" {
+            return self.username == "admin";
+        }
         let mut allowed = self.permissions[permission].as_array().into_iter().flatten();
         allowed.any(|role| self.roles.iter().any(|own| role == own))
     }

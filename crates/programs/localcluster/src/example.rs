@@ -1,23 +1,7 @@
-//! The example blueprint, inside the program: whoever has nothing else can begin with it.
+//! The example blueprint as files.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-
-macro_rules! example {
-    ($($file:literal),* $(,)?) => {
-        &[$(($file, include_str!(concat!("../../../../docs/examples/hello-world/", $file)))),*]
-    };
-}
-
-const FILES: &[(&str, &str)] = example![
-    "blueprint.yaml",
-    "scripts/folder_create.sh",
-    "scripts/folder_delete.sh",
-    "scripts/page_create.sh",
-    "scripts/page_start.sh",
-    "scripts/page_stop.sh",
-    "scripts/place.sh",
-];
 
 /// Writes it below `dir`, where people can look at it and change it. What is there already stays.
 ///
@@ -25,7 +9,7 @@ const FILES: &[(&str, &str)] = example![
 /// When the folder cannot be written.
 pub fn write_example(dir: &Path) -> std::io::Result<PathBuf> {
     let root = dir.join("hello-world");
-    for (name, text) in FILES {
+    for (name, text) in conclave_blueprint::EXAMPLE {
         let path = root.join(name);
         if path.exists() {
             continue;
@@ -39,24 +23,4 @@ pub fn write_example(dir: &Path) -> std::io::Result<PathBuf> {
         }
     }
     Ok(root)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_file_of_the_example_is_in_the_program() {
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/examples/hello-world");
-        let mut found: Vec<String> = ["", "scripts"]
-            .iter()
-            .flat_map(|folder| std::fs::read_dir(source.join(folder)).unwrap())
-            .map(|entry| entry.unwrap().path())
-            .filter(|path| path.is_file())
-            .map(|path| path.strip_prefix(&source).unwrap().display().to_string())
-            .collect();
-        found.sort();
-        let own: Vec<&str> = FILES.iter().map(|(name, _)| *name).collect();
-        assert_eq!(found, own);
-    }
 }

@@ -38,7 +38,7 @@ pub(super) fn sure(visitor: &Visitor, words: &str, of: &str, name: &str, lost: &
             label.field { "Type its name" input required autofocus autocomplete="off" pattern=(name.escape_unicode()); }
             div.row {
                 button.main.danger name="action" value=(words) { (words) }
-                button type="button" popovertarget=(id) popovertargetaction="hide" { "Keep it" }
+                button type="button" popovertarget=(id) popovertargetaction="hide" { "Leave it" }
             }
             (commands(visitor, &[request]))
         }
@@ -66,10 +66,24 @@ pub(super) async fn delete(visitor: Arc<Visitor>, kind: &str) -> Response {
     then(&visitor, done, |_| visitor.at(&format!("/{kind}"))).await
 }
 
-/// Lets another node lead.
-pub(super) async fn make_active(visitor: Arc<Visitor>, sent: Sent) -> Response {
-    let wanted = json!({"master": sent.get("node")});
-    let done = visitor.api.send(Method::PATCH, "/cluster", &wanted).await;
+fn node_removal(node: &str) -> Request {
+    (Method::DELETE, format!("/cluster/nodes/{}", encode(node)), json!({}))
+}
+
+/// The button that takes a node out of the cluster.
+pub(super) fn removal(visitor: &Visitor, node: &str) -> Markup {
+    let lost =
+        "Its manager stops, and the cluster has one copy less of everything. It can come back only as a new node.";
+    sure(visitor, "Remove", node, node, lost, node_removal(node))
+}
+
+/// Removes a node, or lets it lead.
+pub(super) async fn change_cluster(visitor: Arc<Visitor>, sent: Sent) -> Response {
+    let (method, path, body) = match sent.given("of") {
+        Some(node) => node_removal(node),
+        None => (Method::PATCH, "/cluster".into(), json!({"master": sent.get("node")})),
+    };
+    let done = visitor.api.send(method, &path, &body).await;
     then(&visitor, done, |_| visitor.at("/cluster")).await
 }
 

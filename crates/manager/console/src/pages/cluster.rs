@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use maud::{Markup, html};
 use serde_json::Value;
 
-use super::{charts, switches};
+use super::{actions, charts, switches};
 use crate::api::{Refused, text};
 use crate::frame::{Page, Tab, of_node};
 use crate::marks::Mark;
@@ -41,13 +41,24 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
     );
     let status = status?;
     // While the record is away this page matters most: then nothing is offered.
-    let may_lead = rights.is_ok_and(|rights| rights.may("cluster_config_update"));
+    let may = |permission| rights.as_ref().is_ok_and(|rights| rights.may(permission));
     let nodes = status["nodes"].as_array().map_or(&[][..], Vec::as_slice);
     let (sure, then) = verdict(&status, nodes);
     let causes = status["causes"].as_array().map_or(&[][..], Vec::as_slice);
     let now = clock::now();
+    let offers = |node: &Value| {
+        html! {
+            @if let Ok(history) = &history {
+                @if may("cluster_config_update") && of_node(node).0 != Mark::Ill { (switches::make_active(text(node, "name"), history)) }
+            }
+            @if may("cluster_node_remove") { (actions::removal(&visitor, text(node, "name"))) }
+        }
+    };
     let main = html! {
-        div.head { div { h1 { (sure) " " span.dim { (then) } } } }
+        div.head {
+            div { h1 { (sure) " " span.dim { (then) } } }
+            div.row { @if may("cluster_node_validate") { a.button href=(visitor.at("/cluster/invite")) { "Invite a node" } } }
+        }
         div.stack {
             @if !causes.is_empty() {
                 ul.needs {
@@ -64,13 +75,13 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
                 }
             }
             ul.nodes {
-                @for node in nodes { (card(&status, node, history.as_ref().ok().filter(|_| may_lead), now)) }
+                @for node in nodes { (card(&status, node, &offers(node), now)) }
             }
             @if let Ok(history) = &history { (switches::history(history)) }
             (charts)
         }
     };
-    Ok(Page::new("Cluster", Tab::Cluster, main))
+    Ok(Page::new("Cluster", Tab::Cluster, main).showing_work(!causes.is_empty()))
 }
 
 /// Whether it serves, and whether it would without one more node.
@@ -95,8 +106,8 @@ fn verdict(status: &Value, nodes: &[Value]) -> (&'static str, String) {
     (sure, then)
 }
 
-/// With a `history`, it can be made active.
-fn card(status: &Value, node: &Value, history: Option<&Value>, now: Timestamp) -> Markup {
+/// Nothing is offered for the active node.
+fn card(status: &Value, node: &Value, offers: &Markup, now: Timestamp) -> Markup {
     let (mark, words) = of_node(node);
     let name = text(node, "name");
     let leads = text(&status["leader"], "name") == name;
@@ -120,9 +131,7 @@ fn card(status: &Value, node: &Value, history: Option<&Value>, now: Timestamp) -
                 }
             }
             div { @if !report.is_null() { p.dim.small { "Version " (text(report, "version")) } } }
-            div.row {
-                @if let Some(history) = history.filter(|_| !leads && mark != Mark::Ill) { (switches::make_active(name, history)) }
-            }
+            div.row { @if !leads { (offers) } }
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::visitor::Visitor;
 pub(super) type Request = (Method, String, Value);
 
 /// The first request that fits says what `cfy` calls it. `*` is a part of the path, `key=value` a condition on the body, `$key` its field.
-const CFY: [(&str, &str); 27] = [
+const CFY: [(&str, &str); 29] = [
     ("POST /executions", "executions start $workflow_id -d $deployment_id"),
     ("POST /executions/* action=force-cancel", "executions cancel * --force"),
     ("POST /executions/* action=kill", "executions cancel * --kill"),
@@ -25,6 +25,8 @@ const CFY: [(&str, &str); 27] = [
     ("PUT /secrets/*", "secrets create * -s $value"),
     ("PUT /sites/*", "sites create * --location $location"),
     ("PUT /snapshots/*", "snapshots create *"),
+    ("POST /snapshots/*/restore", "snapshots restore * --force"),
+    ("DELETE /cluster/nodes/*", "cluster remove *"),
     ("PUT /log-bundles/*", "log-bundles create *"),
     (
         "PUT /execution-schedules/*",

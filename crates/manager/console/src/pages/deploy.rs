@@ -97,7 +97,7 @@ async fn create(visitor: &Visitor, id: &str, inputs: &Value, is_repeated: bool) 
     }
 }
 
-async fn install(visitor: &Visitor, id: &str, sent: &Sent) -> Response {
+pub(super) async fn install(visitor: &Visitor, id: &str, sent: &Sent) -> Response {
     let wanted = json!({"deployment_id": id, "workflow_id": "install", "id": sent.given("once")});
     match visitor.api.send(Method::POST, "/executions", &wanted).await {
         Ok(execution) => Redirect::to(&visitor.of("executions", text(&execution, "id"))).into_response(),

@@ -63,7 +63,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
         }
         (view)
     };
-    Ok(Page::new(name(&deployment), Tab::Deployments, main))
+    Ok(Page::new(name(&deployment), Tab::Deployments, main).showing_work(of_deployment(&deployment).0 == Mark::Come))
 }
 
 /// How it is, in a sentence.

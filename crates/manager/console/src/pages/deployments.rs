@@ -13,15 +13,23 @@ use crate::marks::of_deployment;
 use crate::visitor::Visitor;
 use crate::words::{ago, count, sentence, time};
 
-pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
+/// In order, and narrowed to what other pages lead here for.
+pub(super) fn wanted(visitor: &Visitor) -> Vec<(&str, &str)> {
     let mut query = vec![("_sort", "id")];
-    // What other pages lead here for.
     query.extend(["site_name", "blueprint_id"].map(|name| (name, visitor.asked(name))));
     query.retain(|(_, value)| !value.is_empty());
-    let list = List::read(&visitor, "/deployments", &query).await?;
+    query
+}
+
+pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
+    let list = List::read(&visitor, "/deployments", &wanted(&visitor)).await?;
+    let may_run = list.total() > 1 && visitor.rights().await?.may("execution_group_create");
     let now = clock::now();
     let main = html! {
-        div.head { div { h1 { (sentence(&count(list.total(), "deployment"))) } } }
+        div.head {
+            div { h1 { (sentence(&count(list.total(), "deployment"))) } }
+            div.row { @if may_run { a.button href={(visitor.at("/bulk")) (visitor.with("search", visitor.asked("search")))} { "Run a workflow on these" } } }
+        }
         (list.search(&visitor, "Name"))
         @if list.items().is_empty() {
             (list.empty(&visitor, &html! {

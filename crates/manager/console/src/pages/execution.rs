@@ -93,11 +93,10 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
             }
         }
     };
-    Ok(Page::new(
-        format!("{workflow} {}", named(&execution)),
-        Tab::Executions,
-        main,
-    ))
+    Ok(
+        Page::new(format!("{workflow} {}", named(&execution)), Tab::Executions, main)
+            .showing_work(execution["ended_at"].is_null()),
+    )
 }
 
 /// With their number. Of many: the first, the last, among which are the retries, and those that run or have failed.

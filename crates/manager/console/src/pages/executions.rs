@@ -8,7 +8,7 @@ use maud::{Markup, html};
 use serde_json::Value;
 
 use super::lists::List;
-use crate::api::{Refused, text};
+use crate::api::{Refused, encode, text};
 use crate::frame::{Page, Tab};
 use crate::marks::of_execution;
 use crate::visitor::Visitor;
@@ -40,12 +40,14 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
         .map_or(&[][..], |(.., statuses)| statuses);
     let mut query = vec![("_sort", "-created_at")];
     query.extend(statuses.iter().map(|status| ("status", *status)));
+    let group = visitor.asked("group");
+    query.extend((!group.is_empty()).then_some(("execution_group_id", group)));
     let list = List::read(&visitor, "/executions", &query).await?;
     let main = html! {
-        div.head { div { h1 { (sentence(&count(list.total(), "execution"))) } } }
+        div.head { div { h1 { (sentence(&count(list.total(), "execution"))) @if !group.is_empty() { span.dim { " begun together" } } } } }
         nav.tabs aria-label="Which" {
             @for (name, words, _) in FILTERS {
-                a href={(visitor.at("/executions")) "?status=" (name)} aria-current=[(name == wanted).then_some("true")] { (words) }
+                a href={(visitor.at("/executions")) "?status=" (name) @if !group.is_empty() { "&group=" (encode(group)) }} aria-current=[(name == wanted).then_some("true")] { (words) }
             }
         }
         @if list.items().is_empty() {

@@ -3,6 +3,7 @@
 mod actions;
 mod blueprint;
 mod blueprints;
+mod bulk;
 mod charts;
 mod cluster;
 mod commands;
@@ -13,8 +14,10 @@ mod events;
 mod execution;
 mod executions;
 mod find;
+mod first_steps;
 mod inputs;
 mod instances;
+mod invite;
 mod lists;
 mod log;
 mod overview;
@@ -45,7 +48,15 @@ use crate::visitor::{HOME, Visitor, tenant_address};
 /// What is sent goes to the address of a page, so that it can be opened again.
 pub(crate) fn routes() -> Router<Console> {
     let of_tenant = Router::new()
-        .route("/", view(|visitor| overview::page(visitor).boxed()))
+        .route(
+            "/",
+            view(|visitor| overview::page(visitor).boxed()).post(first_steps::take),
+        )
+        .route("/bulk", view(|visitor| bulk::page(visitor).boxed()).post(bulk::take))
+        .route(
+            "/cluster/invite",
+            view(|visitor| invite::page(visitor).boxed()).post(invite::take),
+        )
         .route("/deployments", view(|visitor| deployments::page(visitor).boxed()))
         .route(
             "/deployments/{id}",
@@ -90,7 +101,7 @@ pub(crate) fn routes() -> Router<Console> {
         )
         .route(
             "/cluster",
-            view(|visitor| cluster::page(visitor).boxed()).post(actions::make_active),
+            view(|visitor| cluster::page(visitor).boxed()).post(actions::change_cluster),
         )
         .route(
             "/{id}",

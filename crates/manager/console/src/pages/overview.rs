@@ -7,7 +7,7 @@ use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 use serde_json::Value;
 
-use super::executions;
+use super::{executions, first_steps};
 use crate::api::{Refused, items, text, total};
 use crate::frame::{Page, Tab};
 use crate::marks::{Mark, of_deployment};
@@ -60,8 +60,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
     let cluster = cluster.unwrap_or_default();
     let is_healthy = text(&cluster, "status") == "healthy";
     if total(&deployments) == 0 && is_healthy {
-        let may_upload = visitor.rights().await?.may("blueprint_upload");
-        return Ok(Page::new("Overview", Tab::Overview, first_steps(&visitor, may_upload)));
+        return first_steps::page(&visitor).await;
     }
     let ill: Vec<&Value> = items(&deployments)
         .iter()
@@ -215,27 +214,6 @@ fn last_day(executions: &[Value], now: Timestamp) -> Markup {
                     text.t x="100%" y="108" text-anchor="end" { "now" }
                 }
             }
-        }
-    }
-}
-
-fn first_steps(visitor: &Visitor, may_upload: bool) -> Markup {
-    html! {
-        div.head { div { h1 { "Nothing is deployed yet." } } }
-        ol.ways {
-            @if may_upload {
-                li { div {
-                    h2 { "Bring a blueprint" }
-                    p { "It says what to install, and how. Its faults are shown before it is stored." }
-                    p.row { a.button.main href=(visitor.at("/upload")) { "Upload a blueprint" } a.button href=(visitor.at("/blueprints")) { "Those that are here" } }
-                } }
-            }
-            li { div {
-                h2 { "Or use the command line" }
-                div.cmd.area { code { "pip install cloudify==7.0.5" } (copy()) }
-                div.cmd.area { code { "cfy profiles use ADDRESS -u USER -p PASSWORD -t " (visitor.tenant) " --ssl" } (copy()) }
-                div.cmd.area { code { "cfy install blueprint.yaml -b hello -d hello" } (copy()) }
-            } }
         }
     }
 }

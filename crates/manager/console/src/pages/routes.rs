@@ -46,6 +46,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
     Ok(Page {
         title: "REST API".into(),
         tab: None,
+        shows_work: false,
         main,
     })
 }

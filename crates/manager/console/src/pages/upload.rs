@@ -170,8 +170,6 @@ async fn receive(visitor: &Visitor, form: &mut Multipart, said: &mut Said) -> Re
             "You may not upload blueprints here.",
         ));
     }
-    let unfit =
-        |error: std::io::Error| Refused::new(StatusCode::BAD_REQUEST, format!("The folder can't be packed: {error}"));
     let (mut packed, mut folder) = (tar::Builder::new(Vec::new()), None);
     while let Some(field) = form.next_field().await.map_err(broken)? {
         let file = field.file_name().unwrap_or_default().to_owned();
@@ -195,12 +193,7 @@ async fn receive(visitor: &Visitor, form: &mut Multipart, said: &mut Said) -> Re
                     "This folder is too large: pack it as an archive.",
                 )
                 .await?;
-                let mut about = tar::Header::new_gnu();
-                about.set_size(content.len() as u64);
-                about.set_mode(0o644);
-                packed
-                    .append_data(&mut about, &file, content.as_slice())
-                    .map_err(unfit)?;
+                pack(&mut packed, &file, &content)?;
                 folder = file.split('/').next().map(str::to_owned);
             }
             _ => {}
@@ -214,6 +207,18 @@ async fn receive(visitor: &Visitor, form: &mut Multipart, said: &mut Said) -> Re
         .upload(Method::PUT, &path, packed.into_inner().map_err(unfit)?.into())
         .await
         .map(|_| id)
+}
+
+/// Adds a file to an archive.
+pub(super) fn pack(packed: &mut tar::Builder<Vec<u8>>, path: &str, content: &[u8]) -> Result<(), Refused> {
+    let mut about = tar::Header::new_gnu();
+    about.set_size(content.len() as u64);
+    about.set_mode(0o644);
+    packed.append_data(&mut about, path, content).map_err(unfit)
+}
+
+pub(super) fn unfit(error: std::io::Error) -> Refused {
+    Refused::new(StatusCode::BAD_REQUEST, format!("The folder can't be packed: {error}"))
 }
 
 impl Said {

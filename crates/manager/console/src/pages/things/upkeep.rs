@@ -2,7 +2,7 @@
 
 use http::Method;
 use maud::html;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{Act, Kind, New, at, when};
 use crate::api::{encode, text};
@@ -105,7 +105,7 @@ pub(super) const KINDS: &[Kind] = &[
             ("Made", |snapshot, _| when(&snapshot["created_at"])),
             ("File", |snapshot, visitor| {
                 html! {
-                    @if ["created", "uploaded"].contains(&text(snapshot, "status")) { a href=(visitor.of("snapshots", text(snapshot, "id"))) download { "Download" } }
+                    @if is_whole(snapshot) { a href=(visitor.of("snapshots", text(snapshot, "id"))) download { "Download" } }
                 }
             }),
         ],
@@ -127,12 +127,22 @@ pub(super) const KINDS: &[Kind] = &[
             },
             tells: None,
         }],
-        acts: &[Act::delete(
-            "snapshot_delete",
-            "Nobody can go back to it then.",
-            |snapshot| at("snapshots", snapshot, "id"),
-        )],
-        about: "All that users have made, in one file. cfy snapshots restore goes back to one.",
+        acts: &[
+            Act {
+                words: "Restore",
+                may: "snapshot_restore",
+                lost: "It replaces everything in all tenants, users and their passwords too. What was done since is lost.",
+                is_offered: is_whole,
+                method: Method::POST,
+                path: |snapshot| at("snapshots", snapshot, "id") + "/restore",
+                body: || json!({"force": true}),
+                tells: None,
+            },
+            Act::delete("snapshot_delete", "Nobody can go back to it then.", |snapshot| {
+                at("snapshots", snapshot, "id")
+            }),
+        ],
+        about: "All that users have made, in one file that the first administrator can go back to.",
     },
     Kind {
         path: "/backups",
@@ -198,6 +208,10 @@ pub(super) const KINDS: &[Kind] = &[
         about: "The logs of all nodes in one file.",
     },
 ];
+
+fn is_whole(snapshot: &Value) -> bool {
+    ["created", "uploaded"].contains(&text(snapshot, "status"))
+}
 
 fn state(state: &str) -> maud::Markup {
     let mark = match state {

@@ -1,0 +1,40 @@
+//! The example blueprint, inside the program: whoever has nothing else can begin with it.
+
+macro_rules! example {
+    ($($file:literal),* $(,)?) => {
+        &[$(($file, include_str!(concat!("../../../../docs/examples/hello-world/", $file)))),*]
+    };
+}
+
+/// The files of "hello world": their paths, and what they hold.
+pub const EXAMPLE: &[(&str, &str)] = example![
+    "blueprint.yaml",
+    "scripts/folder_create.sh",
+    "scripts/folder_delete.sh",
+    "scripts/page_create.sh",
+    "scripts/page_start.sh",
+    "scripts/page_stop.sh",
+    "scripts/place.sh",
+];
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    #[test]
+    fn every_file_of_the_example_is_in_the_program() {
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/examples/hello-world");
+        let mut found: Vec<String> = ["", "scripts"]
+            .iter()
+            .flat_map(|folder| std::fs::read_dir(source.join(folder)).unwrap())
+            .map(|entry| entry.unwrap().path())
+            .filter(|path| path.is_file())
+            .map(|path| path.strip_prefix(&source).unwrap().display().to_string())
+            .collect();
+        found.sort();
+        let own: Vec<&str> = EXAMPLE.iter().map(|(name, _)| *name).collect();
+        assert_eq!(found, own);
+    }
+}
