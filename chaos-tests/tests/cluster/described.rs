@@ -4,8 +4,8 @@ use std::process::Command;
 
 use conclave_chaos_tests::{TestCluster, python_program};
 
-/// What would end the test, never end, or call on other machines.
-const EXCLUDED: &str = "/maintenance/activate|/cluster.*|/managers/.*|.*/stream|/ldap";
+/// What would make a manager refuse all else, never end, or call on other machines.
+const EXCLUDED: &str = "/maintenance/activate|/snapshots/.*/restore|/cluster.*|/managers/.*|.*/stream|/ldap";
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes: deploy/test --extended"]

@@ -223,6 +223,7 @@ impl Scene {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits minutes for the timers of Patroni: deploy/test --extended"]
 async fn patroni_elects_a_leader_and_replaces_it() {
     let mut scene = Scene::set().await;
     let first = scene.whole(1).await;
@@ -259,6 +260,7 @@ async fn patroni_elects_a_leader_and_replaces_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits minutes for the timers of Patroni: deploy/test --extended"]
 async fn patroni_outlives_the_loss_of_our_leader() {
     let mut scene = Scene::set().await;
     let first = scene.whole(1).await;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use conclave_chaos_tests::{TestCluster, call, install, package_dir, upload, wait_for};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::browser::Browser;
 
@@ -142,6 +142,7 @@ async fn a_blueprint_is_mended_uploaded_and_installed_without_a_mouse() {
     );
     browser.keys("s Enter");
     browser.shows("h1", "No secrets");
+    buttons_move_with_their_rows(&browser, &test).await;
 
     // Control and K lead anywhere.
     browser.keys("Control+k");
@@ -190,4 +191,20 @@ fn one_workflow_runs_on_many(browser: &Browser, list: &str) {
     for name in ["gate", "greeter"] {
         browser.shows(&format!("tr:has-text('{name}')"), "Done");
     }
+}
+
+/// Somebody else's change moves the rows of a list: what is pressed is done to the row that it is in now.
+async fn buttons_move_with_their_rows(browser: &Browser, test: &TestCluster) {
+    for key in ["older", "newer"] {
+        let path = format!("/api/v3.1/secrets/{key}");
+        call(&test.client(1), "PUT", &path, json!({"value": key}))
+            .await
+            .unwrap();
+        browser.shows("tbody tr:first-child strong", key);
+    }
+    browser.press("tbody tr:first-child button[value=Show]");
+    browser.shows(".revealed", "newer");
+    browser.press("tbody tr:first-child .acts > .danger");
+    browser.enter(".sure:popover-open input[pattern]", "newer");
+    browser.shows("tbody tr:only-child strong", "older");
 }

@@ -27,11 +27,11 @@ const pause = (time) => new Promise((resolve) => {
 });
 
 /**
- * Whether one takes the place of the other as it is: fields of another name have nothing of each other.
+ * Whether one takes the place of the other as it is: what was typed into a field, or asked of a thing, must not become another's.
  * @param {Element} old
  * @param {Element} next
  */
-const isSame = (old, next) => old.tagName === next.tagName && old.getAttribute('name') === next.getAttribute('name');
+const isSame = (old, next) => old.tagName === next.tagName && ['name', 'id'].every((key) => old.getAttribute(key) === next.getAttribute(key));
 
 /**
  * Makes `old` what `next` is, and leaves alone what the user has opened, chosen or typed.
@@ -40,7 +40,7 @@ const isSame = (old, next) => old.tagName === next.tagName && old.getAttribute('
  */
 function patch(old, next) {
   if (old.hasAttribute('data-own')) return;
-  const kept = old.matches('details, dialog') ? ['open'] : old.matches('input') ? ['value', 'checked'] : ['aria-busy'];
+  const kept = old.matches('details, dialog') ? ['open'] : old.matches('input:not([type=hidden])') ? ['value', 'checked'] : ['aria-busy'];
   for (const { name } of [...old.attributes]) {
     if (!next.hasAttribute(name) && !kept.includes(name)) old.removeAttribute(name);
   }

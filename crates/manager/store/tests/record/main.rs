@@ -2,13 +2,14 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
 
+mod plugins;
+
 use std::time::Duration;
 
 use conclave_store::{
     ClaimedExecution, Finding, Foreseen, FreeExecution, InstancePatch, ListQuery, NewBlueprint, NewDependency,
-    NewDeployment, NewExecution, NewInstance, NewNode, NewPlugin, NewToken, NewUpdate, Own, Package, PluginHost,
-    PluginPatch, PluginRow, Progress, Reader, Resource, Store, StoreError, StoredOperation, TenantScope, Transition,
-    UpdateEnd, UpdateStart, Visibility,
+    NewDeployment, NewExecution, NewInstance, NewNode, NewToken, NewUpdate, Own, Progress, Reader, Resource, Store,
+    StoreError, StoredOperation, TenantScope, Transition, UpdateEnd, UpdateStart, Visibility,
 };
 use conclave_testkit::TestPostgres;
 use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus, GraphId, OperationId, OperationState};
@@ -680,108 +681,6 @@ async fn tokens_are_their_users_and_end() {
     missing(store.token_delete("long", Some(guest)).await);
     store.token_delete("endless", None).await.unwrap();
     assert_eq!((found("long").await, found("endless").await), (None, None));
-}
-
-fn plugin(tenant: &str, version: &str) -> NewPlugin {
-    let package = Package {
-        name: "pack".into(),
-        version: version.into(),
-        archive_name: format!("pack-{version}.wgn"),
-        python_versions: vec!["py311".into()],
-        wheels: vec![format!("pack-{version}-py3-none-any.whl")],
-        ..Package::default()
-    };
-    let plugin = PluginRow {
-        id: Uuid::new_v4(),
-        tenant: tenant.into(),
-        visibility: Visibility::TENANT,
-        title: "Pack".into(),
-        package,
-        yaml_files: vec!["plugin.yaml".into()],
-        labels: Some(json!({"key": ["value"]})),
-        blueprint_labels: None,
-        resource_tags: None,
-    };
-    NewPlugin {
-        plugin,
-        creator: 0,
-        uploaded_at: None,
-    }
-}
-
-#[tokio::test]
-async fn plugins_belong_to_tenants_and_to_hosts() {
-    let server = TestPostgres::start().await;
-    let store = store(&server).await;
-    store.tenant_create("other").await.unwrap();
-    let (one, foreign) = (plugin(TENANT, "1.0"), plugin("other", "2.0"));
-    store.plugins_create(&[one.clone(), foreign.clone()]).await.unwrap();
-    let again = store
-        .plugins_create(&[plugin(TENANT, "3.0"), plugin(TENANT, "1.0")])
-        .await;
-    assert!(matches!(again, Err(StoreError::Conflict(_))), "{again:?}");
-
-    let usable = async |package: Option<&str>| {
-        let found = store.plugins_usable(TENANT, package).await.unwrap();
-        found.into_iter().map(|found| found.id).collect::<Vec<_>>()
-    };
-    assert_eq!(usable(None).await, [one.plugin.id]);
-    let id = foreign.plugin.id.to_string();
-    let not_ours = store.own(&admin_in(TENANT), Resource::PLUGINS, &id).await;
-    assert!(matches!(not_ours, Err(StoreError::NotFound(_))));
-    let theirs = store.own(&admin_in("other"), Resource::PLUGINS, &id).await.unwrap();
-    let patch = PluginPatch {
-        labels: Some(json!({})),
-        ..PluginPatch::default()
-    };
-    store.plugin_patch(&theirs, &patch).await.unwrap();
-    #[allow(clippy::disallowed_methods, reason = "nobody is asked for a permission here")]
-    store.visibility_set(&theirs, Visibility::global()).await.unwrap();
-    let not_ours = store.own(&admin_in(TENANT), Resource::PLUGINS, &id).await;
-    assert!(matches!(not_ours, Err(StoreError::Illegal(_))));
-    assert_eq!(usable(Some("pack")).await, [one.plugin.id, foreign.plugin.id]);
-    assert!(usable(Some("nope")).await.is_empty());
-    assert_eq!(
-        store.plugin_get(&admin_in(TENANT), one.plugin.id).await.unwrap(),
-        one.plugin
-    );
-
-    let node = PluginHost::Manager("node1".into());
-    for (state, error) in [("installing", None), ("error", Some("no room"))] {
-        store
-            .plugin_state_set(one.plugin.id, &node, state, error)
-            .await
-            .unwrap();
-    }
-    let shown = ours().with("package_version", "1.0");
-    let shown = store.list(Resource::PLUGINS, &shown).await.unwrap().items.remove(0);
-    let state = json!([{"manager": "node1", "agent": null, "state": "error", "error": "no room"}]);
-    assert_eq!(
-        (&shown["installation_state"], &shown["yaml_url_path"]),
-        (&state, &json!("plugin:pack?version=1.0"))
-    );
-
-    assert_eq!(store.plugin_users(&one.plugin).await.unwrap(), Vec::<String>::new());
-    let blueprint = NewBlueprint {
-        tenant: TENANT.into(),
-        id: "uses".into(),
-        visibility: Visibility::TENANT,
-        creator: 0,
-        main_file_name: "blueprint.yaml".into(),
-        description: None,
-        plan: json!({"deployment_plugins_to_install": [{"name": "p", "package_name": "pack", "package_version": "1.0"}]}),
-        labels: json!([]),
-        upload_execution: ExecutionId(Uuid::now_v7()),
-    };
-    store.blueprint_create(&blueprint).await.unwrap();
-    assert_eq!(store.plugin_users(&one.plugin).await.unwrap(), ["uses"]);
-    let one_id = one.plugin.id.to_string();
-    store
-        .plugin_delete(&own(&store, Resource::PLUGINS, &one_id).await)
-        .await
-        .unwrap();
-    let gone = store.plugin_state_set(one.plugin.id, &node, "installed", None).await;
-    assert!(matches!(gone, Err(StoreError::NotFound(_))));
 }
 
 #[tokio::test]
