@@ -57,7 +57,6 @@ exec '{}' "$@" ${{CONCLAVE_JOIN_TOKEN:+--token "$CONCLAVE_JOIN_TOKEN"}}
     let test = TestCluster::three_of(&installed).await;
     std::fs::remove_file(&installed).unwrap();
     std::fs::copy(program(), &installed).unwrap();
-    let is_done = Cell::new(false);
     let upgrade = async {
         for number in [2, 1, 3] {
             test.stop(number).await;
@@ -80,79 +79,149 @@ exec '{}' "$@" ${{CONCLAVE_JOIN_TOKEN:+--token "$CONCLAVE_JOIN_TOKEN"}}
                 }
             }
         }
+    };
+    nothing_is_lost_during(&test, upgrade).await;
+}
+
+/// Clients write through all nodes in turn meanwhile.
+async fn nothing_is_lost_during(test: &TestCluster, work: impl Future<Output = ()>) {
+    let is_done = Cell::new(false);
+    let work = async {
+        work.await;
         is_done.set(true);
     };
     let write = async {
         let mut acknowledged = Vec::new();
         for (count, number) in (1..=3).cycle().enumerate().take_while(|_| !is_done.get()) {
             let name = format!("tenant-{count}");
-            if tenant(&test, number, "POST", &name).await.is_ok() {
+            if tenant(test, number, "POST", &name).await.is_ok() {
                 acknowledged.push(name);
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         acknowledged
     };
-    let ((), acknowledged) = tokio::join!(upgrade, write);
+    let ((), acknowledged) = tokio::join!(work, write);
     assert!(acknowledged.len() > 30, "{acknowledged:?}");
     for name in acknowledged {
-        tenant(&test, 1, "GET", &name).await.unwrap();
+        tenant(test, 1, "GET", &name).await.unwrap();
     }
+}
+
+/// Restarts a node that then knows of the newer PostgreSQL; its major version.
+async fn install_newer_postgres(test: &TestCluster, number: u8) -> String {
+    let newer = std::env::var("CONCLAVE_NEWER_POSTGRES").expect("CONCLAVE_NEWER_POSTGRES names its programs");
+    test.stop(number).await;
+    test.configure(number, &format!("postgres_bin_dir: {newer}\n"));
+    start(test, number).await;
+    healthy(test).await;
+    wait_for("the newer version in the status", LONG, || async {
+        let status = test.client(1).get_status("/v1/cluster/status").await.ok()?;
+        let details = &status["nodes"][usize::from(number) - 1]["report"]["parts"]["postgres"]["details"];
+        Some(details["newer_version"].as_u64()?.to_string())
+    })
+    .await
+}
+
+async fn serves_with(test: &TestCluster, version: &str) -> bool {
+    healthy(test).await;
+    test.database(1).run("SHOW server_version").await.unwrap()[0].starts_with(version)
+}
+
+/// What the command says, while the test goes on.
+async fn upgrade_database(test: &TestCluster) -> Result<Value, String> {
+    let mut command = test.cluster.command(1);
+    command.args(["database", "upgrade", "--json", "--config"]);
+    command.arg(test.cluster.layout().node(1).config_file());
+    let said = tokio::process::Command::from(command).output().await.unwrap();
+    serde_json::from_slice(&said.stdout).map_err(|_| String::from_utf8_lossy(&said.stderr).into_owned())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a newer PostgreSQL: deploy/test --extended"]
-async fn the_database_is_brought_to_a_newer_postgresql() {
-    let newer = std::env::var("CONCLAVE_NEWER_POSTGRES").expect("CONCLAVE_NEWER_POSTGRES names its programs");
+async fn the_database_is_upgraded_through_a_standby_or_stays_as_it_was() {
     let test = TestCluster::three().await;
-    let conclave = |number, words: &[&str]| test.conclave(number, words).unwrap_or_else(|error| test.fail(&error));
-    let upgrade = ["database", "upgrade", "--to", &newer];
-    tenant(&test, 1, "POST", "before").await.unwrap();
-    // A timeline after the first.
-    conclave(1, &["cluster", "set-active", "node2"]);
-    test.stop(1).await;
-    assert!(test.conclave(1, &upgrade).unwrap_err().contains("remove the others"));
-    start(&test, 1).await;
-    healthy(&test).await;
-
-    conclave(1, &["cluster", "set-active", "node1"]);
-    // At once, while the database still counts on two of the three.
-    for name in ["node3", "node2"] {
-        conclave(1, &["cluster", "remove", name]);
-    }
-    let is_alone = || async {
-        let status = test.client(1).get_status("/v1/cluster/status").await.ok()?;
-        (status["database"]["cohort"].as_array()?.len() == 1 && status["status"] == "healthy").then_some(())
+    let set_active = |number| {
+        let moved = test.conclave(1, &["cluster", "set-active", &format!("node{number}")]);
+        moved.unwrap_or_else(|error| test.fail(&error));
     };
-    wait_for("a cohort of one", LONG, is_alone).await;
-    tenant(&test, 1, "POST", "alone").await.unwrap();
-    test.stop(1).await;
-    let version = conclave(1, &upgrade)["version"].to_string();
-    (1..=3).for_each(|number| test.configure(number, &format!("postgres_bin_dir: {newer}\n")));
-    assert!(test.conclave(1, &upgrade).unwrap_err().contains("is not newer"));
-    start(&test, 1).await;
-    for number in [2, 3] {
-        std::fs::remove_dir_all(test.cluster.node(number).data_dir).unwrap();
-        let token = conclave(1, &["cluster", "join-token", "create"]);
-        conclave(
-            number,
-            &[
-                "cluster",
-                "join",
-                "--token",
-                token["token"].as_str().unwrap(),
-                "--peer",
-                &test.cluster.node(1).address,
-            ],
+    nothing_is_lost_during(&test, async {
+        let version = install_newer_postgres(&test, 1).await;
+        assert!(
+            upgrade_database(&test)
+                .await
+                .unwrap_err()
+                .contains("node2 knows of no newer")
         );
-        start(&test, number).await;
-    }
-    healthy(&test).await;
-    conclave(1, &["cluster", "set-active", "node3"]);
-    assert!(test.database(2).run("SHOW server_version").await.unwrap()[0].starts_with(&version));
-    for name in ["before", "alone"] {
-        tenant(&test, 2, "GET", name).await.unwrap();
-    }
+        install_newer_postgres(&test, 2).await;
+        install_newer_postgres(&test, 3).await;
+
+        set_active(1);
+        healthy(&test).await;
+        test.database(1).run("CREATE TABLE odd (name regproc)").await.unwrap();
+        let refused = upgrade_database(&test).await.unwrap_err();
+        assert!(
+            refused.contains("serves on as it was") && refused.contains("reg*"),
+            "{refused}"
+        );
+        assert!(!serves_with(&test, &version).await);
+        test.database(1).run("DROP TABLE odd").await.unwrap();
+
+        // Node 2 is killed while it fills its copy, and once that has taken the place of its data.
+        let postgres = test.cluster.node(2).data_dir.join("postgres");
+        let is_filling = || postgres.join("upgrade/data/postmaster.pid").exists();
+        let is_replaced =
+            || std::fs::read_to_string(postgres.join("data/PG_VERSION")).is_ok_and(|text| text.trim() == version);
+        for moment in [&is_filling as &dyn Fn() -> bool, &is_replaced] {
+            set_active(1);
+            healthy(&test).await;
+            let kill = async {
+                wait_for("the upgrade", LONG, || async { moment().then_some(()) }).await;
+                test.cluster.manager(2).unwrap().kill().await.unwrap();
+            };
+            let (interrupted, ()) = tokio::join!(upgrade_database(&test), kill);
+            assert!(interrupted.unwrap_err().contains("serves on as it was"));
+            start(&test, 2).await;
+            assert!(!serves_with(&test, &version).await && !postgres.join("upgrade").exists());
+        }
+
+        let upgraded = upgrade_database(&test).await.unwrap_or_else(|error| test.fail(&error));
+        println!("upgraded in {} ms", upgraded["milliseconds"]);
+        for number in [3, 1, 2] {
+            assert!(serves_with(&test, &version).await);
+            set_active(number);
+        }
+        test.cluster.kill(2);
+        test.cluster.wait_serving(1, LONG).await.unwrap();
+        start(&test, 2).await;
+        assert!(serves_with(&test, &version).await);
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a newer PostgreSQL: deploy/test --extended"]
+async fn the_database_of_a_single_node_is_upgraded_while_that_is_stopped() {
+    let test = TestCluster::one().await;
+    let version = install_newer_postgres(&test, 1).await;
+    tenant(&test, 1, "POST", "before").await.unwrap();
+    assert!(
+        upgrade_database(&test)
+            .await
+            .unwrap_err()
+            .contains("stop the only node")
+    );
+    test.stop(1).await;
+    upgrade_database(&test).await.unwrap();
+    assert!(
+        upgrade_database(&test)
+            .await
+            .unwrap_err()
+            .contains("no newer PostgreSQL")
+    );
+    start(&test, 1).await;
+    assert!(serves_with(&test, &version).await);
+    tenant(&test, 1, "GET", "before").await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -100,6 +100,9 @@ pub struct RuleChange {
     pub kind: ChangeKind,
     /// Failover: who was chosen, once the majority has pledged.
     pub candidate: Option<Candidate>,
+    /// Switchover: the major version of PostgreSQL that the successor brings the database to before it serves.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upgrade: Option<u32>,
 }
 
 /// A switch from one timeline to another.
@@ -163,6 +166,21 @@ pub enum DatabaseCommand {
     Switchover {
         /// The node that is to be primary.
         to: NodeId,
+    },
+    /// The same, and the successor brings the database to a newer PostgreSQL. Proposed only when every node reports that version, which
+    /// those don't that can't read this command or the next.
+    Upgrade {
+        /// The node that is to be primary.
+        to: NodeId,
+        /// The major version.
+        version: u32,
+    },
+    /// The candidate's database has another system identifier since its upgrade, and a quorum holds it.
+    Identify {
+        /// The claimed epoch.
+        epoch: u64,
+        /// The new one.
+        system_id: String,
     },
     /// Settles who is promoted and allocates the timeline.
     Choose {
@@ -244,6 +262,11 @@ impl DatabaseState {
             Some(rule) => self.switch_to(rule.timeline).map_or(1, |switch| switch.epoch),
             None => 1,
         }
+    }
+
+    /// The major version that the database is to be brought to in that epoch, if that is what it was claimed for.
+    pub fn upgrade(&self, epoch: u64) -> Option<u32> {
+        self.change.as_ref().filter(|change| change.epoch == epoch)?.upgrade
     }
 
     fn switch_to(&self, timeline: u32) -> Option<&TimelineSwitch> {
@@ -339,6 +362,16 @@ impl DatabaseState {
             DatabaseCommand::Bootstrap { primary, system_id } => self.bootstrap(primary, system_id),
             DatabaseCommand::Claim { epoch, kind } => self.claim(epoch, kind),
             DatabaseCommand::Switchover { to } => self.claim(self.last_epoch + 1, ChangeKind::Switchover(to)),
+            DatabaseCommand::Upgrade { to, version } => {
+                self.claim(self.last_epoch + 1, ChangeKind::Switchover(to))?;
+                self.claimed(self.last_epoch)?.upgrade = Some(version);
+                Ok(())
+            }
+            DatabaseCommand::Identify { epoch, system_id } => {
+                self.claimed(epoch)?;
+                self.system_id = Some(system_id);
+                Ok(())
+            }
             DatabaseCommand::Choose {
                 epoch,
                 node,
@@ -403,6 +436,7 @@ impl DatabaseState {
             epoch,
             kind,
             candidate: None,
+            upgrade: None,
         };
         let former = self.change.replace(change);
         if let Some((epoch, begun)) = former.and_then(|former| Some((former.epoch, former.candidate?))) {
@@ -649,6 +683,7 @@ mod tests {
         state.change = Some(RuleChange {
             epoch: 9,
             kind: ChangeKind::Failover,
+            upgrade: None,
             candidate: Some(Candidate {
                 node: NodeId(2),
                 timeline: 5,

@@ -23,6 +23,8 @@ const SILENCE_MS: u64 = 800;
 const DOWN_MS: u64 = 300;
 /// How long a chosen candidate may take before the next attempt with another epoch.
 const PROMOTION_MS: u64 = 10_000;
+/// The same for one that upgrades the database: an hour for its copy, and one for a standby's.
+const UPGRADE_MS: u64 = 2 * 3_600_000;
 /// How long a majority is waited for before the one node that holds every commit by itself is taken.
 const HOLDER_MS: u64 = 1_000;
 /// How long the managers' own users may take to finish before a planned change cuts them off.
@@ -316,10 +318,15 @@ fn promote(view: &View<'_>, rule: &Rule, epoch: u64, candidate: &Candidate) -> V
     if let Some(seen) = chosen
         && seen.serving == Some(epoch)
     {
-        return vec![Action::Propose(DatabaseCommand::Commit {
-            epoch,
-            switch_lsn: seen.switch_lsn,
-        })];
+        // Also in a failover: it may have interrupted an upgrade.
+        let step = match seen.system_id.clone() {
+            Some(system_id) if seen.system_id != view.facts.system_id => DatabaseCommand::Identify { epoch, system_id },
+            _ => DatabaseCommand::Commit {
+                epoch,
+                switch_lsn: seen.switch_lsn,
+            },
+        };
+        return vec![Action::Propose(step)];
     }
     // Its promotion died after it had begun the timeline, or began another one: a number is never used twice.
     let spent = |seen: &Observation| match seen.role {
@@ -334,7 +341,9 @@ fn promote(view: &View<'_>, rule: &Rule, epoch: u64, candidate: &Candidate) -> V
     let promoted = chosen.is_some_and(|seen| seen.role == Role::Primary && seen.timeline == candidate.timeline);
     let others = rule.cohort.iter().filter(|id| **id != candidate.node);
     let replaceable = others.filter(|id| can_be_recruited(view, **id)).count() >= rule.majority();
-    let late = view.change_age_ms > PROMOTION_MS && (!promoted || replaceable);
+    let upgrades = promoted && view.facts.upgrade(epoch).is_some();
+    let patience = if upgrades { UPGRADE_MS } else { PROMOTION_MS };
+    let late = view.change_age_ms > patience && (!promoted || replaceable);
     // The candidate may be the primary of the rule in force, which is in recovery now because it was told to.
     if is_out_of_reach(view, candidate.node) || unable || late {
         return claim(view, ChangeKind::Failover);

@@ -18,7 +18,8 @@ const ADMIT: &str = "
                 -- Sequences go with their tables.
                 SELECT 'TABLE' AS kind, oid::regclass::text AS name, relowner AS owner, relnamespace AS schema
                     FROM pg_class WHERE relkind IN ('r', 'v')
-                UNION ALL SELECT 'ROUTINE', oid::regprocedure::text, proowner, pronamespace FROM pg_proc) everything
+                UNION ALL SELECT 'ROUTINE', oid::regprocedure::text, proowner, pronamespace FROM pg_proc
+                    WHERE oid NOT IN (SELECT objid FROM pg_depend WHERE deptype = 'e')) everything
             WHERE schema = 'public'::regnamespace AND owner <> (SELECT oid FROM pg_roles WHERE rolname = 'conclave_manager')
         LOOP
             EXECUTE statement;

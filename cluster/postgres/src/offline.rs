@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use conclave_runtime::account::Account;
 
 use crate::DatabaseError;
-use crate::driver::{Installed, Layout, Programs, version_of};
+use crate::driver::{Layout, Programs};
 
 /// The place of a stopped node's database.
 pub struct StoppedDatabase {
@@ -66,36 +66,19 @@ impl StoppedDatabase {
         self.programs.layout.base.join("restore")
     }
 
-    /// Copies the database into one of the version in `bin`, or of the newest installed one. `password` is the superuser's.
+    /// Copies the database into one of the newest installed version. `password` is the superuser's.
     ///
     /// # Errors
-    /// When that version is not newer, or `pg_upgrade` refuses. The present database holds what it held.
-    pub async fn upgrade(&self, bin: Option<&Path>, password: String) -> Result<Upgraded, DatabaseError> {
+    /// When there is no newer version, or `pg_upgrade` refuses. The present database holds what it held.
+    pub async fn upgrade(&mut self, password: String) -> Result<Upgraded, DatabaseError> {
+        self.programs.password = password;
         let old = &self.programs;
-        let base = old.side_directory("upgrade")?;
-        std::fs::create_dir(&base).map_err(DatabaseError::file("create", &base))?;
-        old.account.own(&base)?;
-        let new = Programs {
-            layout: Layout {
-                data: base.join("data"),
-                base,
-                socket_dir: old.layout.socket_dir.clone(),
-                installed: Installed::find(bin)?,
-            },
-            account: old.account.clone(),
-            segment_age: None,
-            password,
-            replication_password: String::new(),
-        };
-        new.initdb().await?;
-        let newer = version_of(&new.layout.data).filter(|version| Some(*version) > version_of(&old.layout.data));
-        let version = newer.ok_or_else(|| {
-            let bin = new.layout.bin().display();
-            DatabaseError::Unexpected(format!(
-                "the PostgreSQL in {bin} is not newer than the database: install a newer one"
-            ))
+        let version = old.layout.installed.newer(&old.layout.data).ok_or_else(|| {
+            DatabaseError::Unexpected(
+                "there is no newer PostgreSQL: install one, or name it in postgres_bin_dir".into(),
+            )
         })?;
-        new.upgrade_from(old).await?;
+        let new = old.upgraded(version).await?;
         let system_id = new.control_data("Database system identifier").await?;
         let system_id =
             system_id.ok_or_else(|| DatabaseError::Unexpected("the upgraded database has no identifier".into()))?;
@@ -135,6 +118,6 @@ impl StoppedDatabase {
                 _ => {}
             }
         }
-        Ok(())
+        self.programs.forget_upgrade()
     }
 }

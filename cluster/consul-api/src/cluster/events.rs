@@ -117,7 +117,12 @@ fn of_database(state: &ClusterState, old: &DatabaseState, new: &DatabaseState) -
             }
             (ChangeKind::Cohort(cohort), _) => format!("the cohort is to be of {} nodes", cohort.len()),
         };
-        let text = format!("PostgreSQL, epoch {}: {what}", change.epoch);
+        let upgrade = change.upgrade.map(|version| format!(", with version {version}"));
+        let text = format!(
+            "PostgreSQL, epoch {}: {what}{}",
+            change.epoch,
+            upgrade.unwrap_or_default()
+        );
         happened.push(Happened::new("rule_change", None, text, json!(change)));
     }
     if let Some(rule) = new.rule.as_ref().filter(|rule| old.rule.as_ref() != Some(*rule)) {

@@ -103,6 +103,8 @@ pub(crate) struct Look<'a> {
     /// The timeline of the upstream if that is a primary that can be copied from, where that is asked for: see
     /// [`Memory::asks_for_source`].
     pub(crate) source: Option<u32>,
+    /// Whether that primary is of another major version, so that nothing but a copy leads to its data.
+    pub(crate) is_source_foreign: bool,
     /// The replicated facts, as far as they have come here.
     pub(crate) database: &'a DatabaseState,
     /// Time that passes, from an arbitrary zero.
@@ -258,7 +260,10 @@ impl Memory {
                 !look.has_data || look.half_rewound || doubtful
             }
         };
-        is_fed(look) && wanting
+        // Clients wait for the first copy of an upgraded database.
+        let is_awaited = matches!(look.goal, Goal::Standby { epoch, .. } if look.database.upgrade(*epoch).is_some())
+            && !look.server.is_some_and(|facts| facts.receiving);
+        is_fed(look) && (wanting || is_awaited)
     }
 
     /// The next step. `acknowledgers` are those of the goal, if it is one of a primary.
@@ -320,6 +325,7 @@ impl Memory {
     fn towards_standby(&mut self, look: &Look<'_>, fed: bool) -> Step {
         match look.server {
             Some(facts) if !facts.in_recovery => Step::Demote,
+            _ if fed && look.is_source_foreign => Step::Clone,
             // An upstream on this very timeline is right, whatever is known here of the rule: a timeline is begun once.
             Some(facts) if fed && look.source.is_some_and(|of| of != facts.timeline) && has_diverged(look, facts) => {
                 let found = Some((facts.timeline, facts.replayed));
@@ -508,6 +514,7 @@ mod tests {
             half_rewound: false,
             ended: None,
             source: None,
+            is_source_foreign: false,
             database,
             now: Duration::ZERO,
         }
@@ -541,6 +548,21 @@ mod tests {
             ..look(&database)
         };
         assert_eq!(next(&mut memory, &behind), Step::Rewind);
+    }
+
+    #[test]
+    fn a_primary_of_another_version_is_copied_and_never_rewound_from() {
+        let database = database();
+        let deposed = Look {
+            ended: Some(Ended {
+                as_primary: true,
+                timeline: 1,
+            }),
+            source: Some(2),
+            is_source_foreign: true,
+            ..look(&database)
+        };
+        assert_eq!(next(&mut Memory::default(), &deposed), Step::Clone);
     }
 
     #[test]

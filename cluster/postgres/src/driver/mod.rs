@@ -15,6 +15,7 @@ pub(crate) mod session;
 pub(crate) mod settings;
 mod task;
 mod timelines;
+mod upgrade;
 mod upkeep;
 
 use std::path::PathBuf;
@@ -35,7 +36,7 @@ pub(crate) use admission::Admitted;
 pub(crate) use decide::Gates;
 use decide::Memory;
 pub use installed::programs_dir;
-pub(crate) use installed::{Installed, version_of};
+use installed::version_of;
 pub(crate) use layout::{LOCAL_PORT, Layout};
 pub use outlook::{Lag, Outlook};
 use pledge::{Goal, Pledge, PledgeFile};

@@ -24,6 +24,8 @@ pub struct Outlook {
     pub version: Option<u32>,
     /// A newer one that is installed, and not used before `conclave database upgrade`.
     pub newer_version: Option<u32>,
+    /// Why the last upgrade on this node has failed.
+    pub upgrade_failure: Option<String>,
 }
 
 /// How far a standby is behind.
@@ -48,10 +50,10 @@ impl Task {
         };
         let concern = concern(room(&self.programs.layout.data), &lags, &members);
         let layout = &self.programs.layout;
-        self.shared.outlook.send_replace(Outlook {
-            lag: lags.into_iter().filter(|(name, _)| members.contains(name)).collect(),
-            version: version_of(&layout.data),
-            newer_version: layout.installed.newer(&layout.data).map(|(version, _)| *version),
+        self.shared.outlook.send_modify(|outlook| {
+            outlook.lag = lags.into_iter().filter(|(name, _)| members.contains(name)).collect();
+            outlook.version = version_of(&layout.data);
+            outlook.newer_version = layout.installed.newer(&layout.data);
         });
         self.shared.concern.send_if_modified(|old| {
             let changed = *old != concern;

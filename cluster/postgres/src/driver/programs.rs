@@ -10,10 +10,11 @@ use conclave_runtime::process::{Process, Signal, kill_all, own_session};
 use tokio::process::Command;
 
 use super::layout::{COPY_PORT, Layout};
+use super::timelines::Timelines;
 use crate::DatabaseError;
 
 const INITDB_TIMEOUT: Duration = Duration::from_secs(60);
-const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
+pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// What of a program's output is kept for the error.
 const OUTPUT_TAIL_BYTES: usize = 1500;
@@ -55,10 +56,10 @@ impl Programs {
         self.adopt(&side)
     }
 
-    /// A copy of the current primary, through the way to the upstream, into a folder of its own: see [`Self::adopt`].
-    pub(crate) async fn base_backup(&self) -> Result<std::path::PathBuf, DatabaseError> {
+    /// A copy of the current primary, which is of that major version, into a folder of its own: see [`Self::adopt`].
+    pub(crate) async fn base_backup(&self, version: u32) -> Result<std::path::PathBuf, DatabaseError> {
         let side = self.side_directory("basebackup")?;
-        let mut command = self.command("pg_basebackup");
+        let mut command = self.command_in(self.layout.installed.of(version)?, "pg_basebackup");
         command
             .arg("--pgdata")
             .arg(&side)
@@ -126,30 +127,6 @@ impl Programs {
             }
             _ => Ok(()),
         }
-    }
-
-    /// Fills this new, empty database with what the stopped one of an older version holds, which stays usable.
-    pub(crate) async fn upgrade_from(&self, old: &Self) -> Result<(), DatabaseError> {
-        if old.control_data("Database cluster state").await?.as_deref() != Some("shut down") {
-            let why = "the database was not stopped in order as the primary: start the node, wait until it serves, and stop it";
-            return Err(DatabaseError::Unexpected(why.into()));
-        }
-        self.write_passfile()?;
-        // pg_upgrade starts the old server, and takes no standby.
-        let signal = old.layout.standby_signal();
-        if signal.exists() {
-            std::fs::remove_file(&signal).map_err(DatabaseError::file("remove", &signal))?;
-        }
-        let mut command = self.command("pg_upgrade");
-        command.arg("--old-bindir").arg(old.layout.bin());
-        command.arg("--old-datadir").arg(&old.layout.data);
-        command.arg("--new-datadir").arg(&self.layout.data);
-        command.arg("--socketdir").arg(&old.layout.socket_dir);
-        command.arg("--username=conclave");
-        let outcome = run("pg_upgrade", command, COPY_TIMEOUT).await;
-        std::fs::write(&signal, "").map_err(DatabaseError::file("write", &signal))?;
-        self.account.own(&signal)?;
-        outcome
     }
 
     /// A complete directory takes the place of the present one, which is kept aside until the next time.
@@ -279,6 +256,13 @@ impl Programs {
         Ok(kill_all(is_ours).await?)
     }
 
+    pub(super) fn timelines(&self) -> Timelines<'_> {
+        Timelines {
+            wal: self.layout.data.join("pg_wal"),
+            account: &self.account,
+        }
+    }
+
     /// The running postmaster of this data directory.
     pub(crate) fn postmaster(&self) -> Option<Process> {
         self.layout.postmaster()
@@ -302,8 +286,12 @@ impl Programs {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    fn command(&self, program: &'static str) -> Command {
-        let mut command = Command::new(self.layout.bin().join(program));
+    pub(super) fn command(&self, program: &'static str) -> Command {
+        self.command_in(self.layout.bin(), program)
+    }
+
+    fn command_in(&self, bin: &Path, program: &'static str) -> Command {
+        let mut command = Command::new(bin.join(program));
         command.kill_on_drop(true);
         self.prepare(&mut command);
         command
@@ -319,7 +307,7 @@ impl Programs {
     }
 }
 
-async fn run(program: &'static str, mut command: Command, limit: Duration) -> Result<(), DatabaseError> {
+pub(super) async fn run(program: &'static str, mut command: Command, limit: Duration) -> Result<(), DatabaseError> {
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let failed = |output: String| DatabaseError::Program { program, output };
     let child = command.spawn().map_err(|error| failed(error.to_string()))?;

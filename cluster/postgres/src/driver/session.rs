@@ -37,6 +37,14 @@ pub(crate) struct Facts {
     pub(crate) standbys: BTreeSet<String>,
 }
 
+/// A primary that can be copied from.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Source {
+    pub(crate) timeline: u32,
+    /// Its major version.
+    pub(crate) version: u32,
+}
+
 /// A connection to the local server.
 pub(crate) struct Session {
     client: Client,
@@ -118,9 +126,9 @@ impl Session {
         Ok((session, ended))
     }
 
-    /// The timeline of a primary, which its control file knows from then on; `None` when this is a standby.
-    pub(crate) async fn prepare_as_source(&self) -> Result<Option<u32>, DatabaseError> {
-        let sql = "SELECT timeline, known FROM
+    /// What a primary is, whose control file knows its timeline from then on; `None` when this is a standby.
+    pub(crate) async fn prepare_as_source(&self) -> Result<Option<Source>, DatabaseError> {
+        let sql = "SELECT timeline, known, current_setting('server_version_num')::int / 10000 FROM
             (SELECT CASE WHEN pg_is_in_recovery() THEN NULL ELSE
                 ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int END AS timeline) here,
             (SELECT timeline_id AS known FROM pg_control_checkpoint()) file";
@@ -133,7 +141,10 @@ impl Session {
         if timeline.is_some_and(|timeline| known < timeline) {
             self.checkpoint().await?;
         }
-        Ok(timeline.and_then(|timeline| u32::try_from(timeline).ok()))
+        Ok(timeline.map(|timeline| Source {
+            timeline: timeline.unsigned_abs(),
+            version: row.get::<_, i32>(2).unsigned_abs(),
+        }))
     }
 
     async fn observe(&self) -> Result<Row, tokio_postgres::Error> {

@@ -57,12 +57,16 @@ impl Acknowledgers {
             .collect();
         let lists = [&union, &both, cohort, leaving, &there];
         let mut ways: Vec<Self> = lists.into_iter().filter_map(among).collect();
-        let can = |way: &Self| way.names.iter().filter(|name| connected.contains(*name)).count() >= way.count as usize;
-        let first = ways.iter().position(can).unwrap_or(0);
+        let first = ways.iter().position(|way| way.are_among(connected)).unwrap_or(0);
         if ways.is_empty() {
             return Self::nobody();
         }
         ways.swap_remove(first)
+    }
+
+    /// Whether enough of them are among these standbys.
+    pub(crate) fn are_among(&self, standbys: &BTreeSet<String>) -> bool {
+        self.names.iter().filter(|name| standbys.contains(*name)).count() >= self.count as usize
     }
 
     /// Nobody whom anything could satisfy: commits wait. What a server has before it is told who acknowledges.

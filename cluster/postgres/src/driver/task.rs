@@ -12,11 +12,10 @@ use tokio::time::Instant;
 use super::decide::{Ended, Gates, Look, Memory, Step};
 use super::pledge::Goal;
 use super::programs::{Programs, Stop};
-use super::session::{Facts, Session};
+use super::session::{Facts, Session, Source};
 use super::settings::Acknowledgers;
-use super::timelines::Timelines;
 use super::upkeep::Upkeep;
-use super::{Shared, is_planned};
+use super::{Shared, is_planned, version_of};
 use crate::DatabaseError;
 
 /// Between two looks at a server that has been brought to where it is to be. What cannot wait so long wakes the task.
@@ -50,6 +49,9 @@ pub(super) struct Task {
 impl Task {
     pub(super) async fn run(mut self, shutdown: Shutdown) {
         let mut state = self.shared.state.clone();
+        if let Err(error) = self.programs.abandon_upgrade().await {
+            self.report(Some(error));
+        }
         while !shutdown.is_requested() {
             let (goal, pledged) = self.shared.goal();
             self.shared.close_gates(&goal);
@@ -95,12 +97,13 @@ impl Task {
         }
         self.shared.gates.send_replace(Gates::default());
         self.session = None;
-        if let Err(error) = self.programs.stop(Stop::Fast, STOP_LIMIT).await {
+        let abandoned = self.programs.abandon_upgrade().await;
+        if let Err(error) = abandoned.and(self.programs.stop(Stop::Fast, STOP_LIMIT).await) {
             tracing::warn!(%error, "postgres was not stopped cleanly");
         }
     }
 
-    fn see<'a>(&self, goal: &'a Goal, server: Option<&'a Facts>, database: &'a DatabaseState) -> Look<'a> {
+    pub(super) fn see<'a>(&self, goal: &'a Goal, server: Option<&'a Facts>, database: &'a DatabaseState) -> Look<'a> {
         Look {
             goal,
             server,
@@ -109,6 +112,7 @@ impl Task {
             half_rewound: self.programs.layout.rewind_mark().exists(),
             ended: None,
             source: None,
+            is_source_foreign: false,
             database,
             now: self.born.elapsed(),
         }
@@ -127,7 +131,7 @@ impl Task {
     }
 
     /// What the server says; `None` when it does not run or does not answer.
-    async fn look(&mut self) -> Option<Facts> {
+    pub(super) async fn look(&mut self) -> Option<Facts> {
         if self.programs.postmaster().is_none() {
             self.session = None;
             return None;
@@ -152,7 +156,7 @@ impl Task {
         }
     }
 
-    fn publish(&mut self, look: &Look<'_>, pledged: u64) {
+    pub(super) fn publish(&mut self, look: &Look<'_>, pledged: u64) {
         if !matches!(look.goal, Goal::Drain { .. }) {
             self.draining = None;
             self.shared.admission.set_closing(false);
@@ -176,8 +180,12 @@ impl Task {
         if self.memory.asks_how_it_ended(&look) {
             look.ended = Some(self.how_it_ended().await?);
         }
+        let mut source = None;
         if self.memory.asks_for_source(&look) {
-            look.source = self.prepare_source().await;
+            source = self.prepare_source().await;
+            look.source = source.map(|source| source.timeline);
+            let own = version_of(&self.programs.layout.data);
+            look.is_source_foreign = source.zip(own).is_some_and(|(source, own)| source.version != own);
         }
         let (epoch, acknowledgers) = match look.goal {
             Goal::Promote { epoch, cohort, .. } => (*epoch, self.acknowledgers(&look, cohort, None)),
@@ -193,7 +201,7 @@ impl Task {
             Step::Demote => self.demote().await,
             Step::Undo => self.undo().await,
             Step::Rewind => self.rewind().await,
-            Step::Clone => self.clone_primary().await,
+            Step::Clone => self.clone_primary(source).await,
             Step::Promote { timeline, from } => self.promote(epoch, timeline, from, &acknowledgers).await,
             Step::Prove => self.prove(epoch, &acknowledgers).await,
             Step::Open => {
@@ -296,7 +304,7 @@ impl Task {
     }
 
     /// Lets standbys receive.
-    fn feed(&self, epoch: u64) {
+    pub(super) fn feed(&self, epoch: u64) {
         self.open_gate(epoch, |gates| gates.replication = true);
     }
 
@@ -379,7 +387,7 @@ impl Task {
         acknowledgers: &Acknowledgers,
     ) -> Result<(), DatabaseError> {
         self.write_settings(acknowledgers)?;
-        let timelines = self.timelines();
+        let timelines = self.programs.timelines();
         timelines.reserve(from, timeline)?;
         let session = self
             .session
@@ -391,6 +399,9 @@ impl Task {
         }
         self.memory.switched = timelines.switch_point(timeline).map(|at| (timeline, at));
         tracing::info!(epoch, timeline, "promoted");
+        if let Some(version) = self.shared.facts().upgrade(epoch) {
+            return self.upgrade(epoch, timeline, version, acknowledgers).await;
+        }
         // Rewinding from this node needs a checkpoint on the new timeline; nothing waits for it.
         let (layout, password) = (self.programs.layout.clone(), self.programs.password.clone());
         Tasks::new("database driver").spawn("checkpoint after promotion", async move {
@@ -404,13 +415,6 @@ impl Task {
             Some(facts) if facts.timeline == timeline => self.prove(epoch, acknowledgers).await,
             // The next look tells what it is.
             _ => Ok(()),
-        }
-    }
-
-    fn timelines(&self) -> Timelines<'_> {
-        Timelines {
-            wal: self.programs.layout.data.join("pg_wal"),
-            account: &self.programs.account,
         }
     }
 
@@ -443,7 +447,7 @@ impl Task {
             std::fs::write(&signal, "").map_err(DatabaseError::file("write", &signal))?;
             self.programs.account.own(&signal)?;
         }
-        self.timelines().make_startable()?;
+        self.programs.timelines().make_startable()?;
         self.start(&Acknowledgers::nobody()).await
     }
 
@@ -479,9 +483,9 @@ impl Task {
         self.start_standby().await
     }
 
-    /// The timeline of the upstream, if that is a primary to copy from. Its control file is made to know it: that is all by
+    /// The upstream, if that is a primary to copy from. Its control file is made to know its timeline: that is all by
     /// which pg_rewind sees whether there is anything to do.
-    async fn prepare_source(&self) -> Option<u32> {
+    async fn prepare_source(&self) -> Option<Source> {
         let probe = async {
             let (source, ended) = {
                 let programs = &self.programs;
@@ -503,9 +507,10 @@ impl Task {
     }
 
     /// What is there stays in use until the copy is complete: it may be needed before.
-    async fn clone_primary(&mut self) -> Result<(), DatabaseError> {
+    async fn clone_primary(&mut self, source: Option<Source>) -> Result<(), DatabaseError> {
+        let source = source.ok_or(DatabaseError::Timeout("asking the upstream"))?;
         tracing::info!("cloning the primary");
-        let copy = self.programs.base_backup().await?;
+        let copy = self.programs.base_backup(source.version).await?;
         self.session = None;
         self.programs.stop(Stop::Immediate, Duration::from_secs(5)).await?;
         self.programs.adopt(&copy)?;

@@ -55,6 +55,18 @@ impl Timelines<'_> {
         Ok(())
     }
 
+    /// Gives them to a data directory that goes on from this one.
+    pub(crate) fn copy_histories(&self, to: &Timelines<'_>) -> Result<(), DatabaseError> {
+        for timeline in self.known()? {
+            let path = to.history(timeline);
+            std::fs::copy(self.history(timeline), &path).map_err(DatabaseError::file("write", &path))?;
+            self.account.own(&path)?;
+            let synced = std::fs::File::open(&path).and_then(|file| file.sync_all());
+            synced.map_err(DatabaseError::file("sync", &path))?;
+        }
+        Ok(())
+    }
+
     /// Where the timeline left its parent.
     pub(crate) fn switch_point(&self, timeline: u32) -> Option<Lsn> {
         origin(&std::fs::read_to_string(self.history(timeline)).ok()?).map(|origin| origin.at)

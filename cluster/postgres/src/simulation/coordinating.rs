@@ -123,7 +123,7 @@ impl World {
             DatabaseCommand::Choose { .. } => self.count("choice"),
             DatabaseCommand::Claim { .. } | DatabaseCommand::Switchover { .. } => self.count("claim"),
             DatabaseCommand::Commit { .. } => self.count("rule"),
-            DatabaseCommand::Bootstrap { .. } => {}
+            DatabaseCommand::Bootstrap { .. } | DatabaseCommand::Upgrade { .. } | DatabaseCommand::Identify { .. } => {}
         }
     }
 }

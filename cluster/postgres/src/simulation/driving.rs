@@ -87,6 +87,7 @@ impl World {
             half_rewound: node.half_rewound,
             ended: None,
             source: None,
+            is_source_foreign: false,
             database: &state,
             now: self.clock(),
         };
