@@ -164,7 +164,8 @@ async fn a_drill_reports_what_users_saw_and_leaves_nothing(test: &TestCluster) {
         let said = String::from_utf8(drill(&["kill:node1", step]).stderr).unwrap();
         assert!(said.contains(why) && test.cluster.manager(1) == manager, "{said}");
     }
-    let done = drill(&["kill:primary", "cut:leader"]);
+    let is_root = nix::unistd::Uid::effective().is_root();
+    let done = drill(&["kill:primary", if is_root { "cut:primary" } else { "freeze:primary" }]);
     let report: Value = serde_json::from_slice(&done.stdout).unwrap_or_else(|_| test.fail(&format!("{done:?}")));
     for step in [&report["steps"][0], &report["steps"][1]] {
         let is_some = |figure: &str| step[figure].as_f64().unwrap() > 0.0;

@@ -1,5 +1,6 @@
 //! The calling side: peers and users.
 
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::runtime::Handle;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -45,8 +46,29 @@ pub type PeerStream = TlsStream<TcpStream>;
 pub struct PeerConnector {
     runtime: Handle,
     cluster_id: String,
-    grpc: TlsConnector,
-    raw: TlsConnector,
+    grpc: Dialer,
+    raw: Dialer,
+}
+
+#[derive(Clone)]
+struct Dialer {
+    tls: TlsConnector,
+    /// Nodes that share a machine call each other from their own addresses, so that a drill can cut one off.
+    loopback: Option<Ipv4Addr>,
+}
+
+impl Dialer {
+    async fn dial(&self, address: &str) -> std::io::Result<TcpStream> {
+        let to = address.parse::<SocketAddrV4>().ok().filter(|to| to.ip().is_loopback());
+        let Some((from, to)) = self.loopback.zip(to) else {
+            return TcpStream::connect(address).await;
+        };
+        let socket = TcpSocket::new_v4()?;
+        // The port that it gets may be one that the node is about to listen on.
+        socket.set_reuseaddr(true)?;
+        socket.bind((from, 0).into())?;
+        socket.connect(to.into()).await
+    }
 }
 
 impl PeerConnector {
@@ -58,11 +80,17 @@ impl PeerConnector {
     /// # Panics
     /// Outside of a runtime.
     pub fn new(identity: &NodeIdentity) -> Result<Self, NetError> {
+        let dialer = |protocols| {
+            peer_client(identity, protocols).map(|config| Dialer {
+                tls: TlsConnector::from(Arc::new(config)),
+                loopback: identity.credentials.loopback_address(),
+            })
+        };
         Ok(Self {
             runtime: Handle::current(),
             cluster_id: identity.cluster_id.clone(),
-            grpc: TlsConnector::from(Arc::new(peer_client(identity, &[b"h2"])?)),
-            raw: TlsConnector::from(Arc::new(peer_client(identity, &[])?)),
+            grpc: dialer(&[b"h2"])?,
+            raw: dialer(&[])?,
         })
     }
 
@@ -91,7 +119,10 @@ impl PeerConnector {
 /// # Errors
 /// When the address (`host:port`) is malformed.
 pub fn join_channel(ca_fingerprint: &str, address: &str) -> Result<Channel, NetError> {
-    let connector = TlsConnector::from(Arc::new(joining_client(ca_fingerprint)?));
+    let connector = Dialer {
+        tls: TlsConnector::from(Arc::new(joining_client(ca_fingerprint)?)),
+        loopback: None,
+    };
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned();
     channel(&Handle::current(), connector, host, address.to_owned())
 }
@@ -105,12 +136,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for On {
     }
 }
 
-fn channel(
-    runtime: &Handle,
-    connector: TlsConnector,
-    server_name: String,
-    address: String,
-) -> Result<Channel, NetError> {
+fn channel(runtime: &Handle, connector: Dialer, server_name: String, address: String) -> Result<Channel, NetError> {
     let malformed = |error: tonic::transport::Error| NetError::Connect {
         peer: address.clone(),
         reason: format!("malformed address: {error}"),
@@ -132,16 +158,16 @@ fn channel(
     )
 }
 
-async fn connect(connector: &TlsConnector, server_name: &str, address: &str) -> Result<PeerStream, NetError> {
+async fn connect(connector: &Dialer, server_name: &str, address: &str) -> Result<PeerStream, NetError> {
     let failed = |reason: String| NetError::Connect {
         peer: format!("{server_name} at {address}"),
         reason,
     };
     let name = ServerName::try_from(server_name.to_owned()).map_err(|error| failed(error.to_string()))?;
     let connecting = async {
-        let stream = TcpStream::connect(address).await?;
+        let stream = connector.dial(address).await?;
         stream.set_nodelay(true)?;
-        connector.connect(name, stream).await
+        connector.tls.connect(name, stream).await
     };
     match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(stream)) => Ok(stream),

@@ -1,6 +1,7 @@
 //! The certificate and private key by which users know a node. They can be renewed while they are in use.
 
 use std::fmt;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -8,6 +9,7 @@ use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::sign::CertifiedKey;
+use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::NetError;
@@ -73,6 +75,20 @@ impl Credentials {
     /// When the certificate holds.
     pub fn validity(&self) -> Validity {
         self.0.load().valid
+    }
+
+    /// The node's address, if that is one of its own on loopback, as nodes have that share a machine.
+    pub(crate) fn loopback_address(&self) -> Option<Ipv4Addr> {
+        let certified = self.certified();
+        let (_, certificate) = X509Certificate::from_der(certified.cert.first()?).ok()?;
+        let names = certificate.subject_alternative_name().ok()??;
+        let addresses = names.value.general_names.iter().filter_map(|name| match name {
+            GeneralName::IPAddress(bytes) => <[u8; 4]>::try_from(*bytes).ok().map(Ipv4Addr::from),
+            _ => None,
+        });
+        // Every certificate names this one first.
+        let mut own = addresses.filter(|address| *address != Ipv4Addr::LOCALHOST);
+        own.next().filter(Ipv4Addr::is_loopback)
     }
 
     pub(crate) fn certified(&self) -> Arc<CertifiedKey> {

@@ -11,8 +11,8 @@ use crate::out::say;
 
 #[derive(clap::Args)]
 pub(crate) struct DrillCommand {
-    /// Steps, each FAULT:NODE. Faults are kill, kill-database and cut; nodes are primary, standby, leader, or a name.
-    #[arg(default_values = ["kill:primary", "kill-database:primary", "cut:primary", "kill:standby"])]
+    /// Steps, each FAULT:NODE. Faults are kill, kill-database, freeze and cut, which takes root; nodes are primary, standby, leader, or a
+    /// name [default: each fault on the primary, then kill:standby].
     plan: Vec<Step>,
     /// The folder of the cluster, as `conclave local up` has had it.
     #[arg(long)]
@@ -31,7 +31,10 @@ impl Progress for DrillCommand {
 }
 
 /// Fails when an acknowledged write is lost.
-pub(crate) async fn run(command: DrillCommand) -> Result<ExitCode> {
+pub(crate) async fn run(mut command: DrillCommand) -> Result<ExitCode> {
+    if command.plan.is_empty() {
+        command.plan = Step::usual();
+    }
     let cluster = LocalCluster::load(&command.dir.clone().unwrap_or_else(default_dir))?;
     let findings = tokio::select! {
         findings = cluster.drill(&command.plan, &command) => findings?,

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use conclave_runtime::process::{Process, Signal};
 use serde::Serialize;
 
+use crate::cut::Cut;
 use crate::{LocalCluster, Progress, RestClient, RestError, UpError};
 
 /// The user writes so often, and asks the next node when one does not answer within his patience, as a load balancer would.
@@ -28,13 +29,16 @@ enum Fault {
     Kill,
     /// Its PostgreSQL alone is.
     KillDatabase,
-    /// It falls silent, as behind a cut cable: its manager, which has the network of cluster and database, is stopped.
+    /// Its manager, which has the network of cluster and database, stands still.
+    Freeze,
+    /// It runs on, and no packet passes between it and the others.
     Cut,
 }
 
-const FAULTS: [(&str, Fault); 3] = [
+const FAULTS: [(&str, Fault); 4] = [
     ("kill", Fault::Kill),
     ("kill-database", Fault::KillDatabase),
+    ("freeze", Fault::Freeze),
     ("cut", Fault::Cut),
 ];
 
@@ -60,12 +64,15 @@ pub struct Step {
 pub enum DrillError {
     /// A step can't be read.
     #[error(
-        "{0:?} is no step: write kill, kill-database or cut, a colon, and primary, standby, leader or a name such as node2"
+        "{0:?} is no step: write kill, kill-database, freeze or cut, a colon, and primary, standby, leader or a name such as node2"
     )]
     Step(String),
     /// A step names nobody.
     #[error("{0}: this cluster has no such node")]
     Nobody(String),
+    /// The network can't be cut here.
+    #[error("a cut takes root and the package nftables (nft: {0}); freeze takes neither")]
+    NoCut(String),
     /// The cluster is not healthy before or after a step.
     #[error(transparent)]
     Cluster(#[from] UpError),
@@ -94,6 +101,17 @@ impl FromStr for Step {
             })
         };
         read().ok_or_else(|| DrillError::Step(text.to_owned()))
+    }
+}
+
+impl Step {
+    /// Each fault that this account can bring about, once.
+    #[must_use]
+    pub fn usual() -> Vec<Self> {
+        let cut = Cut::check().is_ok().then_some("cut:primary");
+        let steps = ["kill:primary", "kill-database:primary", "freeze:primary"].into_iter();
+        let steps = steps.chain(cut).chain(["kill:standby"]);
+        steps.filter_map(|step| step.parse().ok()).collect()
     }
 }
 
@@ -147,13 +165,16 @@ impl LocalCluster {
     /// Goes through a plan. After each step the node is restored, and what the drill has written is removed.
     ///
     /// # Errors
-    /// When a step names a node that there is not, before anything is done; when the cluster does not become healthy.
+    /// When a step names a node that there is not or needs rights that we lack, before anything is done; when the cluster does not become healthy.
     pub async fn drill(&self, plan: &[Step], progress: &dyn Progress) -> Result<Vec<Finding>, DrillError> {
         self.wait_healthy(1, DEADLINE).await?;
         let clients = (1..).take(self.nodes().len()).map(|number| self.client(number));
         let clients = clients.collect::<Result<Vec<_>, _>>()?;
         for step in plan {
             self.victim(step).await?;
+            if step.fault == Fault::Cut {
+                Cut::check()?;
+            }
         }
         // The first login on a node takes its time, which is none of the fault's.
         for client in &clients {
@@ -203,10 +224,10 @@ impl LocalCluster {
     }
 
     /// Brings the fault and ends it; how long the cluster took to heal.
-    async fn suffer(&self, fault: Fault, victim: u8) -> Result<Duration, UpError> {
+    async fn suffer(&self, fault: Fault, victim: u8) -> Result<Duration, DrillError> {
         // Some writes are acknowledged just before it.
         tokio::time::sleep(PACE * 10).await;
-        let mut stopped = None;
+        let (mut stopped, mut cut) = (None, None);
         match fault {
             Fault::Kill => self.kill(victim),
             Fault::KillDatabase => self
@@ -214,6 +235,14 @@ impl LocalCluster {
                 .iter()
                 .for_each(|server| server.signal(Signal::SIGKILL)),
             Fault::Cut => {
+                let node = self.node(victim).address;
+                let others = self.nodes().into_iter().map(|other| other.address);
+                let others: Vec<String> = others.filter(|other| *other != node).collect();
+                if !others.is_empty() {
+                    cut = Some(Cut::new(&node, &others, LASTS * 2)?);
+                }
+            }
+            Fault::Freeze => {
                 stopped = self
                     .manager(victim)
                     .inspect(|manager| manager.signal(Signal::SIGSTOP))
@@ -222,7 +251,7 @@ impl LocalCluster {
         }
         tokio::time::sleep(LASTS).await;
         let restored = Instant::now();
-        drop(stopped);
+        drop((stopped, cut));
         self.start(victim).await?;
         for number in (1..).take(self.nodes().len()) {
             self.wait_healthy(number, DEADLINE).await?;

@@ -7,6 +7,7 @@
 //! *and* start time: a number that the system has given to somebody else is never signalled.
 
 mod cluster;
+mod cut;
 mod demo;
 mod drill;
 mod example;
