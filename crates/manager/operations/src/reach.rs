@@ -175,13 +175,17 @@ impl Rules {
                 .map_err(io::Error::other)?;
             work()
         };
-        // What a thread has closed to itself stays closed.
-        std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().spawn_scoped(scope, confined)?;
-            let panicked = |_| io::Error::other("the thread that starts processes has panicked");
-            thread.join().map_err(panicked)?
-        })
+        on_own_thread(confined)
     }
+}
+
+/// For work that gives up rights: the thread that has done it ends.
+pub(crate) fn on_own_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, work)?;
+        let panicked = |_| io::Error::other("the thread that starts processes has panicked");
+        thread.join().map_err(panicked)?
+    })
 }
 
 impl Actor {

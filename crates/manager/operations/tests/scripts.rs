@@ -259,6 +259,13 @@ async fn updates_in_between_are_written_at_once_with_growing_versions() {
 }
 
 #[tokio::test]
+async fn a_script_begins_with_no_signal_blocked() {
+    let bench = Bench::new(Recorder::default());
+    bench.run("#!/bin/bash\nexec grep SigBlk /proc/self/status").await;
+    assert!(bench.recorder.has_line("info <out> SigBlk:\t0000000000000000"));
+}
+
+#[tokio::test]
 async fn a_conflict_fails_the_operation() {
     let bench = Bench::new(Recorder {
         conflict: true,

@@ -21,13 +21,13 @@ use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::signal::{SigSet, Signal, kill, killpg};
+use nix::sys::signal::{SigSet, SigmaskHow, Signal, kill, killpg};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Gid, Pid, Uid};
 use serde::{Deserialize, Serialize};
 
-use crate::reach::{Reach, Rules};
+use crate::reach::{Reach, Rules, on_own_thread};
 
 /// The name that the program is called by when it is to be a minder.
 pub(crate) const NAME: &str = "conclave-minder";
@@ -186,7 +186,7 @@ impl Minder {
         self.report(&Report::Started(script.as_raw()))?;
         let mut ended = false;
         loop {
-            self.wait()?;
+            // Before the first wait too: while it was started, its end would not have been signalled.
             if let Some(code) = self.reap(script)?
                 && !ended
             {
@@ -209,6 +209,7 @@ impl Minder {
                     }
                 }
             }
+            self.wait()?;
         }
     }
 
@@ -366,11 +367,23 @@ fn launch(mut command: Command, assignment: &Assignment, rules: Option<&Rules>) 
         for output in [io::stdout().as_fd(), io::stderr().as_fd()] {
             nix::unistd::fchown(output, Some(Uid::from_raw(user)), Some(Gid::from_raw(group)))?;
         }
-        command.uid(user).gid(group);
     }
+    // The thread takes on all that the script is to have. Were the child to do that, this process would have to be copied for it.
+    let spawn = || {
+        if let Some((user, group)) = assignment.ids {
+            let (user, group) = (rustix::fs::Uid::from_raw(user), rustix::fs::Gid::from_raw(group));
+            rustix::thread::set_thread_groups(&[])?;
+            rustix::thread::set_thread_res_gid(group, group, group)?;
+            rustix::thread::set_thread_res_uid(user, user, user)?;
+        }
+        let mask = SigSet::empty().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
+        let child = command.spawn();
+        mask.thread_set_mask()?;
+        child
+    };
     let child = match rules {
-        Some(rules) => rules.within(assignment.script.parent(), || command.spawn())?,
-        None => command.spawn()?,
+        Some(rules) => rules.within(assignment.script.parent(), spawn)?,
+        None => on_own_thread(spawn)?,
     };
     i32::try_from(child.id()).map(Pid::from_raw).map_err(io::Error::other)
 }
