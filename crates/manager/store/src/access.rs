@@ -135,7 +135,7 @@ impl Guard {
 fn seen(row: &str, owner: &str, tenants: &str, user: &str) -> String {
     format!(
         "({row}.visibility = 'global' OR {row}.tenant_name = {tenants} AND ({row}.visibility <> 'private' OR {owner} = {user}
-            OR {row}.tenant_name IN {}))",
+            OR {row}.tenant_name = ANY{}))",
         managed(user)
     )
 }
@@ -146,16 +146,16 @@ pub(crate) fn seen_row(row: &str, tenant: &str, user: &str) -> String {
     seen(row, &owner, &format!("{tenant}::text"), user)
 }
 
-/// The tenants whose private things somebody sees.
+/// The tenants whose private things somebody sees, as an array that is made when it is first needed.
 fn managed(user: &str) -> String {
-    format!("(SELECT m.tenant_name FROM managed_tenants m WHERE m.username = {user})")
+    format!("((SELECT tenants_managed_by({user}))::text[])")
 }
 
 /// The rows of a table that somebody does not see, although he may be in their tenant.
 fn hidden(table: &str, user: &str) -> String {
     format!(
         "(SELECT t.row_id, t.tenant_name, t.id FROM {table} t JOIN users o ON o.id = t.created_by
-            WHERE t.visibility = 'private' AND o.username <> {user} AND t.tenant_name NOT IN {})",
+            WHERE t.visibility = 'private' AND o.username <> {user} AND t.tenant_name <> ALL{})",
         managed(user)
     )
 }

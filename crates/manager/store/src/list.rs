@@ -220,17 +220,37 @@ pub(crate) fn conditions(resource: Resource, query: &ListQuery) -> Result<Condit
     Ok(conditions)
 }
 
-/// The ORDER BY clause of a list, or of the list turned round.
-fn order(resource: Resource, sort: &[(String, bool)], is_turned: bool) -> Result<String, StoreError> {
-    let wanted = sort.iter().map(|(field, down)| Ok((resource.attribute(field)?, *down)));
+/// What a list is sorted by, and whether downwards.
+fn keys(
+    resource: Resource,
+    sort: &[(String, bool)],
+    conditions: &mut Conditions,
+) -> Result<Vec<(String, bool)>, StoreError> {
+    let mut key = |field: &str| match field
+        .strip_prefix("label:")
+        .filter(|_| resource == Resource::DEPLOYMENTS)
+    {
+        Some(label) => Ok(format!(
+            "(SELECT min(l ->> 'value') FROM deployments t, jsonb_array_elements(t.labels) l
+                WHERE t.ctid = api_deployments.place AND l ->> 'key' = lower(${}))",
+            conditions.bind(label.to_owned())
+        )),
+        None => resource.attribute(field).map(str::to_owned),
+    };
+    let wanted = sort.iter().map(|(field, down)| Ok((key(field)?, *down)));
     let mut keys = wanted.collect::<Result<Vec<_>, StoreError>>()?;
     // Ties are broken in the direction of the first key, so that a list turned round is the same list.
     let downwards = sort.first().is_some_and(|(_, down)| *down);
     let ties = resource.order().split(", ");
     let ties = ties.filter(|column| !sort.iter().any(|(field, _)| field == column));
-    keys.extend(ties.map(|column| (column, downwards)));
-    let key = |(column, down): (&str, bool)| format!("{column}{}", if down == is_turned { "" } else { " DESC" });
-    Ok(keys.into_iter().map(key).collect::<Vec<_>>().join(", "))
+    keys.extend(ties.map(|column| (column.to_owned(), downwards)));
+    Ok(keys)
+}
+
+/// The ORDER BY clause of a list, or of the list turned round.
+fn order(keys: &[(String, bool)], is_turned: bool) -> String {
+    let key = |(column, down): &(String, bool)| format!("{column}{}", if *down == is_turned { "" } else { " DESC" });
+    keys.iter().map(key).collect::<Vec<_>>().join(", ")
 }
 
 /// The statement that gives a page of objects, and its parameters. With the exact `total` it counts from the nearer end.
@@ -241,18 +261,14 @@ fn page(resource: Resource, query: &ListQuery, total: Option<i64>) -> Result<(St
         Some((size, left)) if left < query.offset => (Some(size.min(left)), (left - size).max(0), true),
         _ => (query.size, query.offset, false),
     };
-    let view = resource.view();
-    let mut chosen = format!(
-        "FROM {view}{} ORDER BY {}",
-        conditions.text(),
-        order(resource, &query.sort, is_turned)?
-    );
+    let (view, keys) = (resource.view(), keys(resource, &query.sort, &mut conditions)?);
+    let mut chosen = format!("FROM {view}{} ORDER BY {}", conditions.text(), order(&keys, is_turned));
     chosen.extend(size.map(|size| format!(" LIMIT {size}")));
     if offset > 0 {
         chosen += &format!(" OFFSET ${}", conditions.bind(offset));
     }
     let sql = if resource.is_large() && size.is_some() {
-        let order = order(resource, &query.sort, false)?;
+        let order = order(&keys, false);
         format!("SELECT object FROM {view} WHERE place = ANY(ARRAY(SELECT place {chosen})) ORDER BY {order}")
     } else {
         format!("SELECT object {chosen}")

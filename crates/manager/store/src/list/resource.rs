@@ -260,6 +260,11 @@ impl Resource {
         self.guard
     }
 
+    /// What clients may filter and sort by.
+    pub fn fields(self) -> &'static [&'static str] {
+        self.columns
+    }
+
     /// Whether clients may filter and sort by this field.
     pub fn offers(self, field: &str) -> bool {
         self.columns.contains(&field)

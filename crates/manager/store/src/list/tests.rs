@@ -31,8 +31,19 @@ async fn filled(server: &TestPostgres) -> Store {
 
 /// What a page costs: the pages that were read, and the plan.
 async fn cost(store: &Store, resource: Resource, query: &ListQuery) -> (i64, String) {
-    let total = store.list(resource, query).await.unwrap().total;
-    let (sql, conditions) = page(resource, query, totals::is_kept(resource, query).then_some(total)).unwrap();
+    let is_counted = totals::is_kept(resource, query);
+    let found = store
+        .list(
+            resource,
+            &ListQuery {
+                is_counted,
+                ..query.clone()
+            },
+        )
+        .await
+        .unwrap();
+    assert!(!found.items.is_empty(), "{} {query:?}", resource.name());
+    let (sql, conditions) = page(resource, query, is_counted.then_some(found.total)).unwrap();
     let client = store.client().await.unwrap();
     let explain = format!("EXPLAIN (ANALYZE, BUFFERS, TIMING OFF, FORMAT JSON) {sql}");
     let row = client.query_one(&explain, &conditions.parameters()).await.unwrap();
@@ -55,6 +66,27 @@ fn labelled() -> [Rule; 2] {
     [rule(LabelOperator::AnyOf), rule(LabelOperator::IsNot)]
 }
 
+/// The lists that a word of the table below stands for.
+fn narrowed(all: &ListQuery, word: &str) -> Vec<ListQuery> {
+    let (name, value) = word.split_once('=').unwrap();
+    let changed = |change: &dyn Fn(&mut ListQuery)| {
+        let mut query = all.clone();
+        change(&mut query);
+        query
+    };
+    match name {
+        "sort" => [false, true]
+            .map(|down| changed(&|query| query.sort.push((value.into(), down))))
+            .into(),
+        "labels" => labelled()
+            .map(|rule| changed(&|query| query.rules.push(rule.clone())))
+            .into(),
+        "search" => vec![changed(&|query| query.search = Some(value.into()))],
+        "search_name" => vec![changed(&|query| query.search_name = Some(value.into()))],
+        field => vec![all.clone().with(field, value)],
+    }
+}
+
 #[tokio::test]
 async fn no_list_reads_all_there_is() {
     let server = TestPostgres::start().await;
@@ -70,21 +102,75 @@ async fn no_list_reads_all_there_is() {
         .unwrap();
     drop(client);
     let (execution, graph): (String, String) = (row.get(0), row.get(1));
-    let lists: [(Resource, &[(&str, &str)]); 8] = [
-        (Resource::BLUEPRINTS, &[("id", "bp77")]),
-        (Resource::DEPLOYMENTS, &[("id", "dep77"), ("blueprint_id", "bp77")]),
-        (Resource::NODES, &[("id", "node7"), ("deployment_id", "dep77")]),
+    let uuid: String = store
+        .client()
+        .await
+        .unwrap()
+        .query_one("SELECT md5('x77')::uuid::text", &[])
+        .await
+        .unwrap()
+        .get(0);
+    // Beside its own order: what `cfy` and the console ask of each.
+    let lists = [
+        (
+            Resource::BLUEPRINTS,
+            "id=bp77 sort=id sort=created_at search=p7777 labels=",
+        ),
+        (
+            Resource::DEPLOYMENTS,
+            "id=dep77 blueprint_id=bp77 sort=id sort=created_at search=p7777 search_name=p7777 labels=",
+        ),
+        (Resource::NODES, "id=node7 deployment_id=dep77"),
         (
             Resource::NODE_INSTANCES,
-            &[("id", "node7_77"), ("deployment_id", "dep77"), ("node_id", "node7")],
+            "id=node7_77 deployment_id=dep77 node_id=node7 sort=id sort=node_id",
         ),
-        (Resource::EXECUTIONS, &[("id", &execution), ("deployment_id", "dep77")]),
-        (Resource::EVENTS, &[("execution_id", &execution)]),
-        (Resource::TASKS_GRAPHS, &[("id", &graph), ("execution_id", &execution)]),
+        (
+            Resource::EXECUTIONS,
+            &format!("id={execution} deployment_id=dep77 sort=created_at"),
+        ),
+        (
+            Resource::EVENTS,
+            &format!("execution_id={execution} sort=reported_timestamp"),
+        ),
+        (Resource::TASKS_GRAPHS, &format!("id={graph} execution_id={execution}")),
         (
             Resource::OPERATIONS,
-            &[("graph_id", &graph), ("execution_id", &execution)],
+            &format!("graph_id={graph} execution_id={execution}"),
         ),
+        (Resource::AGENTS, "name=node7_77 node_instance_id=node7_77"),
+        (
+            Resource::AUDIT_LOG,
+            &format!("creator_name=x77 execution_id={uuid} sort=created_at"),
+        ),
+        (Resource::DEPLOYMENT_GROUPS, "id=x77"),
+        (Resource::MODIFICATIONS, &format!("id={uuid} deployment_id=dep77")),
+        (Resource::UPDATES, "id=x77 deployment_id=dep77 sort=created_at"),
+        (Resource::EXECUTION_GROUPS, &format!("id={uuid}")),
+        (Resource::SCHEDULES, "id=x77 deployment_id=dep77 sort=created_at"),
+        (
+            Resource::DEPENDENCIES,
+            "source_deployment_id=dep77 target_deployment_id=dep77",
+        ),
+        (Resource::LOG_BUNDLES, "id=x77 sort=created_at"),
+        (
+            Resource::PLUGINS,
+            &format!("id={uuid} package_name=x77 sort=uploaded_at"),
+        ),
+        (
+            Resource::PLUGINS_UPDATES,
+            &format!("id={uuid} blueprint_id=bp77 sort=created_at"),
+        ),
+        (Resource::SECRETS, "key=x77 sort=key search=x7777"),
+        (Resource::SECRETS_PROVIDERS, "name=x77"),
+        (Resource::SITES, "name=x77 sort=name"),
+        (Resource::SNAPSHOTS, "id=x77 sort=created_at"),
+        (Resource::BLUEPRINTS_FILTERS, "id=x77 sort=id"),
+        (Resource::SWITCHES, "sort=at"),
+        (Resource::TENANTS, "name=x77 sort=name"),
+        (Resource::USERS, "username=x77 sort=username"),
+        (Resource::USER_GROUPS, "name=x77 sort=name"),
+        (Resource::TOKENS, "id=x77 username=x77"),
     ];
     let scopes = [
         TenantScope::All,
@@ -94,30 +180,23 @@ async fn no_list_reads_all_there_is() {
         },
     ];
     let mut dear = Vec::new();
-    for (resource, filters) in lists {
+    for (resource, asked) in lists {
         for scope in &scopes {
             let all = ListQuery {
                 size: Some(10),
                 ..ListQuery::all(scope.clone())
             };
-            let filtered = filters.iter().map(|(field, value)| all.clone().with(field, value));
-            let by_labels = [Resource::BLUEPRINTS, Resource::DEPLOYMENTS].contains(&resource);
-            let by_labels = labelled().into_iter().filter(|_| by_labels).map(|rule| ListQuery {
-                rules: vec![rule],
-                ..all.clone()
-            });
-            for query in std::iter::once(all.clone()).chain(filtered).chain(by_labels) {
+            let narrowed = asked.split(' ').flat_map(|word| narrowed(&all, word));
+            for query in std::iter::once(all.clone()).chain(narrowed) {
                 let (pages, plan) = cost(&store, resource, &query).await;
                 if pages > PAGES_MAX {
-                    let asked = (&query.equal, &query.rules);
-                    dear.push(format!("{} {asked:?}: {pages} pages\n{plan}", resource.name()));
+                    dear.push(format!("{pages} pages for {} {query:?}\n{plan}", resource.name()));
                 }
-                let found = store.list(resource, &query).await.unwrap();
-                assert!(!found.items.is_empty(), "{} {:?}", resource.name(), query.equal);
             }
         }
     }
     assert!(dear.is_empty(), "{}", dear.join("\n"));
+    deployments_are_sorted_by_a_label(&store).await;
     a_small_tenant_does_not_read_the_events_of_others(&store).await;
     far_pages_of_events_are_right_and_cheap(&store).await;
     who_reaches_the_end_is_told_the_true_total(&store).await;
@@ -129,6 +208,17 @@ fn ten_from(offset: i64) -> ListQuery {
         offset,
         ..ListQuery::all(TenantScope::All)
     }
+}
+
+async fn deployments_are_sorted_by_a_label(store: &Store) {
+    let mut query = ten_from(0);
+    query.sort.push(("label:Number".into(), true));
+    query
+        .equal
+        .push(("id".into(), ["dep10", "dep9", "dep200"].map(String::from).into()));
+    let page = store.list(Resource::DEPLOYMENTS, &query).await.unwrap();
+    let ids: Vec<&Value> = page.items.iter().map(|item| &item["id"]).collect();
+    assert_eq!(ids, ["dep9", "dep200", "dep10"]);
 }
 
 async fn a_small_tenant_does_not_read_the_events_of_others(store: &Store) {
