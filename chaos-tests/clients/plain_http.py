@@ -121,6 +121,10 @@ for kind, path in [('node_instances', 'node-instances?deployment_id=hidden'), ('
     assert {change['id']: change['object'] for change in seen if change['kind'] == kind} == {item['id']: item for item in ask('GET', path).json()['items']}, kind
 assert len(until(changes(start, auth=VIEWER), id='open')) == 1
 
+assert ask('POST', 'executions', 415, data='{}').json()['error_code'] == 'unsupported_content_type_error'
+assert 'rabbitmq_password' in ask('POST', 'tenants/shy', 400, json={'rabbitmq_password': 'own'}).text
+assert 'dry_run' in ask('DELETE', 'deployments/open', 400, json={'dry_run': True}).text
+
 assert [item['id'] for item in ask('GET', 'deployments?blueprint_id=talk&_size=1&_sort=id', version='v1').json()] == ['hidden', 'open']
 assert [item['id'] for item in ask('GET', 'deployments?blueprint_id=talk&_sort=id', version='..').json()] == ['hidden', 'open']
 assert 'set-visibility' in ask('PATCH', 'blueprints/talk/set-global', 405).text

@@ -6,6 +6,7 @@ use conclave_chaos_tests::{TestCluster, python_program};
 
 /// What would make a manager refuse all else, never end, or call on other machines.
 const EXCLUDED: &str = "/maintenance/activate|/snapshots/.*/restore|/cluster.*|/managers/.*|.*/stream|/ldap";
+const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance";
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes: deploy/test --extended"]
@@ -18,7 +19,7 @@ async fn no_request_breaks_a_manager() {
         .args(["--auth", &format!("admin:{}", test.cluster.admin().password)])
         .args(["--header", "Tenant:default_tenant", "--tls-verify"])
         .arg(test.cluster.ca_file())
-        .args(["--exclude-path-regex", EXCLUDED, "--checks", "not_a_server_error"])
+        .args(["--exclude-path-regex", EXCLUDED, "--checks", CHECKS])
         .args(["--phases", "coverage,fuzzing", "--max-examples", "20", "--seed", "1"])
         .current_dir(test.dir())
         .output()

@@ -12,6 +12,25 @@ node_templates:
   tested: {type: conclave.nodes.Test}
 ";
 
+async fn a_missing_plugin_is_named_before_anything_is_made(test: &TestCluster, cfy: &Cfy) {
+    let blueprint = "tosca_definitions_version: cloudify_dsl_1_3
+imports: [cloudify/types/types.yaml]
+plugins: {absent: {executor: central_deployment_agent, package_name: absent-plugin, package_version: '2.0'}}
+node_templates:
+  one: {type: cloudify.nodes.Root, interfaces: {cloudify.interfaces.lifecycle: {create: absent.tasks.create}}}
+";
+    let files = [("blueprint.yaml", blueprint.to_owned())].into();
+    conclave_chaos_tests::upload(&test.client(1), "absent", &files)
+        .await
+        .unwrap();
+    let create = ["deployments", "create", "absent", "-b", "absent"];
+    cfy.refuses(&create, "2.0 of the plugin absent-plugin");
+    cfy.shows(&[&create[..], &["--skip-plugins-validation"]].concat(), &["created"]);
+    call(&test.client(1), "DELETE", "/api/v3.1/deployments/absent", Value::Null)
+        .await
+        .unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn an_uploaded_plugin_serves_on_every_node() {
     let test = TestCluster::three().await;
@@ -24,6 +43,7 @@ async fn an_uploaded_plugin_serves_on_every_node() {
     std::fs::write(&blueprint, BLUEPRINT).unwrap();
 
     let cfy = Cfy::admin(&test, "user1", 1);
+    a_missing_plugin_is_named_before_anything_is_made(&test, &cfy).await;
     let upload = ["plugins", "upload", wagon, "-y", yaml, "--title", "For tests"];
     cfy.shows(&upload, &["Plugin uploaded"]);
     cfy.refuses(&upload, "already exists");

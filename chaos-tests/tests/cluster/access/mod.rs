@@ -114,6 +114,8 @@ async fn routes_ask_for_roles(page: &Page, people: &[Person], differences: &mut 
             let body = match route.path.as_str() {
                 "/tenants/users" => json!({"tenant_name": tenant, "username": "nobody"}),
                 "/tenants/user-groups" => json!({"tenant_name": tenant, "group_name": "nobody"}),
+                // Their handlers ask for the permission, and an unknown field is refused before.
+                "/users/{name}" | "/plugins/{id}" => json!({}),
                 _ => json!({"nothing": true}),
             };
             for person in people {

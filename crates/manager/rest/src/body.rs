@@ -1,7 +1,6 @@
 //! JSON bodies of requests, read field by field.
 
 use axum::Json;
-use axum::body::Bytes;
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{FromRequest, Request};
 use serde_json::{Map, Value};
@@ -19,25 +18,7 @@ impl<S: Send + Sync> FromRequest<S> for Body {
         match body {
             Ok(Json(Value::Object(fields))) => Ok(Self(fields)),
             Ok(_) => Err(ApiError::bad("the body of the request is expected to be a JSON object")),
-            Err(rejection) => Err(ApiError::bad(rejection.body_text())),
-        }
-    }
-}
-
-/// A body that says nothing: routes that need to be told nothing refuse what they are told.
-pub(crate) struct Nothing;
-
-impl<S: Send + Sync> FromRequest<S> for Nothing {
-    type Rejection = ApiError;
-
-    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
-        let body = Bytes::from_request(request, state).await;
-        let body = body.map_err(|rejection| ApiError::bad(rejection.body_text()))?;
-        match serde_json::from_slice(&body) {
-            _ if body.is_empty() => Ok(Self),
-            Ok(Value::Null) => Ok(Self),
-            Ok(Value::Object(fields)) if fields.values().all(Value::is_null) => Ok(Self),
-            _ => Err(ApiError::bad("this request takes no parameters")),
+            Err(rejection) => Err(ApiError::unreadable(rejection.status(), rejection.body_text())),
         }
     }
 }
@@ -50,7 +31,7 @@ impl From<Map<String, Value>> for Body {
 }
 
 impl Body {
-    /// Refuses fields that the route does not honour.
+    /// Refuses other fields, of what is within a body: the table of routes has looked at the body itself.
     pub(crate) fn only(&self, known: &[&str]) -> Result<(), ApiError> {
         check_fields(&self.0, known)
     }
@@ -123,17 +104,22 @@ pub(crate) fn only(body: &Value, known: &[&str]) -> Result<(), ApiError> {
 
 fn check_fields(fields: &Map<String, Value>, known: &[&str]) -> Result<(), ApiError> {
     let given = fields.iter().filter(|(_, value)| !value.is_null());
-    let unknown: Vec<&str> = given
-        .map(|(name, _)| name.as_str())
-        .filter(|name| !known.contains(name))
-        .collect();
+    refuse_unknown(given.map(|(name, _)| name.as_str()), known)
+}
+
+pub(crate) fn refuse_unknown<'a>(given: impl Iterator<Item = &'a str>, known: &[&str]) -> Result<(), ApiError> {
+    let unknown: Vec<&str> = given.filter(|name| !known.contains(name)).collect();
     if unknown.is_empty() {
         return Ok(());
     }
     Err(ApiError::bad(format!(
         "this manager does not support {} here; supported are {}",
         unknown.join(", "),
-        known.join(", ")
+        if known.is_empty() {
+            "none".into()
+        } else {
+            known.join(", ")
+        }
     )))
 }
 

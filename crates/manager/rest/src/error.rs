@@ -29,6 +29,18 @@ pub(crate) struct ApiError {
     is_interrupted: bool,
 }
 
+/// axum's extractors refuse in plain text, which clients can't read.
+pub(crate) async fn as_json(response: Response) -> Response {
+    let (status, kind) = (response.status(), response.headers().get(header::CONTENT_TYPE));
+    if !status.is_client_error() || kind.is_none_or(|kind| !kind.as_bytes().starts_with(b"text/plain")) {
+        return response;
+    }
+    let text = axum::body::to_bytes(response.into_body(), 64 << 10)
+        .await
+        .unwrap_or_default();
+    ApiError::unreadable(status, String::from_utf8_lossy(&text).into_owned()).into_response()
+}
+
 impl ApiError {
     pub(crate) fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> Self {
         Self {
@@ -53,6 +65,15 @@ impl ApiError {
     /// A bad request that clients know by another code.
     pub(crate) fn bad_as(code: &'static str, message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, code, message)
+    }
+
+    /// What axum says of a path or a body that it can't read.
+    pub(crate) fn unreadable(status: StatusCode, message: String) -> Self {
+        match status {
+            StatusCode::UNSUPPORTED_MEDIA_TYPE => Self::new(status, "unsupported_content_type_error", message),
+            StatusCode::PAYLOAD_TOO_LARGE => Self::new(status, "bad_parameters_error", message),
+            _ => Self::bad(message),
+        }
     }
 
     pub(crate) fn not_found(message: impl Into<String>) -> Self {

@@ -20,10 +20,10 @@ mod maintenance;
 mod narrow;
 mod older;
 mod openapi;
-mod parameters;
 mod resolver;
 mod routes;
 mod rules;
+mod shape;
 mod state;
 mod table;
 mod unserved;
@@ -62,6 +62,7 @@ pub fn router(state: RestState) -> Router {
         .merge(routes::unversioned().into_router())
         .fallback(older::without_version)
         .method_not_allowed_fallback(unserved::wrong_method)
+        .layer(map_response(error::as_json))
         .layer(map_response(exact::write_out))
         .layer(from_fn(again::read_again))
         .with_state(state)

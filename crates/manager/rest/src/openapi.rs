@@ -1,9 +1,12 @@
 //! The API for programs to read: OpenAPI 3.1, made from the table of routes.
 
 use axum::Json;
+use axum::http::Method;
+use conclave_store::Resource;
 use serde_json::{Map, Value, json};
 
 use crate::routes;
+use crate::shape::{Content, Kind, Shape};
 use crate::table::{Access, Route};
 
 /// Parameters that every list takes.
@@ -30,6 +33,7 @@ fn document() -> Value {
         let path = paths.entry(path(&route)).or_insert_with(|| json!({}));
         path[route.method.as_str().to_lowercase()] = operation(&route);
     }
+    let count = schema(Kind::Number);
     json!({
         "openapi": "3.1.0",
         "info": {"title": "Conclave", "version": env!("CARGO_PKG_VERSION"), "description": "As Cloudify's clients know it."},
@@ -44,17 +48,53 @@ fn document() -> Value {
             "parameters": {
                 "Tenant": {"name": "Tenant", "in": "header", "schema": {"type": "string"}},
             },
-            "schemas": {"Error": {
-                "type": "object",
-                "required": ["message", "error_code"],
-                "properties": {"message": {"type": "string"}, "error_code": {"type": "string"}},
-            }},
+            "schemas": {
+                "Error": record(json!({"message": {"type": "string"}, "error_code": {"type": "string"}})),
+                "Page": record(json!({
+                    "items": {"type": "array", "items": {"type": "object"}},
+                    "metadata": record(json!({"pagination": record(json!({"total": count, "size": count, "offset": count}))})),
+                })),
+            },
             "responses": {"Error": {
                 "description": "What is wrong, in words and as a code.",
                 "content": {"application/json": {"schema": {"$ref": "#/components/schemas/Error"}}},
             }},
         },
     })
+}
+
+/// The schema of an object that has all of these properties.
+fn record(properties: Value) -> Value {
+    let names: Vec<&String> = properties.as_object().into_iter().flat_map(Map::keys).collect();
+    json!({"type": "object", "required": names, "properties": properties})
+}
+
+fn schema(kind: Kind) -> Value {
+    match kind {
+        Kind::Text => json!({"type": "string"}),
+        Kind::Flag => json!({"type": "boolean"}),
+        Kind::Number => json!({"type": "integer", "minimum": 0}),
+        Kind::List => json!({"type": "array", "items": {}}),
+        Kind::Mapping => json!({"type": "object"}),
+        Kind::Any => json!({}),
+    }
+}
+
+fn body(shape: &Shape) -> Option<Value> {
+    let fields = shape
+        .fields
+        .iter()
+        .map(|(name, kind)| ((*name).to_owned(), schema(*kind)));
+    let fields = json!({
+        "type": "object", "properties": fields.collect::<Map<_, _>>(), "additionalProperties": shape.content != Content::Fields,
+    });
+    let content = match shape.content {
+        Content::Fields if shape.fields.is_empty() => return None,
+        Content::Fields | Content::MoreFields => json!({"application/json": {"schema": fields}}),
+        Content::Form => json!({"application/x-www-form-urlencoded": {"schema": fields}}),
+        Content::File => json!({"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}),
+    };
+    Some(json!({"content": content}))
 }
 
 /// A name that stands for several parts is one like any other here.
@@ -81,17 +121,19 @@ fn operation(route: &Route) -> Value {
     if route.access != Access::Open {
         parameters.push(json!({"$ref": "#/components/parameters/Tenant"}));
     }
-    if asks.ends_with("_list") && route.method.is_safe() {
-        let parameter =
-            |(name, kind, about)| json!({"name": name, "in": "query", "description": about, "schema": {"type": kind}});
-        parameters.extend(OF_LISTS.map(parameter));
+    let in_query =
+        |(name, kind, about)| json!({"name": name, "in": "query", "description": about, "schema": {"type": kind}});
+    let is_list = route.method != Method::DELETE && (route.shape.list.is_some() || asks.ends_with("_list"));
+    if is_list {
+        parameters.extend(OF_LISTS.map(in_query));
     }
-    let of_change = crate::parameters::of(&route.method, route.path).unwrap_or_default();
+    let fields = route.shape.list.map(Resource::fields).unwrap_or_default();
     parameters.extend(
-        of_change
+        fields
             .iter()
-            .map(|name| json!({"name": name, "in": "query", "schema": {"type": "string"}})),
+            .map(|name| in_query((name, "string", "Only those that have this value."))),
     );
+    parameters.extend(route.shape.query.iter().map(|name| in_query((name, "string", ""))));
     let tag = route.path.split('/').nth(1).unwrap_or_default();
     let mut operation = json!({
         "operationId": format!("{} {}", route.method, route.path),
@@ -101,14 +143,19 @@ fn operation(route: &Route) -> Value {
         "parameters": parameters,
         "responses": {
             "2XX": {"description": "Done."},
+            "304": {"description": "It is so already."},
             "default": {"$ref": "#/components/responses/Error"},
         },
     });
     if route.access == Access::Open {
         operation["security"] = json!([]);
     }
-    if ["PUT", "POST", "PATCH"].contains(&route.method.as_str()) {
-        operation["requestBody"] = json!({"content": {"application/json": {"schema": {"type": "object"}}}});
+    if is_list && route.shape.list.is_some() {
+        operation["responses"]["2XX"]["content"] =
+            json!({"application/json": {"schema": {"$ref": "#/components/schemas/Page"}}});
+    }
+    if let Some(body) = body(&route.shape) {
+        operation["requestBody"] = body;
     }
     operation
 }
@@ -116,6 +163,16 @@ fn operation(route: &Route) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn fields_and_filters_are_described() {
+        let executions = &document()["paths"]["/executions"];
+        let body = &executions["post"]["requestBody"]["content"]["application/json"]["schema"];
+        assert_eq!(body["properties"]["dry_run"]["type"], "boolean");
+        assert_eq!(body["additionalProperties"], false);
+        let filters = executions["get"]["parameters"].as_array().unwrap();
+        assert!(filters.iter().any(|filter| filter["name"] == "workflow_id"));
+    }
 
     #[test]
     fn every_route_is_described_with_its_names() {

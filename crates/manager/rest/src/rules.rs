@@ -153,7 +153,6 @@ impl Subject {
 
     /// Reads the body of a search.
     pub(crate) fn read(&self, body: &Body) -> Result<Wanted, ApiError> {
-        body.only(&["filter_rules", "constraints"])?;
         match (body.get("filter_rules"), body.object("constraints")?) {
             (Some(_), Some(_)) => Err(ApiError::bad("filter_rules and constraints exclude each other")),
             (Some(rules), None) => Ok(Wanted {

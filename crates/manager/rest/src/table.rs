@@ -1,16 +1,20 @@
 //! The table of routes: what each asks of its caller is asked before its handler begins. Nothing is served that is not in it.
 
+use std::sync::Arc;
+
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::handler::Handler;
 use axum::http::Method;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, on};
+use conclave_store::Resource;
 use futures::future::BoxFuture;
 
 use crate::audit::Pending;
 use crate::error::ApiError;
 use crate::guard::Caller;
+use crate::shape::{Content, Kind, Shape};
 use crate::state::RestState;
 
 /// What a route asks of its caller.
@@ -41,14 +45,22 @@ pub struct Route {
     pub path: &'static str,
     /// Of its caller.
     pub access: Access,
+    pub(crate) shape: Shape,
 }
 
-/// Routes with their handlers.
-#[derive(Default)]
-pub(crate) struct Routes {
-    router: Router<RestState>,
-    table: Vec<Route>,
+/// A route's handler, whatever it takes.
+type Handle = Box<dyn Fn(Request, RestState) -> BoxFuture<'static, Response> + Send + Sync>;
+
+struct Served {
+    route: Route,
+    filter: MethodFilter,
+    handle: Handle,
+    bytes_max: Option<usize>,
 }
+
+/// Routes with their handlers. What is said of a request's shape is about the route that was added last.
+#[derive(Default)]
+pub(crate) struct Routes(Vec<Served>);
 
 macro_rules! methods {
     ($($name:ident $method:ident),*) => {
@@ -74,51 +86,79 @@ impl Routes {
         access: Access,
         handler: impl Handler<T, RestState>,
     ) -> Self {
-        let guarded = move |State(state): State<RestState>, request: Request| {
-            let handle: Handle = Box::new(|request, state| Box::pin(handler.call(request, state)));
-            serve(path, access, handle, state, request)
-        };
-        self.router = self.router.route(path, on(filter, guarded));
-        self.table.push(Route { method, path, access });
+        let shape = Shape::default();
+        self.0.push(Served {
+            route: Route {
+                method,
+                path,
+                access,
+                shape,
+            },
+            filter,
+            handle: Box::new(move |request, state| Box::pin(handler.clone().call(request, state))),
+            bytes_max: None,
+        });
         self
     }
 
-    /// Lets the bodies of these routes have so many bytes.
-    pub(crate) fn bodies_up_to(self, bytes: usize) -> Self {
-        Self {
-            router: self.router.layer(DefaultBodyLimit::max(bytes)),
-            ..self
+    fn shaped(mut self, change: impl FnOnce(&mut Shape)) -> Self {
+        if let Some(served) = self.0.last_mut() {
+            change(&mut served.route.shape);
         }
+        self
+    }
+
+    /// Its body may have these fields.
+    pub(crate) fn takes(self, kind: Kind, names: &[&'static str]) -> Self {
+        self.shaped(|shape| shape.fields.extend(names.iter().map(|name| (*name, kind))))
+    }
+
+    /// Its body is not just these fields.
+    pub(crate) fn content(self, content: Content) -> Self {
+        self.shaped(|shape| shape.content = content)
+    }
+
+    /// It changes something, and its query may have these parameters.
+    pub(crate) fn query(self, names: &'static [&'static str]) -> Self {
+        self.shaped(|shape| shape.query = names)
+    }
+
+    /// Its query chooses among these objects, as that of a list does.
+    pub(crate) fn lists(self, resource: Resource) -> Self {
+        self.shaped(|shape| shape.list = Some(resource))
+    }
+
+    /// Lets the bodies of all routes so far have so many bytes.
+    pub(crate) fn bodies_up_to(mut self, bytes: usize) -> Self {
+        self.0.iter_mut().for_each(|served| served.bytes_max = Some(bytes));
+        self
     }
 
     pub(crate) fn merge(mut self, other: Self) -> Self {
-        self.table.extend(other.table);
-        Self {
-            router: self.router.merge(other.router),
-            ..self
-        }
+        self.0.extend(other.0);
+        self
     }
 
     pub(crate) fn into_router(self) -> Router<RestState> {
-        self.router
+        self.0.into_iter().map(Arc::new).fold(Router::new(), |router, served| {
+            let (path, filter, bytes_max) = (served.route.path, served.filter, served.bytes_max);
+            let guarded = on(filter, move |State(state), request| serve(served, state, request));
+            match bytes_max {
+                Some(bytes) => router.route(path, guarded.route_layer(DefaultBodyLimit::max(bytes))),
+                None => router.route(path, guarded),
+            }
+        })
     }
 
     pub(crate) fn into_table(self) -> Vec<Route> {
-        self.table
+        self.0.into_iter().map(|served| served.route).collect()
     }
 }
 
-/// A route's handler, whatever it takes.
-type Handle = Box<dyn FnOnce(Request, RestState) -> BoxFuture<'static, Response> + Send>;
-
 /// What every request goes through.
-async fn serve(
-    path: &'static str,
-    access: Access,
-    handle: Handle,
-    state: RestState,
-    request: Request,
-) -> Result<Response, ApiError> {
+async fn serve(served: Arc<Served>, state: RestState, request: Request) -> Result<Response, ApiError> {
+    let Served { route, handle, .. } = &*served;
+    let (path, access) = (route.path, route.access);
     // Whoever changes something is known before, also where the handler asks what he may.
     let handler_asks = matches!(access, Access::Handler(..)) && request.method().is_safe();
     if access == Access::Open || handler_asks {
@@ -126,7 +166,7 @@ async fn serve(
     }
     let (mut parts, body) = request.into_parts();
     let caller = Caller::admit(&parts, &state, access).await?;
-    crate::parameters::check(&parts.method, path, parts.uri.query())?;
+    route.shape.check_query(&parts.method, parts.uri.query())?;
     let turn = state
         .admission
         .enter(caller.principal.user.id, &parts.method, path)
@@ -134,7 +174,10 @@ async fn serve(
     let record = Pending::of(&parts, path, access, &caller);
     parts.extensions.insert(caller);
     let store = state.store.clone();
-    let response = handle(Request::from_parts(parts, body), state).await;
+    let response = match route.shape.check_body(Request::from_parts(parts, body)).await {
+        Ok(request) => handle(request, state).await,
+        Err(refused) => refused.into_response(),
+    };
     drop(turn);
     Ok(match record {
         Some(record) => record.keep(&store, response).await,

@@ -40,7 +40,6 @@ pub(crate) async fn set(
     id: &str,
     body: &Body,
 ) -> Result<Json<Object>, ApiError> {
-    body.only(&["visibility"])?;
     let own = caller.own(state, resource, id).await?;
     let wanted = asked(caller, body)?.ok_or_else(|| ApiError::bad("visibility is missing"))?;
     state.store.visibility_set(&own, wanted).await?;

@@ -59,12 +59,17 @@ fn route(visitor: &Visitor, operation: &Value) -> Markup {
         .flatten()
         .filter(|parameter| parameter["in"] == "query")
         .collect();
+    let fields = operation["requestBody"]["content"]["application/json"]["schema"]["properties"].as_object();
     html! {
         div.title { h2 { code { (method) " " (path) } } span.dim { (text(operation, "description")) } }
         details.fold {
             summary { "How to ask" }
             div.cmd.area { code { "curl --cacert ca.pem -u USER -H 'Tenant: " (visitor.tenant) "' -X " (method) " https://NODE/api/v3.1" (path) } (copy()) }
-            @if !parameters.is_empty() { dl.pairs { @for parameter in parameters { dt { code { (text(parameter, "name")) } } dd { (text(parameter, "description")) } } } }
+            @if let Some(fields) = fields.filter(|fields| !fields.is_empty()) {
+                h3 { "Body" }
+                dl.pairs { @for (name, schema) in fields { dt { code { (name) } } dd { (text(schema, "type")) } } }
+            }
+            @if !parameters.is_empty() { h3 { "Query" } dl.pairs { @for parameter in parameters { dt { code { (text(parameter, "name")) } } dd { (text(parameter, "description")) } } } }
         }
     }
 }

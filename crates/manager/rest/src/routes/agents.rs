@@ -15,6 +15,7 @@ use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{Asked, shape, shown};
+use crate::shape::Kind::{Flag, Mapping, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 
@@ -41,11 +42,21 @@ const STATES: [&str; 17] = [
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/agents", "agent_list", list)
+        .lists(Resource::AGENTS)
         .patch("/agents", "agent_replace_certs", replace_certificates)
+        .takes(Text, &["manager_ca_cert", "broker_ca_cert"])
+        .takes(Flag, &["bundle"])
         .get("/agents/{name}", "agent_get", one)
         .put("/agents/{name}", "agent_create", create)
+        .takes(
+            Text,
+            &["node_instance_id", "state", "ip", "install_method", "system", "version"],
+        )
+        .takes(Flag, &["create_rabbitmq_user"])
         .patch("/agents/{name}", "agent_update", update)
+        .takes(Text, &["state", "system", "version"])
         .post("/agents/{name}/install-script", "agent_create", install_script)
+        .takes(Mapping, &["agent_config"])
 }
 
 async fn list(
@@ -116,15 +127,6 @@ async fn create(
 ) -> Result<Json<Object>, ApiError> {
     check_id("name", &name)?;
     // Every agent gets an account; its name and password are the manager's choice.
-    body.only(&[
-        "node_instance_id",
-        "state",
-        "create_rabbitmq_user",
-        "ip",
-        "install_method",
-        "system",
-        "version",
-    ])?;
     let (change, reader) = (change(&body)?, caller.reader()?);
     let host = body
         .text("node_instance_id")?
@@ -153,7 +155,6 @@ async fn update(
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
     check_id("name", &name)?;
-    body.only(&["state", "system", "version"])?;
     let change = change(&body)?;
     caller.own(&state, Resource::AGENTS, &name).await?;
     let Json(agent) = shown(&state, &caller, Resource::AGENTS, &name, None).await?;
@@ -174,7 +175,6 @@ async fn install_script(
     Path(host): Path<String>,
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
-    body.only(&["agent_config"])?;
     body.object("agent_config")?;
     let reader = caller.reader()?;
     let (deployment, config) = state
@@ -189,7 +189,6 @@ async fn install_script(
 
 /// Python agents have to be told of new authorities; ours learn of them by their heartbeats.
 async fn replace_certificates(State(state): State<RestState>, body: Body) -> Result<Json<Object>, ApiError> {
-    body.only(&["bundle", "manager_ca_cert", "broker_ca_cert"])?;
     let is_bundle = body.flag("bundle")?.ok_or_else(|| ApiError::bad("bundle is missing"))?;
     let present = if is_bundle {
         state.cluster.ca_certificate()

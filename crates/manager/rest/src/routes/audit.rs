@@ -27,8 +27,10 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/audit", "audit_log_view", list)
+        .lists(Resource::AUDIT_LOG)
         .get("/audit/stream", "audit_log_view", stream)
         .delete("/audit", "audit_log_truncate", truncate)
+        .lists(Resource::AUDIT_LOG)
 }
 
 /// Its parameters are spelled in a way of their own.

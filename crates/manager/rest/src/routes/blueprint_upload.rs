@@ -3,6 +3,7 @@
 use std::path::{Path as FilePath, PathBuf};
 
 use axum::Json;
+use axum::body::HttpBody as _;
 use axum::extract::{FromRequest, Multipart, Path, Request, State};
 use axum::http::{StatusCode, header};
 use conclave_archive::{ArchiveError, ArchiveKind, Limits, single_folder, unpack};
@@ -24,6 +25,7 @@ use crate::guard::Caller;
 use crate::labels::Labels;
 use crate::list::{pairs, shown};
 use crate::resolver::{ManagerResolver, ReplicatedTree};
+use crate::shape::Content;
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 use crate::visibility;
@@ -31,7 +33,11 @@ use crate::visibility;
 pub(super) fn routes() -> Routes {
     Routes::default()
         .put("/blueprints/{id}", "blueprint_upload", upload)
+        .content(Content::File)
+        .query(&PARAMETERS)
         .put("/blueprints/{id}/validate", "blueprint_upload", validate)
+        .content(Content::File)
+        .query(&PARAMETERS)
         .bodies_up_to(UPLOAD_BYTES_MAX)
 }
 
@@ -341,6 +347,7 @@ async fn receive(state: &RestState, request: Request, work: &FilePath) -> Result
             })
             .collect::<Map<String, Value>>();
         match address(&parameters) {
+            Some(_) if request.body().size_hint().lower() > 0 => return Err(two_archives()),
             Some(url) => fetch(state, url, &archive, UPLOAD.bytes).await?,
             None => {
                 let body = request.into_body().into_data_stream();
@@ -368,11 +375,7 @@ async fn receive(state: &RestState, request: Request, work: &FilePath) -> Result
         }
     }
     match address(&parameters) {
-        Some(_) if received => {
-            return Err(ApiError::bad(format!(
-                "an archive and {BY_ADDRESS} say two things: give one of them"
-            )));
-        }
+        Some(_) if received => return Err(two_archives()),
         Some(url) => {
             fetch(state, url, &archive, UPLOAD.bytes).await?;
             received = true;
@@ -387,6 +390,10 @@ async fn receive(state: &RestState, request: Request, work: &FilePath) -> Result
         ));
     }
     Ok(Upload { archive, parameters })
+}
+
+fn two_archives() -> ApiError {
+    ApiError::bad(format!("an archive and {BY_ADDRESS} say two things: give one of them"))
 }
 
 /// Where the archive is, when it does not come with the request.

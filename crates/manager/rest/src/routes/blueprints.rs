@@ -18,6 +18,8 @@ use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::labels::Labels;
 use crate::list::{Asked, flag, listed, pairs, shown};
+use crate::shape::Content;
+use crate::shape::Kind::{List, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 use crate::visibility;
@@ -25,16 +27,22 @@ use crate::visibility;
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/blueprints", "blueprint_list", list)
+        .lists(Resource::BLUEPRINTS)
         .get("/blueprints/{id}", "blueprint_get", get)
         .patch("/blueprints/{id}", "blueprint_upload", change)
+        .takes(Text, &["description", "creator", "visibility"])
+        .takes(List, &["labels"])
         .patch("/blueprints/{id}/icon", "blueprint_upload", set_icon)
+        .content(Content::File)
         .delete("/blueprints/{id}", "blueprint_delete", delete)
+        .query(&["force"])
         .get("/blueprints/{id}/archive", "blueprint_download", archive)
         .patch(
             "/blueprints/{id}/set-visibility",
             "resource_set_visibility",
             set_visibility,
         )
+        .takes(Text, &["visibility"])
 }
 
 const PLANS_MAX: usize = 100;
@@ -160,7 +168,6 @@ async fn change(
     body: crate::body::Body,
 ) -> Result<Json<Object>, ApiError> {
     let known = ["labels", "description", "creator", "visibility"];
-    body.only(&known)?;
     let own = caller.own(&state, Resource::BLUEPRINTS, &id).await?;
     if known.iter().all(|field| body.get(field).is_none()) {
         return Err(ApiError::bad(format!("one of {} is needed", known.join(", "))));

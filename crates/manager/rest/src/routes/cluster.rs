@@ -11,6 +11,7 @@ use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{flag, listed, paged, pairs, shape, whole};
+use crate::shape::Kind::{Flag, Text};
 use crate::state::{NodeView, Object, RestState};
 use crate::table::{Access, Routes};
 
@@ -26,10 +27,13 @@ pub(super) fn routes() -> Routes {
         .get("/snapshot-status", Access::Open, snapshot_status)
         .get("/ssl", "ssl_get", async || Json(TLS))
         .post("/ssl", "ssl_set", keep_tls)
+        .takes(Flag, &["state"])
         .post("/db-nodes", "cluster_node_config_update", db_nodes_anew)
+        .takes(Text, &["action"])
         .get("/managers", "manager_get", managers)
         .delete("/managers/{name}", "manager_manage", remove)
         .get("/cluster/switches", "cluster_status_get", switches)
+        .lists(Resource::SWITCHES)
         .get("/backups", "snapshot_list", backups)
         .get("/brokers", "broker_get", brokers)
         .get("/db-nodes", "db_nodes_get", db_nodes)
@@ -85,7 +89,6 @@ async fn snapshot_status(State(state): State<RestState>) -> Result<Json<Object>,
 const TLS: &str = "SSL enabled";
 
 async fn keep_tls(body: Body) -> Result<Json<&'static str>, ApiError> {
-    body.only(&["state"])?;
     match body.flag("state")? {
         Some(true) => Ok(Json(TLS)),
         _ => Err(ApiError::illegal("state: a manager always speaks TLS")),
@@ -94,7 +97,6 @@ async fn keep_tls(body: Body) -> Result<Json<&'static str>, ApiError> {
 
 /// The list is always up to date.
 async fn db_nodes_anew(state: State<RestState>, body: Body) -> Result<Json<Object>, ApiError> {
-    body.only(&["action"])?;
     if body.text("action")? != Some("update") {
         return Err(ApiError::bad_as("unknown_action", "action: update is expected"));
     }

@@ -9,6 +9,7 @@ use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{flag, pairs, shape};
+use crate::shape::Kind::{Any, Flag, Mapping, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 
@@ -17,8 +18,13 @@ pub(super) fn routes() -> Routes {
         .get("/config", "manager_config_get", list)
         .get("/config/{name}", "manager_config_get", item)
         .put("/config/{name}", "manager_manage", set)
+        .takes(Any, &["value"])
+        .takes(Flag, &["force"])
         .get("/provider/context", "provider_context_get", provider_context)
         .post("/provider/context", "manager_manage", provider_context_set)
+        .takes(Text, &["name"])
+        .takes(Mapping, &["context"])
+        .query(&["update"])
 }
 
 /// The only scope there is.
@@ -75,7 +81,6 @@ async fn set(
     Path(wanted): Path<String>,
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
-    body.only(&["value", "force"])?;
     let Json(found) = item(state.clone(), Path(wanted.clone())).await?;
     // `cfy` sends texts.
     let given = body.get("value").cloned().unwrap_or_default();
@@ -111,7 +116,6 @@ async fn provider_context_set(
     RawQuery(query): RawQuery,
     body: Body,
 ) -> Result<(StatusCode, Json<Object>), ApiError> {
-    body.only(&["name", "context"])?;
     let name = body.text("name")?.ok_or_else(|| ApiError::bad("name is missing"))?;
     let context = Value::from(body.object("context")?.cloned().unwrap_or_default());
     let is_update = flag(query.as_deref(), "update");

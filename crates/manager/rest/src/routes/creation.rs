@@ -21,19 +21,8 @@ use crate::labels::{Labels, PARENT};
 use crate::state::RestState;
 use crate::visibility;
 
-/// What a creation may say. Plugins are looked for when they are needed: not to check them is how it is.
-pub(super) const CREATION: [&str; 10] = [
-    "blueprint_id",
-    "inputs",
-    "visibility",
-    "private_resource",
-    "labels",
-    "display_name",
-    "site_name",
-    "skip_plugins_validation",
-    "runtime_only_evaluation",
-    "auto_correct_types",
-];
+/// Nobody has to upload it.
+const BUILT_INTO_AGENTS: &str = "cloudify-diamond-plugin";
 
 /// A blueprint that deployments are made of.
 pub(super) struct Mould {
@@ -82,6 +71,42 @@ impl Mould {
         }
     }
 
+    /// Refuses a blueprint with a plugin that nobody has uploaded, and that says nothing of where else it is.
+    async fn check_plugins(&self, state: &RestState, tenant: &str) -> Result<(), ApiError> {
+        let plan = &self.plan;
+        for plugin in plan
+            .deployment_plugins_to_install
+            .iter()
+            .chain(plan.host_agent_plugins_to_install.iter())
+        {
+            let text = |key| {
+                plugin
+                    .0
+                    .get(key)
+                    .and_then(PlanValue::as_str)
+                    .filter(|text| !text.trim().is_empty())
+            };
+            let is_wanted = plugin.0.get("install").is_some_and(|install| install.to_json() == true);
+            let package = text("package_name").filter(|package| is_wanted && *package != BUILT_INTO_AGENTS);
+            let (Some(package), None, version) = (package, text("source"), text("package_version")) else {
+                continue;
+            };
+            let uploads = state.store.plugins_usable(tenant, Some(package)).await?;
+            if !uploads
+                .iter()
+                .any(|upload| version.is_none_or(|version| version == upload.package.version))
+            {
+                let message = format!(
+                    "the blueprint needs {} of the plugin {package}, which tenant {tenant} does not have: `cfy plugins upload` it, \
+                     or go on with --skip-plugins-validation",
+                    version.unwrap_or("any version")
+                );
+                return Err(ApiError::bad_as("deployment_plugin_not_found", message));
+            }
+        }
+        Ok(())
+    }
+
     /// A new deployment, as `body` wants it. `group_labels` are stored ones that it gets besides its own.
     pub(super) async fn deployment(
         &self,
@@ -102,7 +127,9 @@ impl Mould {
         let is_private = truth(body, "private_resource")?;
         let asked = body["visibility"].as_str().filter(|_| !is_private);
         let visibility = visibility::read(caller, asked, is_private.then_some(true))?;
-        truth(body, "skip_plugins_validation")?;
+        if !truth(body, "skip_plugins_validation")? {
+            self.check_plugins(state, &tenant).await?;
+        }
         let site = text("site_name")?;
         site.as_deref().map_or(Ok(()), |name| check_id("site_name", name))?;
         let inputs = match &body["inputs"] {

@@ -10,6 +10,7 @@ use crate::body::only;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{listed, shown, whole};
+use crate::shape::Kind::{Any, Flag, List, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 
@@ -31,10 +32,17 @@ pub(super) fn routes() -> Routes {
     );
     Routes::default()
         .get(PATH, "inter_deployment_dependency_list", list)
+        .lists(Resource::DEPENDENCIES)
         .put(PATH, creation, create)
+        .takes(Any, &DEPENDENCY)
         .post(PATH, creation, create_many)
+        .takes(Text, &["source_deployment_id"])
+        .takes(List, &["inter_deployment_dependencies"])
         .delete(PATH, deletion, delete)
+        .takes(Any, &DEPENDENCY)
+        .takes(Flag, &["is_component_deletion"])
         .put("/deployments/{id}/inter-deployment-dependencies", creation, replace)
+        .takes(List, &["inter_deployment_dependencies"])
 }
 
 async fn list(
@@ -112,7 +120,6 @@ async fn create_many(
     caller: Caller,
     Json(body): Json<Value>,
 ) -> Result<Json<Object>, ApiError> {
-    only(&body, &["source_deployment_id", "inter_deployment_dependencies"])?;
     store(&state, &caller, &body["source_deployment_id"], &body, false).await
 }
 
@@ -122,7 +129,6 @@ async fn replace(
     Path(id): Path<String>,
     Json(body): Json<Value>,
 ) -> Result<Json<Object>, ApiError> {
-    only(&body, &["inter_deployment_dependencies"])?;
     store(&state, &caller, &Value::String(id), &body, true).await
 }
 
@@ -154,8 +160,6 @@ async fn delete(
     caller: Caller,
     Json(body): Json<Value>,
 ) -> Result<StatusCode, ApiError> {
-    let known: Vec<&str> = DEPENDENCY.into_iter().chain(["is_component_deletion"]).collect();
-    only(&body, &known)?;
     let text = |key: &str| body[key].as_str();
     let creator = text("dependency_creator").ok_or_else(|| ApiError::bad("dependency_creator is missing"))?;
     let source = text("source_deployment").filter(|_| body["external_source"].is_null());

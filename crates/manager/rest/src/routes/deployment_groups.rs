@@ -18,6 +18,7 @@ use crate::labels::Labels;
 use crate::list::{flag, listed, shown};
 use crate::narrow::Narrowing;
 use crate::rules::DEPLOYMENTS;
+use crate::shape::Kind::{Any, List, Mapping, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 use crate::visibility;
@@ -44,10 +45,17 @@ const TOGETHER: usize = 100;
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/deployment-groups", "deployment_group_list", list)
+        .lists(Resource::DEPLOYMENT_GROUPS)
         .get("/deployment-groups/{id}", "deployment_group_get", one)
         .put("/deployment-groups/{id}", "deployment_group_create", change)
+        .takes(Text, &["visibility", "description", "blueprint_id"])
+        .takes(Mapping, &["default_inputs"])
+        .takes(List, &["labels", NEW])
+        .takes(Any, &MEMBERS)
         .patch("/deployment-groups/{id}", "deployment_group_update", change_members)
+        .takes(Mapping, &["add", "remove"])
         .delete("/deployment-groups/{id}", "deployment_group_delete", delete)
+        .query(&["force", "recursive", "delete_logs", "delete_deployments"])
 }
 
 async fn list(
@@ -76,15 +84,6 @@ async fn change(
 ) -> Result<Json<Object>, ApiError> {
     let reader = caller.reader()?;
     check_id("group_id", &id)?;
-    let own = [
-        "visibility",
-        "description",
-        "blueprint_id",
-        "default_inputs",
-        "labels",
-        NEW,
-    ];
-    body.only(&[&own[..], &MEMBERS[..]].concat())?;
     let new = specifications(&body)?;
     let labels = body.get("labels").map(Labels::of_request).transpose()?;
     if let Some(labels) = &labels {
@@ -115,7 +114,6 @@ async fn change_members(
 ) -> Result<Json<Object>, ApiError> {
     let reader = caller.reader()?;
     caller.own(&state, Resource::DEPLOYMENT_GROUPS, &id).await?;
-    body.only(&["add", "remove"])?;
     let (add, remove) = (part(&body, "add")?, part(&body, "remove")?);
     add.only(&[&MEMBERS[..], &[NEW]].concat())?;
     remove.only(&MEMBERS)?;

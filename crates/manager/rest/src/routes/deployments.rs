@@ -10,14 +10,15 @@ use conclave_store::{DeploymentChange, Resource};
 use serde_json::{Value, json};
 
 use super::blueprints::tenant_of;
-use super::creation::{CREATION, Mould, check_parents, display_name};
+use super::creation::{Mould, check_parents, display_name};
 use super::identity::check_id;
 use super::secrets::owner;
-use crate::body::{Body, only};
+use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::labels::Labels;
 use crate::list::{Asked, flag, pairs, shape, shown};
+use crate::shape::Kind::{Any, Flag, List, Mapping, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 use crate::visibility;
@@ -25,10 +26,33 @@ use crate::visibility;
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/deployments", "deployment_list", list)
+        .lists(Resource::DEPLOYMENTS)
         .put("/deployments/{id}", "deployment_create", create)
+        .takes(Text, &["blueprint_id", "display_name", "site_name", "visibility"])
+        .takes(Mapping, &["inputs"])
+        .takes(List, &["labels"])
+        .takes(
+            Flag,
+            &[
+                "private_resource",
+                "skip_plugins_validation",
+                "runtime_only_evaluation",
+                "auto_correct_types",
+            ],
+        )
+        .query(&["async_create", "private_resource"])
         .get("/deployments/{id}", "deployment_get", get)
         .patch("/deployments/{id}", "deployment_update", change)
+        .takes(Text, &["display_name", "creator"])
+        .takes(List, &["labels"])
         .delete("/deployments/{id}", "deployment_delete", delete)
+        .query(&[
+            "force",
+            "recursive",
+            "delete_logs",
+            "ignore_live_nodes",
+            "delete_db_mode",
+        ])
         .get("/deployments/{id}/outputs", "deployment_modification_outputs", outputs)
         .get(
             "/deployments/{id}/capabilities",
@@ -40,8 +64,14 @@ pub(super) fn routes() -> Routes {
             "deployment_set_visibility",
             set_visibility,
         )
+        .takes(Text, &["visibility"])
         .post("/deployments/{id}/set-site", "deployment_set_site", set_site)
+        .takes(Text, &["site_name"])
+        .takes(Flag, &["detach_site"])
         .post("/evaluate/functions", "functions_evaluate", evaluate)
+        .takes(Text, &["deployment_id"])
+        .takes(Mapping, &["context"])
+        .takes(Any, &["payload"])
 }
 
 async fn list(
@@ -130,7 +160,6 @@ async fn create(
     Json(mut body): Json<Value>,
 ) -> Result<(StatusCode, Json<Object>), ApiError> {
     check_id("deployment_id", &id)?;
-    only(&body, &CREATION)?;
     if flag(query.as_deref(), "private_resource") {
         body["private_resource"] = true.into();
     }
@@ -154,7 +183,6 @@ async fn change(
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
     let known = ["labels", "display_name", "creator"];
-    body.only(&known)?;
     let own = caller.own(&state, Resource::DEPLOYMENTS, &id).await?;
     if known.iter().all(|field| body.get(field).is_none()) {
         return Err(ApiError::bad(format!("one of {} is needed", known.join(", "))));
@@ -224,7 +252,6 @@ async fn set_site(
     Path(id): Path<String>,
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
-    body.only(&["site_name", "detach_site"])?;
     let site = body.text("site_name")?.filter(|name| !name.is_empty());
     site.map_or(Ok(()), |name| check_id("site_name", name))?;
     let own = caller.own(&state, Resource::DEPLOYMENTS, &id).await?;

@@ -13,6 +13,8 @@ use serde_json::Value;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{Asked, whole};
+use crate::shape::Content;
+use crate::shape::Kind::{List, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 
@@ -22,8 +24,13 @@ const POST_BYTES_MAX: usize = 32 << 20;
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/events", "event_list", list)
+        .lists(Resource::EVENTS)
         .post("/events", "event_create", create)
+        .takes(Text, &["execution_id", "manager_name", "agent_name"])
+        .takes(List, &["events", "logs"])
+        .content(Content::MoreFields)
         .delete("/events", "event_delete", delete)
+        .lists(Resource::EVENTS)
         .bodies_up_to(POST_BYTES_MAX)
 }
 

@@ -12,6 +12,7 @@ use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{listed, shown};
+use crate::shape::Kind::{Flag, List, Mapping, Number, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 
@@ -21,10 +22,19 @@ const CONCURRENCY: i32 = 5;
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/execution-groups", "execution_group_list", list)
+        .lists(Resource::EXECUTION_GROUPS)
         .post("/execution-groups", "execution_group_create", start)
+        .takes(Text, &["deployment_group_id", "workflow_id"])
+        .takes(List, &["deployment_ids"])
+        .takes(Mapping, &["default_parameters", "parameters"])
+        .takes(Flag, &["force"])
+        .takes(Number, &["concurrency"])
         .get("/execution-groups/{id}", "execution_group_get", one)
         .post("/execution-groups/{id}", "execution_group_cancel", act)
+        .takes(Text, &["action"])
         .patch("/execution-groups/{id}", "execution_group_update", change)
+        .takes(Text, &["success_group_id", "failure_group_id"])
+        .takes(Number, &["concurrency"])
 }
 
 async fn list(
@@ -46,15 +56,6 @@ async fn one(
 
 async fn start(State(state): State<RestState>, caller: Caller, body: Body) -> Result<Json<Object>, ApiError> {
     let owner = caller.reader()?;
-    body.only(&[
-        "deployment_group_id",
-        "deployment_ids",
-        "workflow_id",
-        "default_parameters",
-        "parameters",
-        "force",
-        "concurrency",
-    ])?;
     let text = |name: &str| Ok::<_, ApiError>(body.text(name)?.filter(|text| !text.is_empty()).map(str::to_owned));
     let missing = |name: &str| ApiError::bad(format!("{name} is missing from json request body"));
     let deployments = body.texts("deployment_ids")?;
@@ -118,7 +119,6 @@ async fn change(
 ) -> Result<Json<Object>, ApiError> {
     let own = caller.own(&state, Resource::EXECUTION_GROUPS, &path).await?;
     let tenant = own.tenant();
-    body.only(&["success_group_id", "failure_group_id", "concurrency"])?;
     let text = |name: &str| Ok::<_, ApiError>(body.text(name)?.map(str::to_owned));
     let change = ExecutionGroupChange {
         concurrency: body.number("concurrency")?,

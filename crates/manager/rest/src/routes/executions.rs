@@ -10,20 +10,30 @@ use conclave_types::ExecutionId;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::body::{Body, only, truth};
+use crate::body::{Body, truth};
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{Asked, flag, pairs, shown, whole};
+use crate::shape::Kind::{Flag, Mapping, Number, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/executions", "execution_list", list)
+        .lists(Resource::EXECUTIONS)
         .post("/executions", "execution_start", create)
+        .takes(Text, &["id", "deployment_id", "workflow_id", "scheduled_time"])
+        .takes(Mapping, &["parameters"])
+        .takes(Flag, &["allow_custom_parameters", "force", "dry_run", "queue"])
+        .takes(Number, &["wait_after_fail"])
         .delete("/executions", "execution_delete", delete)
+        .lists(Resource::EXECUTIONS)
+        .takes(Number, &["keep_last"])
+        .takes(Text, &["to_datetime"])
         .get("/executions/{id}", "execution_get", get)
         .post("/executions/{id}", "execution_cancel", act)
+        .takes(Text, &["action"])
         .get("/executions/{id}/should-start", "execution_should_start", should_start)
 }
 
@@ -68,7 +78,6 @@ async fn delete(
 ) -> Result<Json<Object>, ApiError> {
     let mut asked = Asked::read(Resource::EXECUTIONS, caller.scope(), query.as_deref())?;
     of_group(&mut asked.query, query.as_deref());
-    body.only(&["keep_last", "to_datetime"])?;
     let keep = body.number("keep_last")?;
     let until = body
         .text("to_datetime")?
@@ -111,20 +120,6 @@ async fn should_start(
     )))
 }
 
-/// What `POST /executions` honours.
-const FIELDS: [&str; 10] = [
-    "id",
-    "deployment_id",
-    "workflow_id",
-    "parameters",
-    "allow_custom_parameters",
-    "force",
-    "dry_run",
-    "queue",
-    "scheduled_time",
-    "wait_after_fail",
-];
-
 /// `YYYYMMDDHHMM+HHMM`, as clients send it.
 fn scheduled_time(body: &Value) -> Result<Option<Timestamp>, ApiError> {
     let Some(text) = body["scheduled_time"].as_str().filter(|text| !text.is_empty()) else {
@@ -144,7 +139,6 @@ async fn create(
     caller: Caller,
     Json(body): Json<Value>,
 ) -> Result<(StatusCode, Json<Object>), ApiError> {
-    only(&body, &FIELDS)?;
     let text = |key: &str| {
         let found = body[key].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
         found.ok_or_else(|| ApiError::bad(format!("{key} is missing from json request body")))
@@ -217,7 +211,6 @@ async fn act(
     Json(body): Json<Value>,
 ) -> Result<Json<Object>, ApiError> {
     let execution = caller.own(&state, Resource::EXECUTIONS, &id).await?;
-    only(&body, &["action"])?;
     let tenant = execution.tenant();
     let parsed: ExecutionId = id.parse().map_err(|_| StoreError::unknown("Execution", &id))?;
     match body["action"].as_str().unwrap_or_default() {

@@ -11,6 +11,7 @@ use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{listed, shown};
 use crate::rules::{self, BLUEPRINTS, DEPLOYMENTS, Subject};
+use crate::shape::Kind::{List, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 use crate::visibility;
@@ -35,9 +36,13 @@ fn of(subject: &'static Subject, all: &'static str, one: &'static str) -> Routes
         .put(one, "filter_create", |state, caller, id, body| {
             create(subject, state, caller, id, body)
         })
+        .takes(List, &["filter_rules"])
+        .takes(Text, &["visibility"])
         .patch(one, "filter_update", |state, caller, id, body| {
             update(subject, state, caller, id, body)
         })
+        .takes(List, &["filter_rules"])
+        .takes(Text, &["visibility"])
         .delete(one, "filter_delete", |state, caller, id| {
             delete(subject, state, caller, id)
         })
@@ -79,7 +84,6 @@ async fn create(
 ) -> Result<Json<Object>, ApiError> {
     check_id("filter_id", &id)?;
     refuse_reserved(&id)?;
-    body.only(&["filter_rules", "visibility"])?;
     let rules = body.get("filter_rules").map(|rules| subject.rules(rules)).transpose()?;
     let rules = rules.filter(|rules| !rules.is_empty());
     let new = NewFilter {
@@ -101,7 +105,6 @@ async fn update(
     Path(id): Path<String>,
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
-    body.only(&["filter_rules", "visibility"])?;
     refuse_reserved(&id)?;
     let own = caller.own(&state, subject.filters()?, &id).await?;
     let rules = body.get("filter_rules").map(|rules| subject.rules(rules)).transpose()?;

@@ -10,6 +10,8 @@ use serde_json::{Map, Value, json};
 
 use crate::error::ApiError;
 use crate::list::{pairs, whole};
+use crate::shape::Content;
+use crate::shape::Kind::Text;
 use crate::state::{NodeView, Object, RestState};
 use crate::table::Routes;
 
@@ -17,11 +19,18 @@ pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/cluster", "cluster_status_get", state)
         .put("/cluster", "cluster_start_or_join", found)
+        .takes(Text, &["host_ip", "node_name"])
+        .content(Content::MoreFields)
         .patch("/cluster", "cluster_config_update", update)
+        .takes(Text, &["master"])
+        .content(Content::MoreFields)
         .get("/cluster/nodes", "cluster_node_list", nodes)
         .get("/cluster/nodes/{name}", "cluster_node_get", node)
         .put("/cluster/nodes/{name}", "cluster_node_validate", invite)
+        .takes(Text, &["host_ip", "node_name"])
+        .content(Content::MoreFields)
         .patch("/cluster/nodes/{name}", "cluster_node_config_update", node_update)
+        .content(Content::MoreFields)
         .delete("/cluster/nodes/{name}", "cluster_node_remove", remove)
 }
 

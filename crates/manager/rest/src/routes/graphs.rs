@@ -13,6 +13,8 @@ use crate::error::ApiError;
 use crate::for_agents::AtWork;
 use crate::guard::Caller;
 use crate::list::{Asked, listed, shown};
+use crate::shape::Content;
+use crate::shape::Kind::{Any, List, Mapping, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 
@@ -22,15 +24,32 @@ const GRAPH_BYTES_MAX: usize = 256 << 20;
 pub(super) fn routes() -> Routes {
     Routes::default()
         .post("/tasks_graphs", "operations", create)
+        .takes(Text, &["name", "execution_id"])
+        .takes(List, &["operations"])
+        .content(Content::MoreFields)
         // The Python client doubles the name.
         .post("/tasks_graphs/tasks_graphs", "operations", create)
+        .takes(Text, &["name", "execution_id"])
+        .takes(List, &["operations"])
+        .content(Content::MoreFields)
         .bodies_up_to(GRAPH_BYTES_MAX)
         .get("/tasks_graphs", "operations", graphs)
+        .lists(Resource::TASKS_GRAPHS)
         .get("/operations", "operations", operations)
+        .lists(Resource::OPERATIONS)
         .get("/operations/{id}", "operations", operation)
         .put("/operations/{id}", "operations", operation_create)
+        .takes(Text, &["graph_id", "name", "type"])
+        .takes(List, &["dependencies"])
+        .takes(Mapping, &["parameters"])
+        .content(Content::MoreFields)
         .patch("/operations/{id}", "operations", operation_update)
+        .takes(Text, &["state", "exception"])
+        .takes(Any, &["result", "exception_causes"])
+        .content(Content::MoreFields)
         .patch("/executions/{id}", "operations", execution_update)
+        .takes(Text, &["status", "error"])
+        .content(Content::MoreFields)
 }
 
 async fn graphs(

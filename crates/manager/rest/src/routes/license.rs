@@ -10,6 +10,8 @@ use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::whole;
+use crate::shape::Content;
+use crate::shape::Kind::Text;
 use crate::state::{Object, RestState};
 use crate::table::{Access, Routes};
 
@@ -29,7 +31,9 @@ pub(super) fn routes() -> Routes {
         .get("/license-check", Access::Login, async || Json(json!({"status": "ok"})))
         .get("/license", "license_list", list)
         .put("/license", "license_upload", upload)
+        .content(Content::File)
         .post("/license", "license_upload", name_customer)
+        .takes(Text, &["customer_id"])
         .delete("/license", "license_remove", remove)
         .bodies_up_to(64 << 10)
 }
@@ -64,7 +68,6 @@ async fn upload(State(state): State<RestState>, caller: Caller, file: Bytes) -> 
 }
 
 async fn name_customer(State(state): State<RestState>, caller: Caller, body: Body) -> Result<Json<Object>, ApiError> {
-    body.only(&["customer_id"])?;
     let customer = body
         .text("customer_id")?
         .ok_or_else(|| ApiError::bad("customer_id is missing"))?;

@@ -16,6 +16,7 @@ use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{listed, shown};
+use crate::shape::Kind::Flag;
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 use crate::zipped::zipped;
@@ -23,8 +24,10 @@ use crate::zipped::zipped;
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/log-bundles", "log_bundle_list", list)
+        .lists(Resource::LOG_BUNDLES)
         .get("/log-bundles/{id}", "log_bundle_get", one)
         .put("/log-bundles/{id}", "log_bundle_create", create)
+        .takes(Flag, &["queue"])
         .delete("/log-bundles/{id}", "log_bundle_delete", delete)
         .get("/log-bundles/{id}/archive", "log_bundle_download", download)
 }
@@ -53,7 +56,6 @@ async fn create(
     body: Body,
 ) -> Result<(StatusCode, Json<Object>), ApiError> {
     // It never has to wait.
-    body.only(&["queue"])?;
     body.flag("queue")?;
     check_id("log_bundle_id", &id)?;
     let nodes: Vec<String> = state.cluster.brokers().into_iter().map(|node| node.name).collect();

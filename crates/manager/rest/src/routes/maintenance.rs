@@ -5,7 +5,6 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
-use crate::body::Nothing;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::state::{Object, RestState};
@@ -22,11 +21,11 @@ async fn show(State(state): State<RestState>) -> Result<Json<Object>, ApiError> 
     Ok(Json(state.store.maintenance().await?))
 }
 
-async fn activate(State(state): State<RestState>, caller: Caller, _body: Nothing) -> Result<Response, ApiError> {
+async fn activate(State(state): State<RestState>, caller: Caller) -> Result<Response, ApiError> {
     set(state, Some(&caller.principal.user.username)).await
 }
 
-async fn deactivate(State(state): State<RestState>, _body: Nothing) -> Result<Response, ApiError> {
+async fn deactivate(State(state): State<RestState>) -> Result<Response, ApiError> {
     set(state, None).await
 }
 

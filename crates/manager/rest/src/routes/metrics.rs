@@ -12,6 +12,8 @@ use serde_json::{Value, json};
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::pairs;
+use crate::shape::Content;
+use crate::shape::Kind::Text;
 use crate::state::{Object, RestState};
 use crate::table::{Access, Routes};
 
@@ -24,10 +26,16 @@ pub(super) fn routes() -> Routes {
         .get("/metrics/ping", Access::Open, ping)
         .get("/metrics/query", BY_DATABASE, query)
         .post("/metrics/query", BY_DATABASE, query)
+        .takes(Text, &["q", "db"])
+        .content(Content::Form)
         .get("/metrics/api/v1/query", "status_get", instant)
         .post("/metrics/api/v1/query", "status_get", instant)
+        .takes(Text, &["query", "time"])
+        .content(Content::Form)
         .get("/metrics/api/v1/query_range", "status_get", range)
         .post("/metrics/api/v1/query_range", "status_get", range)
+        .takes(Text, &["query", "start", "end", "step"])
+        .content(Content::Form)
         .get("/metrics/api/v1/label/__name__/values", "status_get", names)
 }
 
@@ -52,7 +60,8 @@ pub fn as_influxdb(state: RestState) -> Router {
     let routes = Routes::default()
         .get("/ping", Access::Open, ping)
         .get("/query", BY_DATABASE, query)
-        .post("/query", BY_DATABASE, query);
+        .post("/query", BY_DATABASE, query)
+        .content(Content::Form);
     routes
         .into_router()
         .layer(axum::middleware::map_request(credentials))

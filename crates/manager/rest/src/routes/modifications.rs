@@ -11,13 +11,17 @@ use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{listed, shown};
+use crate::shape::Kind::{Mapping, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/deployment-modifications", "deployment_modification_list", list)
+        .lists(Resource::MODIFICATIONS)
         .post("/deployment-modifications", "deployment_modify", start)
+        .takes(Text, &["deployment_id"])
+        .takes(Mapping, &["nodes", "context"])
         .get("/deployment-modifications/{id}", "deployment_modification_get", one)
         .post(
             "/deployment-modifications/{id}/finish",
@@ -53,7 +57,6 @@ async fn start(
     caller: Caller,
     body: Body,
 ) -> Result<(StatusCode, Json<Object>), ApiError> {
-    body.only(&["deployment_id", "nodes", "context"])?;
     let deployment = body.text("deployment_id")?;
     let deployment = deployment.ok_or_else(|| ApiError::bad("deployment_id is missing from json request body"))?;
     let given = |name: &str| Ok::<_, ApiError>(Value::from(body.object(name)?.cloned().unwrap_or_else(Map::new)));

@@ -7,7 +7,6 @@ use conclave_auth::{PERMISSIONS, ROLES};
 use conclave_store::StoreError;
 use serde_json::{Value, json};
 
-use crate::body::Nothing;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::paged;
@@ -87,7 +86,6 @@ async fn allow(
     State(state): State<RestState>,
     caller: Caller,
     Path((role, permission)): Path<(String, String)>,
-    _: Nothing,
 ) -> Result<Json<Object>, ApiError> {
     check_change(&role, &permission)?;
     if caller.principal.role_holds(&role, &permission) {

@@ -9,6 +9,7 @@ use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::shown;
+use crate::shape::Kind::{List, Text};
 use crate::state::{Object, RestState};
 use crate::table::{Access, Routes};
 
@@ -24,11 +25,16 @@ const STATES: [&str; 7] = [
 ];
 
 pub(super) fn routes() -> Routes {
-    Routes::default().post("/plugins/{id}", "plugin_upload", install).put(
-        "/plugins/{id}",
-        Access::Handler("plugin_upload", "not for executions"),
-        set_state,
-    )
+    Routes::default()
+        .post("/plugins/{id}", "plugin_upload", install)
+        .takes(Text, &["action"])
+        .takes(List, &["managers", "agents"])
+        .put(
+            "/plugins/{id}",
+            Access::Handler("plugin_upload", "not for executions"),
+            set_state,
+        )
+        .takes(Text, &["state", "agent", "manager", "error"])
 }
 
 /// What an agent, or another program that installs plugins, says of its environment.
@@ -44,7 +50,6 @@ async fn set_state(
         "plugin_upload"
     };
     caller.may(permission)?;
-    body.only(&["state", "agent", "manager", "error"])?;
     let text = |key: &str| Ok::<_, ApiError>(body.text(key)?.filter(|text| !text.is_empty()).map(str::to_owned));
     let host = match (text("manager")?, text("agent")?) {
         (Some(manager), None) => PluginHost::Manager(manager),
@@ -69,7 +74,6 @@ async fn install(
     Path(id): Path<String>,
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
-    body.only(&["action", "managers", "agents"])?;
     let plugin = found(&state, &caller, &id).await?;
     if body.text("action")? != Some("install") {
         return Err(ApiError::bad_as("unknown_action", "action: install is expected"));

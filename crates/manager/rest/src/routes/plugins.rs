@@ -12,10 +12,12 @@ use serde_json::json;
 use uuid::Uuid;
 
 use super::{UPLOAD, UPLOAD_BYTES_MAX};
-use crate::body::{Body, only, truth};
+use crate::body::{Body, truth};
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{envelope, flag, listed, pairs, shown};
+use crate::shape::Content;
+use crate::shape::Kind::{Any, Flag, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 use crate::visibility;
@@ -23,11 +25,16 @@ use crate::visibility;
 pub(super) fn routes() -> Routes {
     Routes::default()
         .post("/plugins", "plugin_upload", upload)
+        .content(Content::File)
         .bodies_up_to(UPLOAD_BYTES_MAX)
         .get("/plugins", "plugin_list", list)
+        .lists(Resource::PLUGINS)
         .get("/plugins/{id}", "plugin_get", one)
         .delete("/plugins/{id}", "plugin_delete", delete)
+        .takes(Flag, &["force"])
         .patch("/plugins/{id}", "plugin_upload", change)
+        .takes(Text, &["creator"])
+        .takes(Any, &["labels", "blueprint_labels", "resource_tags"])
         .get("/plugins/{id}/archive", "plugin_download", archive)
         .get("/plugins/{id}/yaml", "plugin_download", yaml)
         .patch(
@@ -35,6 +42,7 @@ pub(super) fn routes() -> Routes {
             "resource_set_visibility",
             set_visibility,
         )
+        .takes(Text, &["visibility"])
 }
 
 async fn list(
@@ -184,7 +192,6 @@ async fn delete(
     } else {
         serde_json::from_slice(&body).map_err(|error| ApiError::bad(format!("the request body: {error}")))?
     };
-    only(&body, &["force"])?;
     let own = caller.own(&state, Resource::PLUGINS, &id).await?;
     let plugin = found(&state, &caller, &id).await?;
     if !truth(&body, "force")? {
@@ -270,7 +277,6 @@ async fn change(
     Path(id): Path<String>,
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
-    body.only(&["creator", "labels", "blueprint_labels", "resource_tags"])?;
     // An empty one takes the last value away.
     let object = |key: &str| match body.get(key) {
         Some(value) if !value.is_object() => Err(ApiError::bad(format!("{key}: an object is expected"))),

@@ -15,17 +15,30 @@ use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{listed, shown};
 use crate::resolver::{ManagerResolver, ReplicatedTree};
+use crate::shape::Kind::{Flag, List};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/plugins-updates", "plugins_update_list", list)
+        .lists(Resource::PLUGINS_UPDATES)
         .get("/plugins-updates/{id}", "plugins_update_get", one)
         .post(
             "/plugins-updates/{id}/update/initiate",
             "plugins_update_create",
             initiate,
+        )
+        .takes(List, &["plugin_names", "to_latest", "to_minor"])
+        .takes(
+            Flag,
+            &[
+                "all_to_latest",
+                "all_to_minor",
+                "force",
+                "auto_correct_types",
+                "reevaluate_active_statuses",
+            ],
         )
         .post(
             "/plugins-updates/{id}/update/finalize",
@@ -34,17 +47,6 @@ pub(super) fn routes() -> Routes {
         )
 }
 
-/// That an update ends with its execution always holds: there is nothing to reevaluate.
-const FIELDS: [&str; 8] = [
-    "plugin_names",
-    "to_latest",
-    "all_to_latest",
-    "to_minor",
-    "all_to_minor",
-    "force",
-    "auto_correct_types",
-    "reevaluate_active_statuses",
-];
 /// Where a plan lists plugins.
 const LISTS: [&str; 3] = [
     "deployment_plugins_to_install",
@@ -123,7 +125,6 @@ async fn initiate(
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
     let reader = caller.reader()?;
-    body.only(&FIELDS)?;
     body.flag("reevaluate_active_statuses")?;
     let wish = Wish::read(&body)?;
     caller.own(&state, Resource::BLUEPRINTS, &blueprint).await?;

@@ -10,15 +10,22 @@ use super::evaluated::Evaluation;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{Asked, flag, shown};
+use crate::shape::Kind::{Mapping, Number, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/nodes", "node_list", nodes)
+        .lists(Resource::NODES)
         .get("/node-instances", "node_instance_list", node_instances)
+        .lists(Resource::NODE_INSTANCES)
         .get("/node-instances/{id}", "node_instance_get", node_instance)
         .patch("/node-instances/{id}", "node_instance_update", node_instance_update)
+        .takes(Number, &["version"])
+        .takes(Text, &["state"])
+        .takes(Mapping, &["runtime_properties", "system_properties"])
+        .query(&["force"])
 }
 
 async fn nodes(
@@ -97,7 +104,6 @@ async fn node_instance_update(
     RawQuery(query): RawQuery,
     Json(body): Json<Value>,
 ) -> Result<Json<Object>, ApiError> {
-    crate::body::only(&body, &["version", "state", "runtime_properties", "system_properties"])?;
     let version = body["version"]
         .as_i64()
         .and_then(|version| i32::try_from(version).ok())

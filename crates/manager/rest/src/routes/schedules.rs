@@ -14,6 +14,7 @@ use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{Asked, pairs};
+use crate::shape::Kind::Any;
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 
@@ -40,10 +41,16 @@ pub(super) fn routes() -> Routes {
     let one_of = "/execution-schedules/{id}";
     Routes::default()
         .get("/execution-schedules", "execution_schedule_list", list)
+        .lists(Resource::SCHEDULES)
         .get(one_of, "execution_schedule_get", one)
         .put(one_of, "execution_schedule_create", create)
+        .takes(Any, &FIELDS)
+        .query(&["deployment_id"])
         .patch(one_of, "execution_schedule_create", change)
+        .takes(Any, &FIELDS)
+        .query(&["deployment_id"])
         .delete(one_of, "execution_schedule_create", delete)
+        .query(&["deployment_id"])
 }
 
 impl From<RuleError> for ApiError {

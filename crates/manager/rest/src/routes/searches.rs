@@ -14,6 +14,7 @@ use crate::narrow::Narrowing;
 use crate::rules::{
     BLUEPRINTS, CAPABILITIES, DEPLOYMENTS, NODE_INSTANCES, NODE_TYPES, NODES, SCALING_GROUPS, SECRETS, Subject, Wanted,
 };
+use crate::shape::Kind::{List, Mapping};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 
@@ -24,25 +25,43 @@ pub(super) fn routes() -> Routes {
             "blueprint_list",
             |state, caller, query, body| search(&BLUEPRINTS, state, caller, query, body),
         )
+        .takes(List, &["filter_rules"])
+        .takes(Mapping, &["constraints"])
+        .lists(Resource::BLUEPRINTS)
         .post(
             "/searches/deployments",
             "deployment_list",
             |state, caller, query, body| search(&DEPLOYMENTS, state, caller, query, body),
         )
+        .takes(List, &["filter_rules"])
+        .takes(Mapping, &["constraints"])
+        .lists(Resource::DEPLOYMENTS)
         .post("/searches/nodes", "node_list", |state, caller, query, body| {
             search(&NODES, state, caller, query, body)
         })
+        .takes(List, &["filter_rules"])
+        .takes(Mapping, &["constraints"])
+        .lists(Resource::NODES)
         .post(
             "/searches/node-instances",
             "node_instance_list",
             |state, caller, query, body| search(&NODE_INSTANCES, state, caller, query, body),
         )
+        .takes(List, &["filter_rules"])
+        .takes(Mapping, &["constraints"])
+        .lists(Resource::NODE_INSTANCES)
         .post("/searches/secrets", "secret_list", |state, caller, query, body| {
             search(&SECRETS, state, caller, query, body)
         })
+        .takes(List, &["filter_rules"])
+        .takes(Mapping, &["constraints"])
+        .lists(Resource::SECRETS)
         .post("/searches/node-types", "node_list", |state, caller, query, body| {
             search_parts(&NODE_TYPES, Part::NodeTypes, state, caller, query, Some(body))
         })
+        .takes(List, &["filter_rules"])
+        .takes(Mapping, &["constraints"])
+        .lists(Resource::NODES)
         .post(
             "/searches/scaling-groups",
             "deployment_get",
@@ -50,6 +69,9 @@ pub(super) fn routes() -> Routes {
                 search_parts(&SCALING_GROUPS, Part::ScalingGroups, state, caller, query, Some(body))
             },
         )
+        .takes(List, &["filter_rules"])
+        .takes(Mapping, &["constraints"])
+        .lists(Resource::DEPLOYMENTS)
         .post(
             "/searches/capabilities",
             "deployment_capabilities",
@@ -57,11 +79,17 @@ pub(super) fn routes() -> Routes {
                 search_parts(&CAPABILITIES, Part::Capabilities, state, caller, query, Some(body))
             },
         )
+        .takes(List, &["filter_rules"])
+        .takes(Mapping, &["constraints"])
+        .lists(Resource::DEPLOYMENTS)
         .post(
             "/searches/workflows",
             "deployment_list",
             |state, caller, query, body| search_parts(&DEPLOYMENTS, Part::Workflows, state, caller, query, Some(body)),
         )
+        .takes(List, &["filter_rules"])
+        .takes(Mapping, &["constraints"])
+        .lists(Resource::DEPLOYMENTS)
         .get("/workflows", "deployment_list", |state, caller, query| {
             search_parts(&DEPLOYMENTS, Part::Workflows, state, caller, query, None)
         })

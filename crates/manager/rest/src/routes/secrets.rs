@@ -12,6 +12,7 @@ use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{Asked, flag, listed, shown};
+use crate::shape::Kind::{Any, Flag, Mapping, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 use crate::visibility;
@@ -19,11 +20,20 @@ use crate::visibility;
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/secrets", "secret_list", list)
+        .lists(Resource::SECRETS)
         .get("/secrets/{key}", "secret_get", show)
         .put("/secrets/{key}", "secret_create", create)
+        .takes(Any, &["value", "provider_options"])
+        .takes(Text, &["visibility", "provider_name"])
+        .takes(Mapping, &["schema"])
+        .takes(Flag, &["update_if_exists", "is_hidden_value", "private_resource"])
         .patch("/secrets/{key}", "secret_update", update)
+        .takes(Any, &["value", "provider_options"])
+        .takes(Text, &["visibility", "provider_name", "creator"])
+        .takes(Flag, &["is_hidden_value", "private_resource"])
         .delete("/secrets/{key}", "secret_delete", delete)
         .patch("/secrets/{key}/set-visibility", "secret_update", set_visibility)
+        .takes(Text, &["visibility"])
 }
 
 async fn list(
@@ -177,16 +187,6 @@ async fn create(
 ) -> Result<Json<Object>, ApiError> {
     let tenant = caller.tenant()?.to_owned();
     check_id("key", &key)?;
-    body.only(&[
-        "value",
-        "update_if_exists",
-        "is_hidden_value",
-        "visibility",
-        "private_resource",
-        "schema",
-        "provider_name",
-        "provider_options",
-    ])?;
     let visibility = visibility::asked(&caller, &body)?.unwrap_or_default();
     let wanted = Wanted::read(&state, &caller, &body, &tenant, &key).await?;
     // Clients send an empty text where a provider has the value.
@@ -280,7 +280,6 @@ async fn update(
         "provider_name",
         "provider_options",
     ];
-    body.only(&fields)?;
     if fields.iter().all(|field| body.get(field).is_none()) {
         let message = "Update a secret request must include at least one parameter to update";
         return Err(ApiError::illegal(message));

@@ -13,6 +13,7 @@ use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{Asked, listed, shown};
+use crate::shape::Kind::{Flag, Mapping, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 use crate::visibility;
@@ -20,9 +21,15 @@ use crate::visibility;
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/secrets-providers", "secrets_provider_list", list)
+        .lists(Resource::SECRETS_PROVIDERS)
         .put("/secrets-providers", "secrets_provider_create", create)
+        .takes(Text, &["name", "type", "visibility"])
+        .takes(Mapping, &["connection_parameters"])
+        .takes(Flag, &["test"])
         .get("/secrets-providers/{name}", "secrets_provider_get", show)
         .patch("/secrets-providers/{name}", "secrets_provider_update", update)
+        .takes(Text, &["name", "type", "visibility"])
+        .takes(Mapping, &["connection_parameters"])
         .delete("/secrets-providers/{name}", "secrets_provider_delete", delete)
 }
 
@@ -82,7 +89,6 @@ async fn show(
 /// Creates a provider, or with `test` looks whether one can be reached and stores nothing.
 async fn create(State(state): State<RestState>, caller: Caller, body: Body) -> Result<Response, ApiError> {
     let tenant = caller.tenant()?.to_owned();
-    body.only(&["name", "type", "connection_parameters", "visibility", "test"])?;
     let name = body.text("name")?.unwrap_or_default();
     let kind = body.text("type")?.unwrap_or_default();
     let given = body.object("connection_parameters")?;
@@ -133,7 +139,6 @@ async fn update(
 ) -> Result<Json<Object>, ApiError> {
     let own = caller.own(&state, Resource::SECRETS_PROVIDERS, &name).await?;
     let row = find(&state, &caller, &name).await?;
-    body.only(&["name", "type", "connection_parameters", "visibility"])?;
     if body.text("name")?.is_some_and(|other| other != name) {
         return Err(ApiError::bad("name: a secrets provider cannot be renamed"));
     }

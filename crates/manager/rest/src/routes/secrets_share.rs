@@ -14,6 +14,7 @@ use crate::body::{Body, boolean};
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{Asked, flag, pairs};
+use crate::shape::Kind::{Flag, List, Mapping, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 use crate::visibility;
@@ -24,6 +25,10 @@ const IMPORT_BYTES_MAX: usize = 64 << 20;
 pub(super) fn routes() -> Routes {
     Routes::default()
         .post("/secrets/share/import", "secret_import", import)
+        .takes(List, &["secrets_list"])
+        .takes(Mapping, &["tenant_map"])
+        .takes(Text, &["passphrase"])
+        .takes(Flag, &["override_collisions"])
         .bodies_up_to(IMPORT_BYTES_MAX)
         .get("/secrets/share/export", "secret_export", export)
 }
@@ -126,7 +131,6 @@ type Faults = Map<String, Value>;
 
 /// Stores each secret that is in order, and says of each other one what is wrong with it.
 async fn import(State(state): State<RestState>, caller: Caller, body: Body) -> Result<Json<Object>, ApiError> {
-    body.only(&["secrets_list", "tenant_map", "passphrase", "override_collisions"])?;
     let Some(Value::Array(secrets)) = body.get("secrets_list") else {
         return Err(ApiError::bad("secrets_list: a list is expected"));
     };

@@ -9,16 +9,22 @@ use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{listed, shown};
+use crate::shape::Kind::Text;
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 use crate::visibility;
 
+const CHANGEABLE: [&str; 3] = ["location", "visibility", "new_name"];
+
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/sites", "site_list", list)
+        .lists(Resource::SITES)
         .get("/sites/{name}", "site_get", one)
         .put("/sites/{name}", "site_create", create)
+        .takes(Text, &["location", "visibility"])
         .post("/sites/{name}", "site_update", update)
+        .takes(Text, &CHANGEABLE)
         .delete("/sites/{name}", "site_delete", delete)
 }
 
@@ -46,7 +52,6 @@ async fn create(
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
     check_id("name", &name)?;
-    body.only(&["location", "visibility"])?;
     let new = NewSite {
         tenant: caller.tenant()?.to_owned(),
         name: name.clone(),
@@ -64,11 +69,9 @@ async fn update(
     Path(name): Path<String>,
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
-    let known = ["location", "visibility", "new_name"];
-    body.only(&known)?;
     let own = caller.own(&state, Resource::SITES, &name).await?;
-    if known.iter().all(|field| body.get(field).is_none()) {
-        return Err(ApiError::bad(format!("one of {} is needed", known.join(", "))));
+    if CHANGEABLE.iter().all(|field| body.get(field).is_none()) {
+        return Err(ApiError::bad(format!("one of {} is needed", CHANGEABLE.join(", "))));
     }
     let new_name = body.text("new_name")?;
     new_name.map_or(Ok(()), |new_name| check_id("new_name", new_name))?;

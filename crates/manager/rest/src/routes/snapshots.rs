@@ -17,6 +17,8 @@ use crate::error::ApiError;
 use crate::fetch::fetch;
 use crate::guard::Caller;
 use crate::list::{listed, pairs, shown};
+use crate::shape::Content;
+use crate::shape::Kind::{Flag, Number, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 use crate::visibility;
@@ -30,13 +32,40 @@ const ARCHIVE: Budget = Budget {
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/snapshots", "snapshot_list", list)
+        .lists(Resource::SNAPSHOTS)
         .get("/snapshots/{id}", "snapshot_get", one)
         .put("/snapshots/{id}", "snapshot_create", create)
+        .takes(
+            Flag,
+            &[
+                "include_logs",
+                "include_events",
+                "include_credentials",
+                "include_metrics",
+                "queue",
+                "legacy",
+                "private_resource",
+            ],
+        )
+        .takes(Number, &["listener_timeout"])
+        .takes(Text, &["visibility"])
         .patch("/snapshots/{id}", "snapshot_status_update", set_status)
+        .takes(Text, &["status", "error"])
         .delete("/snapshots/{id}", "snapshot_delete", delete)
         .get("/snapshots/{id}/archive", "snapshot_download", download)
         .put("/snapshots/{id}/archive", "snapshot_upload", upload)
+        .content(Content::File)
         .post("/snapshots/{id}/restore", "snapshot_restore", restore)
+        .takes(
+            Flag,
+            &[
+                "force",
+                "restore_certificates",
+                "no_reboot",
+                "ignore_plugin_failure",
+                "recreate_deployments_envs",
+            ],
+        )
 }
 
 fn refused(message: impl Into<String>) -> ApiError {
@@ -60,27 +89,12 @@ async fn one(
     shown(&state, &caller, Resource::SNAPSHOTS, &id, query.as_deref()).await
 }
 
-/// What a creation may say. One moment of the record is copied, whatever runs: there is nothing to queue for or to listen to, and one format.
-/// Keys of agents are secrets here, not files.
-const CREATION: [&str; 9] = [
-    "include_logs",
-    "include_events",
-    "include_credentials",
-    "include_metrics",
-    "queue",
-    "legacy",
-    "listener_timeout",
-    "visibility",
-    "private_resource",
-];
-
 async fn create(
     State(state): State<RestState>,
     caller: Caller,
     Path(id): Path<String>,
     body: Body,
 ) -> Result<(StatusCode, Json<Object>), ApiError> {
-    body.only(&CREATION)?;
     check_lettered_id("snapshot_id", &id)?;
     for name in ["include_credentials", "queue", "legacy"] {
         body.flag(name)?;
@@ -117,7 +131,6 @@ async fn set_status(
     Path(id): Path<String>,
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
-    body.only(&["status", "error"])?;
     let status = body.text("status")?.unwrap_or_default();
     if !["created", "failed", "uploaded"].contains(&status) {
         return Err(ApiError::bad("status: one of created, failed, uploaded is expected"));
@@ -212,22 +225,12 @@ async fn receive(state: &RestState, request: Request, url: Option<&str>, into: &
     Ok(state.files.receive(body, into, ARCHIVE).await?)
 }
 
-/// What a restoration may say. Environments of deployments and plugins are made when an operation first needs them.
-const RESTORATION: [&str; 5] = [
-    "force",
-    "restore_certificates",
-    "no_reboot",
-    "ignore_plugin_failure",
-    "recreate_deployments_envs",
-];
-
 async fn restore(
     State(state): State<RestState>,
     caller: Caller,
     Path(id): Path<String>,
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
-    body.only(&RESTORATION)?;
     for name in ["ignore_plugin_failure", "recreate_deployments_envs"] {
         body.flag(name)?;
     }

@@ -12,13 +12,16 @@ use crate::error::ApiError;
 use crate::expiry::expiry;
 use crate::guard::Caller;
 use crate::list::Asked;
+use crate::shape::Kind::Text;
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/tokens", "token_get", list)
+        .lists(Resource::TOKENS)
         .post("/tokens", "create_token", create)
+        .takes(Text, &["description", "expiration_date"])
         .get("/tokens/{id}", "list_token", get)
         .delete("/tokens/{id}", "delete_token", delete)
 }
@@ -61,7 +64,6 @@ async fn create(
     Json(body): Json<Value>,
 ) -> Result<Json<Object>, ApiError> {
     caller.in_person()?;
-    crate::body::only(&body, &["description", "expiration_date"])?;
     let text = |key: &str| match body.get(key) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone())),

@@ -14,6 +14,7 @@ use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::labels::Labels;
 use crate::list::{Asked, listed};
+use crate::shape::Kind::{Any, Flag};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 
@@ -21,9 +22,14 @@ pub(super) fn routes() -> Routes {
     let initiation = "/deployment-updates/{id}/update/initiate";
     Routes::default()
         .get("/deployment-updates", "deployment_update_list", list)
+        .lists(Resource::UPDATES)
         .get("/deployment-updates/{id}", "deployment_update_get", one)
         .post(initiation, "deployment_update_create", initiate)
+        .takes(Flag, &FLAGS)
+        .takes(Any, &OTHERS)
         .put(initiation, "deployment_update_create", initiate)
+        .takes(Flag, &FLAGS)
+        .takes(Any, &OTHERS)
         .post(
             "/deployment-updates/{id}/update/finalize",
             "deployment_update_create",

@@ -34,7 +34,6 @@ pub(super) async fn get(
 }
 
 pub(super) async fn create(State(state): State<RestState>, body: Body) -> Result<(StatusCode, Json<Object>), ApiError> {
-    body.only(&["group_name", "role", "ldap_group_dn"])?;
     let name = body.text("group_name")?;
     let name = name.ok_or_else(|| ApiError::bad("group_name is missing"))?;
     check_id("group_name", name)?;
@@ -55,7 +54,6 @@ pub(super) async fn update(
     Path(name): Path<String>,
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
-    body.only(&["role"])?;
     let role = body.text("role")?.ok_or_else(|| ApiError::bad("role is missing"))?;
     check_role(role, "system_role")?;
     state.store.user_group_update(&name, role).await?;
@@ -81,7 +79,6 @@ pub(super) async fn remove_user(State(state): State<RestState>, body: Body) -> R
 }
 
 fn membership(body: &Body) -> Result<(&str, &str), ApiError> {
-    body.only(&["group_name", "username"])?;
     match (body.text("group_name")?, body.text("username")?) {
         (Some(group), Some(username)) => Ok((group, username)),
         _ => Err(ApiError::bad("group_name and username are expected")),

@@ -6,10 +6,27 @@ use axum::http::StatusCode;
 use conclave_auth::{LdapError, LdapSettings};
 use serde_json::{Value, json};
 
-use crate::body::{Body, Nothing};
+use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::state::RestState;
+
+/// The settings that are texts.
+pub(super) const TEXTS: [&str; 13] = [
+    "ldap_server",
+    "ldap_ca_cert",
+    "ldap_username",
+    "ldap_password",
+    "ldap_domain",
+    "ldap_base_dn",
+    "ldap_dn_extra",
+    "ldap_group_dn",
+    "ldap_bind_format",
+    "ldap_user_filter",
+    "ldap_group_member_filter",
+    "ldap_attribute_uid",
+    "ldap_attribute_group_membership",
+];
 
 pub(super) async fn providers(State(state): State<RestState>) -> Result<Json<&'static str>, ApiError> {
     let is_enabled = state.ldap.is_enabled().await?;
@@ -27,12 +44,8 @@ pub(super) async fn enable(
     body: Body,
 ) -> Result<Json<Value>, ApiError> {
     caller.in_person()?;
-    let mut known = vec!["ldap_is_active_directory", "ldap_nested_levels"];
     // Clients send an empty text for none.
-    let mut text = |name| {
-        known.push(name);
-        Ok::<_, ApiError>(body.text(name)?.filter(|text| !text.is_empty()).map(str::to_owned))
-    };
+    let text = |name| Ok::<_, ApiError>(body.text(name)?.filter(|text| !text.is_empty()).map(str::to_owned));
     let settings = LdapSettings {
         server: text("ldap_server")?.unwrap_or_default(),
         ca_cert: text("ldap_ca_cert")?,
@@ -50,21 +63,19 @@ pub(super) async fn enable(
         is_active_directory: body.flag("ldap_is_active_directory")?.unwrap_or_default(),
         nested_levels: body.number("ldap_nested_levels")?.unwrap_or(1),
     };
-    body.only(&known)?;
     state.ldap.enable(&settings).await.map_err(|error| match error {
         LdapError::Store(error) => error.into(),
         LdapError::Secret(error) => error.into(),
         other => ApiError::bad(format!("{other}; nothing has changed")),
     })?;
-    let shown = known.into_iter().filter(|name| *name != "ldap_password");
+    let known = TEXTS
+        .into_iter()
+        .chain(["ldap_is_active_directory", "ldap_nested_levels"]);
+    let shown = known.filter(|name| *name != "ldap_password");
     Ok(Json(shown.map(|name| (name, json!(body.get(name)))).collect()))
 }
 
-pub(super) async fn disable(
-    State(state): State<RestState>,
-    caller: Caller,
-    _: Nothing,
-) -> Result<StatusCode, ApiError> {
+pub(super) async fn disable(State(state): State<RestState>, caller: Caller) -> Result<StatusCode, ApiError> {
     caller.in_person()?;
     state.ldap.disable().await?;
     Ok(StatusCode::NO_CONTENT)

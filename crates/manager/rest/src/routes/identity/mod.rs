@@ -11,10 +11,13 @@ use serde_json::Value;
 
 use crate::error::ApiError;
 use crate::list::Asked;
+use crate::shape::Kind::{Flag, Number, Text};
 use crate::state::RestState;
 use crate::table::{Access, Routes};
 
 const IN_NAMED: &str = "in the tenant that the request names";
+
+const MEMBERSHIP: [&str; 4] = ["tenant_name", "username", "group_name", "role"];
 
 pub(super) fn routes() -> Routes {
     let (add, update, remove) = (tenants::member_add, tenants::member_update, tenants::member_remove);
@@ -22,10 +25,15 @@ pub(super) fn routes() -> Routes {
         .get("/idp", "identity_provider_get", ldap::providers)
         .get("/ldap", "ldap_status_get", ldap::status)
         .post("/ldap", "ldap_set", ldap::enable)
+        .takes(Text, &ldap::TEXTS)
+        .takes(Flag, &["ldap_is_active_directory"])
+        .takes(Number, &["ldap_nested_levels"])
         .delete("/ldap", "ldap_set", ldap::disable)
         .get("/user", "user_get_self", users::me)
         .get("/users", "user_list", users::list)
+        .lists(Resource::USERS)
         .put("/users", "user_create", users::create)
+        .takes(Text, &["username", "password", "role"])
         .get(
             "/users/{name}",
             Access::Handler("user_get", "not for oneself"),
@@ -36,45 +44,61 @@ pub(super) fn routes() -> Routes {
             Access::Handler("user_update", "not for one's own password"),
             users::update,
         )
+        .takes(Text, &["password", "role"])
+        .takes(Flag, &["show_getting_started"])
         .delete("/users/{name}", "user_delete", users::delete)
         .post("/users/active/{name}", "user_set_activated", users::activate)
+        .takes(Text, &["action"])
         .post("/users/unlock/{name}", "user_unlock", users::unlock)
         .get("/user-groups", "user_group_list", groups::list)
+        .lists(Resource::USER_GROUPS)
         .post("/user-groups", "user_group_create", groups::create)
+        .takes(Text, &["group_name", "role", "ldap_group_dn"])
         .put("/user-groups/users", "user_group_add_user", groups::add_user)
+        .takes(Text, &["group_name", "username"])
         .delete("/user-groups/users", "user_group_remove_user", groups::remove_user)
+        .takes(Text, &["group_name", "username"])
         .get("/user-groups/{name}", "user_group_get", groups::get)
         .post("/user-groups/{name}", "user_group_update", groups::update)
+        .takes(Text, &["role"])
         .delete("/user-groups/{name}", "user_group_delete", groups::delete)
         .get("/tenants", "tenant_list", tenants::list)
+        .lists(Resource::TENANTS)
         .put("/tenants/users", Access::Handler("tenant_add_user", IN_NAMED), add)
+        .takes(Text, &MEMBERSHIP)
         .patch(
             "/tenants/users",
             Access::Handler("tenant_update_user", IN_NAMED),
             update,
         )
+        .takes(Text, &MEMBERSHIP)
         .delete(
             "/tenants/users",
             Access::Handler("tenant_remove_user", IN_NAMED),
             remove,
         )
+        .takes(Text, &MEMBERSHIP)
         .put(
             "/tenants/user-groups",
             Access::Handler("tenant_add_group", IN_NAMED),
             add,
         )
+        .takes(Text, &MEMBERSHIP)
         .patch(
             "/tenants/user-groups",
             Access::Handler("tenant_update_group", IN_NAMED),
             update,
         )
+        .takes(Text, &MEMBERSHIP)
         .delete(
             "/tenants/user-groups",
             Access::Handler("tenant_remove_group", IN_NAMED),
             remove,
         )
+        .takes(Text, &MEMBERSHIP)
         .get("/tenants/{name}", Access::Handler("tenant_get", IN_NAMED), tenants::get)
         .post("/tenants/{name}", "tenant_create", tenants::create)
+        .takes(Text, &["rabbitmq_password"])
         .delete("/tenants/{name}", "tenant_delete", tenants::delete)
 }
 

@@ -1,6 +1,7 @@
 //! Tenants and their members.
 
 use axum::Json;
+use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
 use conclave_store::{Member, Resource, TenantScope};
@@ -52,8 +53,17 @@ pub(super) async fn get(
 pub(super) async fn create(
     State(state): State<RestState>,
     Path(name): Path<String>,
+    body: Bytes,
 ) -> Result<(StatusCode, Json<Object>), ApiError> {
     check_id("tenant_name", &name)?;
+    // Clients send an empty one, or no body.
+    if serde_json::from_slice::<Object>(&body)
+        .is_ok_and(|body| !body["rabbitmq_password"].is_null() && body["rabbitmq_password"] != "")
+    {
+        return Err(ApiError::bad(
+            "rabbitmq_password: tenants have no account at the brokers; each agent gets its own",
+        ));
+    }
     if TAKEN.contains(&name.as_str()) {
         return Err(ApiError::bad(format!(
             "a tenant can't be called `{name}`: that is an address of the API"
@@ -85,7 +95,6 @@ struct Membership<'a> {
 
 /// Reads a membership for a caller with the permission for its kind, in the tenant that it names.
 fn membership<'a>(caller: &Caller, body: &'a Body, verb: &str) -> Result<Membership<'a>, ApiError> {
-    body.only(&["tenant_name", "username", "group_name", "role"])?;
     let (member, kind) = match (body.text("username")?, body.text("group_name")?) {
         (Some(name), None) => (Member::User(name), "user"),
         (None, Some(name)) => (Member::Group(name), "group"),

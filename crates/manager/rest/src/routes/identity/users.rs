@@ -49,7 +49,6 @@ pub(super) async fn get(
 }
 
 pub(super) async fn create(State(state): State<RestState>, body: Body) -> Result<(StatusCode, Json<Object>), ApiError> {
-    body.only(&["username", "password", "role"])?;
     let needed = |name: &str| {
         body.text(name)?
             .ok_or_else(|| ApiError::bad(format!("{name} is missing")))
@@ -77,7 +76,6 @@ pub(super) async fn update(
     } else {
         caller.may("user_update")?;
     }
-    body.only(&["password", "role", "show_getting_started"])?;
     let user = find(&state, &name).await?;
     let change = match (password, role, body.flag("show_getting_started")?) {
         (Some(_), ..) if Ldap::has_password_of(&user) => {
@@ -122,7 +120,6 @@ pub(super) async fn activate(
     Path(name): Path<String>,
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
-    body.only(&["action"])?;
     let (active, word) = match body.text("action")? {
         Some("activate") => (true, "active"),
         Some("deactivate") => (false, "inactive"),
