@@ -1,4 +1,4 @@
-//! Keeping pages up to date takes a sixteenth of the time, however many are open. They take turns, and those that show work go first.
+//! Keeping pages up to date takes a sixteenth of the time at most, however many are open. They take turns, and those that show work go first.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,6 +7,8 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 const SHARE: u32 = 16;
+/// The beats of open pages take time too: with so many, half as much is left for making them.
+const MANY: u32 = 200;
 /// Quiet time that is made up for: a few pages never wait.
 const SAVED: Duration = Duration::from_secs(5);
 /// A page that takes longer mostly waits for something, and holds up no other.
@@ -28,7 +30,8 @@ impl Budget {
         }
     }
 
-    pub(crate) async fn spend<T>(&self, shows_work: bool, work: impl Future<Output = T>) -> T {
+    /// Makes one of so many `open` pages, when it has its turn.
+    pub(crate) async fn spend<T>(&self, open: usize, shows_work: bool, work: impl Future<Output = T>) -> T {
         let place = if shows_work {
             None
         } else {
@@ -38,7 +41,8 @@ impl Budget {
         tokio::time::sleep(spent.saturating_duration_since(Instant::now() + SAVED)).await;
         let began = Instant::now();
         let done = tokio::time::timeout(TURN_MAX, &mut work).await;
-        *spent = began.max(*spent) + began.elapsed().min(TURN_MAX) * SHARE;
+        let share = SHARE + SHARE * u32::try_from(open).unwrap_or(MANY).min(MANY) / MANY;
+        *spent = began.max(*spent) + began.elapsed().min(TURN_MAX) * share;
         drop((spent, place));
         match done {
             Ok(done) => done,
@@ -60,7 +64,7 @@ mod tests {
             tokio::task::yield_now().await;
             order.borrow_mut().push(number);
         };
-        futures::future::join_all((0..5).map(|number| budget.spend(number == 4, page(number)))).await;
+        futures::future::join_all((0..5).map(|number| budget.spend(5, number == 4, page(number)))).await;
         assert_eq!(order.into_inner(), [0, 4, 1, 2, 3]);
     }
 }

@@ -51,6 +51,10 @@ impl Changes {
         }
     }
 
+    pub(crate) fn open_pages(&self) -> usize {
+        self.sender.receiver_count()
+    }
+
     /// Notices what changes from now on.
     pub(crate) fn subscribe(&self) -> watch::Receiver<(i64, u64)> {
         self.sender.subscribe()

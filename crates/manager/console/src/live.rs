@@ -179,7 +179,13 @@ async fn next(visitor: Arc<Visitor>, shown: String, render: Render) -> String {
             };
             Ok(frame(&visitor, page).await)
         };
-        let content = match visitor.console.budget.spend(shown.ends_with(AT_WORK), making).await {
+        let open = visitor.console.changes.open_pages();
+        let content = match visitor
+            .console
+            .budget
+            .spend(open, shown.ends_with(AT_WORK), making)
+            .await
+        {
             // The whole page is asked for again, and leads to the login.
             Err(StatusCode::UNAUTHORIZED) => return "<body data-reload></body>".to_owned(),
             made => made.ok(),
