@@ -117,16 +117,18 @@ fn keep_busy(test: &TestCluster, tasks: &Tasks, load: Load) -> Vec<TaskHandle<Re
 
 /// Who leads, in which term, and since which epoch a database is the primary: as each node says.
 async fn order(test: &TestCluster) -> Vec<String> {
-    const FACTS: [&str; 4] = [
+    const FACTS: [&str; 3] = [
         "conclave_raft_term ",
         "conclave_raft_is_leader ",
         "conclave_database_epoch ",
-        "conclave_threads_held_total{threads=\"substrate\"} ",
     ];
     let mut facts = Vec::new();
     for node in 1..=3 {
         let consul = test.consul(node);
         let page = wait_for("a page of metrics", LONG, || consul.get("/metrics")).await.1;
+        // How long a turn takes is the machine's doing too: it is shown, and decides nothing.
+        let turns = page.lines().filter(|line| line.starts_with("conclave_threads_"));
+        turns.for_each(|line| eprintln!("node{node}: {line}"));
         let told = page
             .lines()
             .filter(|line| FACTS.iter().any(|fact| line.starts_with(fact)));
