@@ -60,11 +60,7 @@ pub(super) fn plain(value: &Value) -> String {
 /// What the constraints ask for, in words.
 pub(super) fn rules(schema: &Value, kind: Kind) -> String {
     let mut said = Vec::new();
-    let unit = if matches!(kind, Kind::Text | Kind::Lines) {
-        " characters"
-    } else {
-        " items"
-    };
+    let unit = if kind == Kind::Data { " items" } else { " characters" };
     if let [low, high] = rule(schema, "in_range").as_array().map_or(&[][..], Vec::as_slice) {
         said.push(format!("{} to {}.", plain(low), plain(high)));
     }
