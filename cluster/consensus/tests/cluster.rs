@@ -99,7 +99,8 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
+            // Its port is free only when its tasks are gone, and the next start may want it.
+            runtime.shutdown_timeout(DEADLINE);
         }
     }
 }
