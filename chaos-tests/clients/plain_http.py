@@ -123,6 +123,7 @@ assert len(until(changes(start, auth=VIEWER), id='open')) == 1
 
 assert ask('POST', 'executions', 415, data='{}').json()['error_code'] == 'unsupported_content_type_error'
 assert 'rabbitmq_password' in ask('POST', 'tenants/shy', 400, json={'rabbitmq_password': 'own'}).text
+assert 'filter_id' in ask('POST', 'searches/secrets', 400, json={'filter_id': 'f'}).text
 assert 'dry_run' in ask('DELETE', 'deployments/open', 400, json={'dry_run': True}).text
 
 assert [item['id'] for item in ask('GET', 'deployments?blueprint_id=talk&_size=1&_sort=id', version='v1').json()] == ['hidden', 'open']

@@ -391,7 +391,6 @@ mod tests {
             (rule("key", "contains", "attribute", json!([1])), "list of texts"),
             (json!({"filter_rules": [], "constraints": {"tenants": []}}), "exclude"),
             (json!({"constraints": {"labels": []}}), "labels"),
-            (json!({"filter_id": "f"}), "filter_id"),
         ] {
             let refused = read(&SECRETS, body).unwrap_err();
             assert!(refused.contains(named), "{refused}");
