@@ -173,6 +173,8 @@ fn render(
         ("jit", "off".into()),
         // A plan that is kept was made for tables that may have had ten rows then, and have a million now.
         ("plan_cache_mode", "force_custom_plan".into()),
+        // One workflow can make a table a hundred times as large, and its lists are slow until it is analysed.
+        ("autovacuum_naptime", "10s".into()),
         ("min_wal_size", "128MB".into()),
         ("max_wal_size", "1GB".into()),
         ("password_encryption", "scram-sha-256".into()),

@@ -1,4 +1,4 @@
-//! Keeping pages up to date takes a sixteenth of the time at most, however many are open. They take turns, and those that show work go first.
+//! Keeping pages up to date takes an eighth of the time at most, however many are open. They take turns, and those that show work go first.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-const SHARE: u32 = 16;
-/// The beats of open pages take time too: with so many, half as much is left for making them.
+const SHARE: u32 = 8;
+/// The beats of open pages take time too: with so many, a quarter of that is left for making them.
 const MANY: u32 = 200;
 /// Quiet time that is made up for: a few pages never wait.
 const SAVED: Duration = Duration::from_secs(5);
@@ -41,7 +41,7 @@ impl Budget {
         tokio::time::sleep(spent.saturating_duration_since(Instant::now() + SAVED)).await;
         let began = Instant::now();
         let done = tokio::time::timeout(TURN_MAX, &mut work).await;
-        let share = SHARE + SHARE * u32::try_from(open).unwrap_or(MANY).min(MANY) / MANY;
+        let share = SHARE + 3 * SHARE * u32::try_from(open).unwrap_or(MANY).min(MANY) / MANY;
         *spent = began.max(*spent) + began.elapsed().min(TURN_MAX) * share;
         drop((spent, place));
         match done {
