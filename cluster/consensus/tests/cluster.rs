@@ -414,8 +414,10 @@ fn what_a_removed_node_knows_opens_nothing_once_every_member_has_new_keys() {
     let root = tempfile::tempdir().unwrap();
     let one = founded(root.path());
     let join = |name: &str| joining(root.path(), &one, name, &one.token(Duration::from_secs(60))).unwrap();
-    let (mut two, three, removed) = (join("node2"), join("node3"), join("node4"));
+    let (mut two, three) = (join("node2"), join("node3"));
+    // Before the fourth comes: those that catch up first get the votes.
     wait("three voters", || voters(&one) == [1, 2, 3]);
+    let removed = join("node4");
     wait("the fourth node", || {
         removed.consensus.state().borrow().nodes().len() == 4
     });
