@@ -13,7 +13,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use crate::record::insert;
 
 /// Lines in one transaction.
-const BATCH: usize = 2000;
+const BATCH: usize = 4000;
 /// Lines that may wait; a script that writes faster waits with them.
 const QUEUE: usize = 8192;
 /// How long a line waits for company while nobody waits for it: a transaction costs as much as fifty lines.

@@ -186,9 +186,10 @@ impl Store {
         ids: &[String],
     ) -> Result<Vec<InstanceRow>, StoreError> {
         // By their ids alone: PostgreSQL takes a new deployment for one of a single instance, and would go through all of them.
+        // It is not shown how many ids there are, or it would plan anew for every operation.
         let sql = format!(
-            "{INSTANCE} WHERE i.deployment_row_id + 0 = $1 AND i.id = ANY($2::text[] || ARRAY(
-                SELECT host_id FROM node_instances WHERE deployment_row_id + 0 = $1 AND id = ANY($2)))"
+            "{INSTANCE} WHERE i.deployment_row_id + 0 = $1 AND i.id = ANY((SELECT $2::text[]) || ARRAY(
+                SELECT host_id FROM node_instances WHERE deployment_row_id + 0 = $1 AND id = ANY((SELECT $2)::text[])))"
         );
         let client = self.client().await?;
         let rows = client.query(&sql, &[&deployment.row_id, &ids]).await;

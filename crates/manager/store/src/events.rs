@@ -1,5 +1,7 @@
 //! Events and logs: written in batches, each record once.
 
+use std::collections::BTreeSet;
+
 use conclave_types::{EventKind, EventRecord, ExecutionId};
 use serde_json::Value;
 use uuid::Uuid;
@@ -7,18 +9,21 @@ use uuid::Uuid;
 use crate::connection::Transaction;
 use crate::{Store, StoreError};
 
-/// A record whose execution is unknown is left out. While records are written, their execution stays.
+/// A record whose execution is unknown is left out. While records are written, their execution stays. Without a join: for one, PostgreSQL would hash
+/// the records, and sort them back into their order.
 const INSERT: &str = "
+    WITH known AS (SELECT array_agg(id) AS ids, array_agg(tenant_name) AS tenants
+        FROM (SELECT id, tenant_name FROM executions WHERE id = ANY($17) FOR KEY SHARE) e)
     INSERT INTO events (message_id, execution_id, tenant_name, type, reported_timestamp, event_type, logger, level, message,
         operation, node_name, node_instance_id, source_id, target_id, error_causes, manager_name, agent_name)
-    SELECT r.message_id, r.execution_id, e.tenant_name, r.type, r.reported, r.event_type, r.logger, r.level, r.message,
-        r.operation, r.node_name, r.node_instance_id, r.source_id, r.target_id, r.error_causes, r.manager_name, r.agent_name
-    FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::timestamptz[], $5::text[], $6::text[], $7::text[], $8::text[],
-        $9::text[], $10::text[], $11::text[], $12::text[], $13::text[], $14::jsonb[], $15::text[], $16::text[])
-        WITH ORDINALITY AS r (message_id, execution_id, type, reported, event_type, logger, level, message, operation,
-            node_name, node_instance_id, source_id, target_id, error_causes, manager_name, agent_name, position)
-    JOIN (SELECT id, tenant_name FROM executions WHERE id = ANY($2) FOR KEY SHARE) e ON e.id = r.execution_id
-    ORDER BY r.position";
+    SELECT message_id, execution_id, (SELECT tenants FROM known)[array_position((SELECT ids FROM known), execution_id)], type, reported,
+        event_type, logger, level, message, operation, node_name, node_instance_id, source_id, target_id, error_causes, manager_name, agent_name
+    FROM (SELECT unnest($1::uuid[]), unnest($2::uuid[]), unnest($3::text[]), unnest($4::timestamptz[]), unnest($5::text[]), unnest($6::text[]),
+        unnest($7::text[]), unnest($8::text[]), unnest($9::text[]), unnest($10::text[]), unnest($11::text[]), unnest($12::text[]),
+        unnest($13::text[]), unnest($14::jsonb[]), unnest($15::text[]), unnest($16::text[]))
+        AS r (message_id, execution_id, type, reported, event_type, logger, level, message, operation,
+            node_name, node_instance_id, source_id, target_id, error_causes, manager_name, agent_name)
+    WHERE execution_id = ANY((SELECT ids FROM known)::uuid[])";
 /// It looks for each record before it inserts it: who can try again does without it at first.
 const UNLESS_STORED: &str = "ON CONFLICT (message_id) DO NOTHING";
 
@@ -32,6 +37,7 @@ async fn insert(transaction: &Transaction<'_>, records: &[EventRecord], unless: 
     }
     let ids: Vec<Uuid> = records.iter().map(|record| record.message_id).collect();
     let executions: Vec<Uuid> = records.iter().map(|record| record.execution_id.0).collect();
+    let distinct = Vec::from_iter(BTreeSet::from_iter(&executions));
     let kinds: Vec<&str> = records.iter().map(|record| kind_name(&record.kind)).collect();
     let times: Vec<jiff::Timestamp> = records.iter().map(|record| record.reported_timestamp).collect();
     let event_types: Vec<Option<&str>> = records.iter().map(|record| event_type(&record.kind)).collect();
@@ -72,6 +78,7 @@ async fn insert(transaction: &Transaction<'_>, records: &[EventRecord], unless: 
                 &causes,
                 &text(|record| &record.manager_name),
                 &text(|record| &record.agent_name),
+                &distinct,
             ],
         )
         .await
