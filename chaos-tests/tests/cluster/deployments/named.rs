@@ -99,4 +99,24 @@ pub async fn things_are_looked_for_and_findings_counted(client: &RestClient) {
             "{instance}"
         );
     }
+    a_modification_names_the_one_in_its_way(client).await;
+}
+
+async fn a_modification_names_the_one_in_its_way(client: &RestClient) {
+    let path = "/api/v3.1/deployment-modifications";
+    let modify = || {
+        call(
+            client,
+            "POST",
+            path,
+            json!({"deployment_id": "fence", "nodes": {"fence": {"instances": 3}}}),
+        )
+    };
+    let first = modify().await.unwrap();
+    let id = first["id"].as_str().unwrap();
+    let refused = modify().await.unwrap_err();
+    assert!(refused.contains(id), "{refused}");
+    call(client, "POST", &format!("{path}/{id}/rollback"), Value::Null)
+        .await
+        .unwrap();
 }

@@ -127,18 +127,34 @@ async fn start(
     creator: Option<i32>,
     new: &NewModification,
 ) -> Result<(), StoreError> {
+    let under_way = |which: &str| {
+        StoreError::Conflict(format!(
+            "{which} of this deployment is under way: finish it or roll it back first"
+        ))
+    };
+    let other =
+        "SELECT id FROM deployment_modifications WHERE deployment_row_id = $1 AND status = 'started' AND id <> $2";
+    let other = transaction.query_opt(other, &[&deployment, &id]).await;
+    if let Some(other) = other.map_err(StoreError::reading)? {
+        return Err(under_way(&format!("the modification {}", other.get::<_, Uuid>(0))));
+    }
     let insert = "INSERT INTO deployment_modifications (id, deployment_row_id, created_by, modified_nodes, node_instances, context)
         VALUES ($1, $2, $3, $4, $5, $6) ON CONFLICT (id) DO NOTHING";
     let inserted = transaction
         .execute(
             insert,
-            &[&id, &deployment, &creator, &new.modified_nodes, &new.node_instances, &new.context],
+            &[
+                &id,
+                &deployment,
+                &creator,
+                &new.modified_nodes,
+                &new.node_instances,
+                &new.context,
+            ],
         )
         .await
         .map_err(|error| match StoreError::writing(error) {
-            StoreError::Conflict(_) => StoreError::Conflict(
-                "Cannot start deployment modification while there are existing started deployment modifications of this deployment".into(),
-            ),
+            StoreError::Conflict(_) => under_way("another modification"),
             other => other,
         })?;
     if inserted == 0 {
