@@ -239,5 +239,11 @@ async fn deployments_use_each_other_and_secrets() {
         &["uninstall", "plot-1", "--force"],
         &["execution succeeded", "Deployment deleted"],
     );
-    cfy.shows(&["deployments", "outputs", "plant-1"], &["'plot-1' was not found"]);
+    cfy.shows(&["deployments", "outputs", "plant-1"], &["`plot-1` was not found"]);
+    let function = json!({"deployment_id": "plant-1", "payload": {"get_capability": ["plot-1", "soil"]}});
+    let refused = call(&client, "POST", "/api/v3.1/evaluate/functions", function).await;
+    assert!(
+        refused.as_ref().is_err_and(|why| why.contains("not_found_error")),
+        "{refused:?}"
+    );
 }

@@ -3,7 +3,7 @@
 mod plugin_workflows;
 
 use conclave_chaos_tests::{Cfy, TestCluster, call, pack_plugin};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 const BLUEPRINT: &str = "
 tosca_definitions_version: cloudify_dsl_1_3
@@ -26,9 +26,19 @@ node_templates:
     let create = ["deployments", "create", "absent", "-b", "absent"];
     cfy.refuses(&create, "2.0 of the plugin absent-plugin");
     cfy.shows(&[&create[..], &["--skip-plugins-validation"]].concat(), &["created"]);
-    call(&test.client(1), "DELETE", "/api/v3.1/deployments/absent", Value::Null)
-        .await
-        .unwrap();
+    let client = test.client(1);
+    // Clients of older versions could not skip it.
+    let older = call(
+        &client,
+        "PUT",
+        "/api/v3/deployments/older",
+        json!({"blueprint_id": "absent"}),
+    );
+    older.await.unwrap();
+    for id in ["absent", "older"] {
+        let path = format!("/api/v3.1/deployments/{id}");
+        call(&client, "DELETE", &path, Value::Null).await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use conclave_runtime::Tasks;
-use conclave_store::{Store, StoreError, TokenRow, UserRow};
+use conclave_store::{Store, StoreError, Together, TokenRow, UserRow};
 use conclave_types::ExecutionId;
 use http::HeaderMap;
 use tokio::sync::Semaphore;
@@ -14,7 +14,6 @@ use crate::credentials::Credentials;
 use crate::password::{hash_password, new_secret, secret_hash, verify_password};
 use crate::recent::Recent;
 use crate::source::source;
-use crate::together::Together;
 use crate::{AuthError, Ldap, LdapError, Principal};
 
 /// The client sends its password with every request; a check takes tens of milliseconds, so a good one is remembered.

@@ -12,7 +12,6 @@ mod permissions;
 mod principal;
 mod recent;
 mod source;
-mod together;
 mod token;
 
 pub use authenticator::Authenticator;

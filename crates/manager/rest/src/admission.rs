@@ -33,9 +33,9 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// By user and route. A queue lives as long as requests hold it, and they are counted by that.
 type Queues = HashMap<(i32, &'static str), Weak<Semaphore>>;
 
-/// The heavy requests of a node. Cheap to clone.
-#[derive(Clone, Default)]
-pub struct Admission(Arc<Mutex<Queues>>);
+/// The heavy requests of a node.
+#[derive(Default)]
+pub struct Admission(Mutex<Queues>);
 
 impl Admission {
     /// Waits for the turn of a request, which it has until the answer is dropped. Light ones need none.

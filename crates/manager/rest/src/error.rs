@@ -3,12 +3,16 @@
 use axum::Json;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use conclave_archive::ArchiveError;
 use conclave_auth::AuthError;
 use conclave_blueprint::{Class, Fault};
 use conclave_executor::{DataError, RecordError, StartError, UpdateError};
 use conclave_filesync::{FileSyncError, ReceiveError};
 use conclave_fleet::FleetError;
+use conclave_intake::IntakeError;
+use conclave_plugins::UploadError;
 use conclave_runtime::TaskFailed;
+use conclave_schedules::RuleError;
 use conclave_secrets::SecretError;
 use conclave_snapshots::SnapshotError;
 use conclave_store::StoreError;
@@ -250,6 +254,39 @@ impl From<ClusterError> for ApiError {
     }
 }
 
+impl From<IntakeError> for ApiError {
+    fn from(error: IntakeError) -> Self {
+        let message = error.to_string();
+        match error {
+            IntakeError::Malformed(_) => Self::bad(message),
+            IntakeError::Rule { rule, why } => Self::bad_as("invalid_filter_rule", message)
+                .with("err_filter_rule", rule)
+                .with("err_reason", why),
+            IntakeError::Blueprint { faults, .. } => Self {
+                details: faults.map(|faults| ("faults", faults)).into_iter().collect(),
+                ..Self::bad_as("invalid_blueprint_error", message)
+            },
+            IntakeError::PluginVersions { .. } => Self::bad_as("plugins_update_failed", message),
+            IntakeError::Plugin(UploadError::System { .. } | UploadError::Archive(ArchiveError::System { .. }))
+            | IntakeError::DiskFull(_) => Self::unavailable(message),
+            IntakeError::Plugin(_) => Self::bad_as("invalid_plugin_error", message),
+            IntakeError::MissingPlugin { .. } => Self::bad_as("deployment_plugin_not_found", message),
+            IntakeError::MissingParent(_) => Self::not_found_as("deployment_parent_not_found_error", message),
+            IntakeError::Plan(fault) => fault.into(),
+            IntakeError::Data(error) => error.into(),
+            IntakeError::Store(error) => error.into(),
+            IntakeError::Files(error) => error.into(),
+            IntakeError::Defect(_) => Self::internal(message),
+        }
+    }
+}
+
+impl From<RuleError> for ApiError {
+    fn from(error: RuleError) -> Self {
+        Self::bad(error.to_string())
+    }
+}
+
 impl From<StartError> for ApiError {
     fn from(error: StartError) -> Self {
         let message = error.to_string();
@@ -281,6 +318,7 @@ impl From<UpdateError> for ApiError {
 impl From<DataError> for ApiError {
     fn from(error: DataError) -> Self {
         match error {
+            DataError::Value(fault) if fault.class == Class::NotFound => Self::not_found(fault.to_string()),
             DataError::Value(fault) => {
                 Self::new(StatusCode::BAD_REQUEST, "functions_evaluation_error", fault.to_string())
             }

@@ -6,6 +6,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use conclave_auth::Principal;
+use conclave_intake::Creator;
 use conclave_store::{Own, Reader, Resource, TenantScope};
 use serde_json::{Map, Value, json};
 
@@ -18,13 +19,15 @@ use crate::table::Access;
 const OPERATION_INPUTS: [&str; 4] = ["operation_kwargs", "operation_parms", "start_parms", "stop_parms"];
 
 /// A caller with proven credentials and an existing tenant, who holds what the route asks for.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Caller {
     pub(crate) principal: Principal,
     tenant: Option<String>,
     all_tenants: bool,
     /// The route's.
     permission: Option<&'static str>,
+    /// The record's, when he was let in.
+    revision: i64,
 }
 
 /// Where the handler is the one that asks, it gets whoever has logged in.
@@ -97,6 +100,7 @@ impl Caller {
             tenant,
             all_tenants,
             permission,
+            revision: door.revision,
         };
         permission.map_or(Ok(()), |permission| caller.may(permission))?;
         Ok(caller)
@@ -141,6 +145,14 @@ impl Caller {
     /// The caller at work in the request's tenant.
     pub(crate) fn reader(&self) -> Result<Reader, ApiError> {
         Ok(self.principal.reader(self.tenant()?))
+    }
+
+    /// The caller as who hands something in.
+    pub(crate) fn creator(&self) -> Result<Creator, ApiError> {
+        Ok(Creator {
+            reader: self.reader()?,
+            id: self.principal.user.id,
+        })
     }
 
     /// The caller at work in the tenant of something that it sees, if it may do the same there; else in the request's.

@@ -1,6 +1,6 @@
 //! The REST API, v3.1, as Cloudify's clients know it (docs/reference/rest-api.md).
 //!
-//! Thin: it reads requests, asks who they come from, and calls the record, the executor and the files. Who may use a route stands beside it,
+//! Thin: it reads requests, asks who they come from, and calls the intake, the record, the executor and the files. Who may use a route stands beside it,
 //! in the table of routes.
 
 mod admission;
@@ -10,19 +10,16 @@ mod body;
 mod error;
 mod exact;
 mod expiry;
-mod faults;
 mod fetch;
 mod for_agents;
 mod guard;
-mod labels;
 mod list;
 mod maintenance;
 mod narrow;
 mod older;
 mod openapi;
-mod resolver;
+mod pages;
 mod routes;
-mod rules;
 mod shape;
 mod state;
 mod table;
@@ -32,8 +29,11 @@ mod zipped;
 
 pub use admission::Admission;
 pub use for_agents::for_agents;
+pub use pages::RecentPages;
 pub use routes::metrics::as_influxdb;
-pub use state::{BrokerView, ClusterError, ClusterView, Invitation, LogLine, NodeChecks, NodeView, RestState};
+pub use state::{
+    BrokerView, ClusterError, ClusterView, Invitation, LogLine, NodeChecks, NodeView, RestParts, RestState,
+};
 pub use table::{Access, Route};
 
 use axum::Router;

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use conclave_store::{JsonText, ListQuery, Operator, Part, Resource, Store, TenantScope};
+use conclave_intake::rules;
+use conclave_store::{JsonText, ListQuery, Operator, Page, Part, Resource, Store, TenantScope};
 use percent_encoding::percent_decode_str;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
@@ -14,7 +15,6 @@ use unicode_normalization::UnicodeNormalization;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::narrow::Narrowing;
-use crate::rules;
 use crate::state::RestState;
 
 const DEFAULT_SIZE: i64 = 1000;
@@ -185,7 +185,11 @@ impl Asked {
 
     /// The same for who adds nothing to it: objects go out as the record has written them.
     pub(crate) async fn respond(&self, store: &Store, resource: Resource) -> Result<Response, ApiError> {
-        let page = store.list_texts(resource, &self.narrowed(store).await?).await?;
+        self.written(store.list_texts(resource, &self.narrowed(store).await?).await?)
+    }
+
+    /// A page in its envelope.
+    pub(crate) fn written(&self, page: Page<JsonText>) -> Result<Response, ApiError> {
         let Json(empty) = self.enveloped(Vec::new(), page.total, page.filtered);
         let shape = |JsonText(text)| match &self.include {
             Some(fields) => included_text(fields, &text),
@@ -275,9 +279,9 @@ pub(crate) async fn listed(
     caller: &Caller,
     resource: Resource,
     query: Option<&str>,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Response, ApiError> {
     let asked = Asked::read(resource, caller.scope(), query)?;
-    asked.answer(&state.store, resource).await
+    asked.respond(&state.store, resource).await
 }
 
 /// One object that the caller sees, with the fields that the query asks for. Other parameters of it are the caller's.

@@ -1,11 +1,11 @@
 //! Lists that are narrowed by what is stored: filters, groups and dependencies.
 
+use conclave_intake::rules::{self, Subject};
 use conclave_store::{ListQuery, Resource, Store};
 use serde_json::Value;
 
 use crate::error::ApiError;
 use crate::list::Asked;
-use crate::rules::{self, Subject};
 
 /// Something stored that says what is listed.
 pub(crate) enum Narrowing {
@@ -33,10 +33,7 @@ impl Narrowing {
     pub(crate) async fn apply(&self, store: &Store, query: &mut ListQuery) -> Result<(), ApiError> {
         let mut among = |field: &str, values: Vec<String>| query.equal.push((field.to_owned(), values));
         match self {
-            Self::Filter(subject, id) => {
-                let filter = store.one(subject.filters()?, &query.scope, id).await?;
-                query.rules.extend(subject.rules(&filter["value"])?);
-            }
+            Self::Filter(subject, id) => subject.filter(store, id, query).await?,
             Self::Group(id) => {
                 let group = store.one(Resource::DEPLOYMENT_GROUPS, &query.scope, id).await?;
                 let members = group["deployment_ids"].as_array().into_iter().flatten();

@@ -23,17 +23,37 @@ const OF_LISTS: [(&str, &str, &str); 6] = [
     ),
 ];
 
+/// What handlers add to the record's objects, or give in another form.
+const ADDED: [(Resource, &str, Kind); 7] = [
+    (Resource::AGENTS, "rabbitmq_username", Kind::Text),
+    (Resource::AGENTS, "rabbitmq_password", Kind::Text),
+    (Resource::BLUEPRINTS, "plan", Kind::Mapping),
+    (Resource::DEPLOYMENTS, "workflows", Kind::List),
+    (Resource::EXECUTIONS, "waits_for", Kind::Any),
+    (Resource::SCHEDULES, "all_next_occurrences", Kind::List),
+    (Resource::SECRETS, "value", Kind::Any),
+];
+
 pub(crate) async fn show() -> Json<Value> {
     Json(document())
 }
 
 fn document() -> Value {
-    let mut paths = Map::new();
-    for route in routes::api().into_table() {
-        let path = paths.entry(path(&route)).or_insert_with(|| json!({}));
-        path[route.method.as_str().to_lowercase()] = operation(&route);
-    }
+    let table = routes::api().into_table();
     let count = schema(Kind::Number);
+    let mut schemas = json!({
+        "Error": record(json!({"message": {"type": "string"}, "error_code": {"type": "string"}})),
+        "Metadata": record(json!({"pagination": record(json!({"total": count, "size": count, "offset": count}))})),
+    });
+    let mut paths = Map::new();
+    for route in &table {
+        let object = answered(route, &table);
+        if let Some(resource) = object {
+            schemas[title(resource)] = self::object(resource);
+        }
+        let path = paths.entry(path(route)).or_insert_with(|| json!({}));
+        path[route.method.as_str().to_lowercase()] = operation(route, object);
+    }
     json!({
         "openapi": "3.1.0",
         "info": {"title": "Conclave", "version": env!("CARGO_PKG_VERSION"), "description": "As Cloudify's clients know it."},
@@ -48,19 +68,50 @@ fn document() -> Value {
             "parameters": {
                 "Tenant": {"name": "Tenant", "in": "header", "schema": {"type": "string"}},
             },
-            "schemas": {
-                "Error": record(json!({"message": {"type": "string"}, "error_code": {"type": "string"}})),
-                "Page": record(json!({
-                    "items": {"type": "array", "items": {"type": "object"}},
-                    "metadata": record(json!({"pagination": record(json!({"total": count, "size": count, "offset": count}))})),
-                })),
-            },
+            "schemas": schemas,
             "responses": {"Error": {
                 "description": "What is wrong, in words and as a code.",
                 "content": {"application/json": {"schema": {"$ref": "#/components/schemas/Error"}}},
             }},
         },
     })
+}
+
+/// The resource whose objects a route answers with: a list's, or those of the list that its path lies in.
+fn answered(route: &Route, table: &[Route]) -> Option<Resource> {
+    if route.shape.list.is_some() {
+        return route
+            .shape
+            .list
+            .filter(|_| route.method != Method::DELETE && !route.shape.of_parts);
+    }
+    let (above, last) = route.path.trim_end_matches("/set-visibility").rsplit_once('/')?;
+    let is_one = last.starts_with('{') && [Method::GET, Method::PUT, Method::PATCH].contains(&route.method);
+    let list = table
+        .iter()
+        .find(|list| list.path == above && list.method == Method::GET)?;
+    list.shape.list.filter(|_| is_one)
+}
+
+fn title(resource: Resource) -> String {
+    resource.name().replace(' ', "_")
+}
+
+fn reference(title: &str) -> Value {
+    json!({"$ref": format!("#/components/schemas/{title}")})
+}
+
+/// No field is required, for `_include` leaves any out.
+fn object(resource: Resource) -> Value {
+    let added = ADDED.iter().filter(|(to, ..)| *to == resource);
+    let fields = resource.object().chain(added.map(|(_, name, kind)| (*name, *kind)));
+    let nullable = |kind| match (kind, schema(kind)) {
+        (Kind::Any, any) => any,
+        (Kind::Number, _) => json!({"type": ["number", "null"]}),
+        (_, schema) => json!({"type": [schema["type"], "null"]}),
+    };
+    let fields: Map<String, Value> = fields.map(|(name, kind)| (name.to_owned(), nullable(kind))).collect();
+    json!({"type": "object", "properties": fields})
 }
 
 /// The schema of an object that has all of these properties.
@@ -109,7 +160,7 @@ fn names(route: &Route) -> impl Iterator<Item = &str> {
         .map(|name| name.trim_start_matches('*'))
 }
 
-fn operation(route: &Route) -> Value {
+fn operation(route: &Route, object: Option<Resource>) -> Value {
     let (asks, summary) = match route.access {
         Access::Open => ("nothing", String::new()),
         Access::Login => ("a login", String::new()),
@@ -150,9 +201,13 @@ fn operation(route: &Route) -> Value {
     if route.access == Access::Open {
         operation["security"] = json!([]);
     }
+    let mut answer = object.map(|resource| reference(&title(resource)));
     if is_list && route.shape.list.is_some() {
-        operation["responses"]["2XX"]["content"] =
-            json!({"application/json": {"schema": {"$ref": "#/components/schemas/Page"}}});
+        let items = json!({"type": "array", "items": answer.unwrap_or_else(|| schema(Kind::Mapping))});
+        answer = Some(record(json!({"items": items, "metadata": reference("Metadata")})));
+    }
+    if let Some(answer) = answer {
+        operation["responses"]["2XX"]["content"] = json!({"application/json": {"schema": answer}});
     }
     if let Some(body) = body(&route.shape) {
         operation["requestBody"] = body;
@@ -172,6 +227,25 @@ mod tests {
         assert_eq!(body["additionalProperties"], false);
         let filters = executions["get"]["parameters"].as_array().unwrap();
         assert!(filters.iter().any(|filter| filter["name"] == "workflow_id"));
+    }
+
+    #[test]
+    fn objects_are_described() {
+        let document = document();
+        let answer =
+            |path: &str| &document["paths"][path]["get"]["responses"]["2XX"]["content"]["application/json"]["schema"];
+        assert_eq!(*answer("/deployments/{id}"), reference("Deployment"));
+        assert_eq!(
+            answer("/deployments")["properties"]["items"]["items"],
+            reference("Deployment")
+        );
+        assert!(answer("/deployments/{id}/outputs").is_null());
+        let schemas = document["components"]["schemas"].as_object().unwrap();
+        assert_eq!(schemas["Deployment"]["properties"]["workflows"]["type"][0], "array");
+        for (title, schema) in schemas {
+            assert!(!title.contains(' '), "{title}");
+            assert!(!schema["properties"].as_object().unwrap().is_empty(), "{title}");
+        }
     }
 
     #[test]

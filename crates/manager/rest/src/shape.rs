@@ -7,23 +7,13 @@ use std::collections::BTreeMap;
 use axum::body::Bytes;
 use axum::extract::{FromRequest, Request};
 use axum::http::Method;
+use conclave_intake::refuse_unknown;
+pub(crate) use conclave_store::Kind;
 use conclave_store::Resource;
 use serde::de::IgnoredAny;
 
-use crate::body::refuse_unknown;
 use crate::error::ApiError;
 use crate::list::pairs;
-
-/// What a field holds, for the description. Handlers check it, and take numbers and flags as texts too.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
-    Text,
-    Flag,
-    Number,
-    List,
-    Mapping,
-    Any,
-}
 
 /// What a body is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -45,6 +35,8 @@ pub(crate) struct Shape {
     pub(crate) fields: Vec<(&'static str, Kind)>,
     pub(crate) query: &'static [&'static str],
     pub(crate) list: Option<Resource>,
+    /// Whether the items are not the objects of the list, but what these hold.
+    pub(crate) of_parts: bool,
 }
 
 impl Shape {

@@ -113,9 +113,11 @@ pub trait ClusterView: Send + Sync {
     async fn invite(&self) -> Result<Invitation, ClusterError>;
 }
 
-/// The state of the API on this node. Cheap to clone.
-#[derive(Clone)]
-pub struct RestState {
+/// The state of the API on this node. Every layer of every request clones it.
+pub type RestState = Arc<RestParts>;
+
+/// What the API works with.
+pub struct RestParts {
     /// The record.
     pub store: Store,
     /// Who is who.
@@ -124,8 +126,12 @@ pub struct RestState {
     pub ldap: Ldap,
     /// Whose turn it is.
     pub admission: crate::Admission,
+    /// Pages of lists that were asked for lately.
+    pub pages: crate::RecentPages,
     /// Seals and opens secrets.
     pub secrets: Secrets,
+    /// Takes in blueprints, plugins and deployments.
+    pub intake: conclave_intake::Intake,
     /// Runs executions.
     pub executor: Executor,
     /// The agents.

@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 use crate::audit::Pending;
 use crate::error::ApiError;
 use crate::guard::Caller;
+use crate::list::flag;
 use crate::shape::{Content, Kind, Shape};
 use crate::state::RestState;
 
@@ -128,6 +129,11 @@ impl Routes {
         self.shaped(|shape| shape.list = Some(resource))
     }
 
+    /// The same, and it answers with what they hold.
+    pub(crate) fn lists_parts_of(self, resource: Resource) -> Self {
+        self.lists(resource).shaped(|shape| shape.of_parts = true)
+    }
+
     /// Lets the bodies of all routes so far have so many bytes.
     pub(crate) fn bodies_up_to(mut self, bytes: usize) -> Self {
         self.0.iter_mut().for_each(|served| served.bytes_max = Some(bytes));
@@ -167,6 +173,13 @@ async fn serve(served: Arc<Served>, state: RestState, request: Request) -> Resul
     let (mut parts, body) = request.into_parts();
     let caller = Caller::admit(&parts, &state, access).await?;
     route.shape.check_query(&parts.method, parts.uri.query())?;
+    // Functions read more than the record, and secrets are not kept.
+    if route.shape.list.is_some() && parts.method == Method::GET && !flag(parts.uri.query(), "_evaluate_functions") {
+        let uri = parts.uri.clone();
+        parts.extensions.insert(caller.clone());
+        let read = handle(Request::from_parts(parts, body), Arc::clone(&state));
+        return Ok(state.pages.get(uri, caller, read).await);
+    }
     let turn = state
         .admission
         .enter(caller.principal.user.id, &parts.method, path)

@@ -1,6 +1,7 @@
 //! Lists of objects as the REST API gives them (docs/reference/rest-api.md#lists): one implementation for all resources.
 
 mod changes;
+mod object;
 mod parts;
 mod removal;
 mod resource;
@@ -17,6 +18,7 @@ use crate::access::Guard;
 use crate::{JsonText, Store, StoreError, TenantScope};
 
 pub use changes::Changing;
+pub use object::Kind;
 pub use parts::Part;
 pub use resource::Resource;
 pub use rules::{LabelOperator, Operator, Rule};
@@ -83,7 +85,7 @@ impl ListQuery {
 pub struct Page<T = serde_json::Value> {
     /// The objects, whole.
     pub items: Vec<T>,
-    /// How many there are without paging. Of thousands, far from their end, it may be a second old.
+    /// How many there are without paging. Of thousands, far from their end, it may be some seconds old.
     pub total: i64,
     /// How many more there would be without rules, if there are rules.
     pub filtered: Option<i64>,

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use crate::pool::REVISION;
 use crate::{Store, StoreError};
 
 /// What a request meets first.
@@ -13,6 +14,8 @@ pub struct Door {
     pub maintenance: Option<bool>,
     /// Whether a snapshot is being restored.
     pub is_restoring: bool,
+    /// The record's [revision](Store::revision), at a moment after the request came.
+    pub revision: i64,
 }
 
 impl Store {
@@ -21,15 +24,25 @@ impl Store {
     /// # Errors
     /// When the database cannot be read.
     pub async fn door(&self, tenant: Option<&str>) -> Result<Door, StoreError> {
+        let (store, tenant) = (self.clone(), tenant.map(str::to_owned));
+        let key = format!("{tenant:?}");
+        let look = async move || store.door_read(tenant.as_deref()).await;
+        self.doors.ask(&key, look).await
+    }
+
+    async fn door_read(&self, tenant: Option<&str>) -> Result<Door, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT $1::text IS NULL OR EXISTS (SELECT FROM tenants WHERE name = $1),
-            (SELECT activated_at IS NOT NULL FROM maintenance), EXISTS (SELECT FROM restoration)";
-        let row = client.query_one(sql, &[&tenant]).await;
+        let sql = format!(
+            "SELECT $1::text IS NULL OR EXISTS (SELECT FROM tenants WHERE name = $1),
+            (SELECT activated_at IS NOT NULL FROM maintenance), EXISTS (SELECT FROM restoration), {REVISION}"
+        );
+        let row = client.query_one(&sql, &[&tenant]).await;
         let row = row.map_err(StoreError::reading)?;
         Ok(Door {
             knows_tenant: row.get(0),
             maintenance: row.get(1),
             is_restoring: row.get(2),
+            revision: row.get(3),
         })
     }
 

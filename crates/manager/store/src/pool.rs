@@ -10,9 +10,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_postgres::{Config, NoTls};
 
-use crate::StoreError;
 use crate::connection::{self, Connection};
 use crate::list::Totals;
+use crate::{Door, StoreError, Together};
 
 mod embedded {
     refinery::embed_migrations!("migrations");
@@ -20,6 +20,8 @@ mod embedded {
 
 /// Serialises migrations of managers that start together. Any number that nobody else uses.
 const MIGRATION_LOCK: i64 = 0x434f_4e43_4c41_5645;
+/// See [`Store::revision`].
+pub(crate) const REVISION: &str = "hashtextextended(pg_current_snapshot()::text, 0)";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Where the database is.
@@ -48,10 +50,11 @@ pub struct StoreOptions {
 #[derive(Clone)]
 pub struct Store {
     pool: Pool,
-    config: Config,
+    config: Arc<Config>,
     patience: Duration,
     hold: watch::Receiver<bool>,
     pub(crate) totals: Arc<Totals>,
+    pub(crate) doors: Arc<Together<Door>>,
 }
 
 impl Store {
@@ -83,10 +86,11 @@ impl Store {
             .map_err(|error| StoreError::Internal(error.to_string()))?;
         Ok(Self {
             pool,
-            config,
+            config: config.into(),
             patience: options.patience,
             hold: options.hold.clone(),
             totals: Arc::default(),
+            doors: Arc::new(Together::new(options.patience)),
         })
     }
 
@@ -141,8 +145,10 @@ impl Store {
     /// When the database cannot be read.
     pub async fn revision(&self) -> Result<i64, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT hashtextextended(pg_current_snapshot()::text, 0)";
-        let row = client.query_one(sql, &[]).await.map_err(StoreError::reading)?;
+        let row = client
+            .query_one(&format!("SELECT {REVISION}"), &[])
+            .await
+            .map_err(StoreError::reading)?;
         Ok(row.get(0))
     }
 

@@ -41,7 +41,7 @@ use conclave_gossip::{Gossip, GossipOptions};
 use conclave_messaging::{Access, Broker};
 use conclave_metrics::{Metrics, MetricsOptions};
 use conclave_net::{NodeIdentity, ServerTls, serve};
-use conclave_rest::RestState;
+use conclave_rest::RestParts;
 use conclave_runtime::{Lane, Shutdown, StopReport, Tasks};
 use conclave_secrets::Secrets;
 use conclave_snapshots::{SnapshotOptions, Snapshots};
@@ -400,12 +400,14 @@ async fn start_node(
         authenticator: authenticator.clone(),
         work_dir: work_dir.clone(),
     });
-    let state = RestState {
+    let state = Arc::new(RestParts {
+        intake: conclave_intake::Intake::new(store.clone(), files.clone(), secrets.clone(), work_dir.clone()),
         metrics,
         fleet,
         authenticator,
         ldap,
         admission: conclave_rest::Admission::default(),
+        pages: conclave_rest::RecentPages::default(),
         store: store.clone(),
         secrets,
         executor,
@@ -429,7 +431,7 @@ async fn start_node(
         allowed_addresses: config.uploads.allowed_addresses.as_slice().into(),
         active_only: config.status_contract == StatusContract::ActiveOnly,
         shutdown: services.shutdown(),
-    };
+    });
     let rest = conclave_rest::router(state.clone()).merge(file_server);
     let local = |port| std::net::SocketAddr::new(config.loopback(), port);
     let influxdb = conclave_rest::as_influxdb(state.clone());

@@ -39,7 +39,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
     let main = html! {
         div.head { div { h1 { "REST API " span.dim { (chosen) } } } a.button href=(DOCUMENT) download { "OpenAPI 3.1" } }
         div.split {
-            ul.todo { @for operation in groups.get(chosen).into_iter().flatten() { li { (route(&visitor, operation)) } } }
+            ul.todo { @for operation in groups.get(chosen).into_iter().flatten() { li { (route(&visitor, &document, operation)) } } }
             aside.area aria-label="Resources" { ul.many { @for name in groups.keys() { li { a href=(visitor.with("search", name)) { (name) } } } } }
         }
     };
@@ -51,7 +51,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
     })
 }
 
-fn route(visitor: &Visitor, operation: &Value) -> Markup {
+fn route(visitor: &Visitor, document: &Value, operation: &Value) -> Markup {
     let (method, path) = text(operation, "operationId").split_once(' ').unwrap_or_default();
     let parameters: Vec<_> = operation["parameters"]
         .as_array()
@@ -60,6 +60,10 @@ fn route(visitor: &Visitor, operation: &Value) -> Markup {
         .filter(|parameter| parameter["in"] == "query")
         .collect();
     let fields = operation["requestBody"]["content"]["application/json"]["schema"]["properties"].as_object();
+    let answer = &operation["responses"]["2XX"]["content"]["application/json"]["schema"];
+    let item = answer.pointer("/properties/items/items");
+    let object = text(item.unwrap_or(answer), "$ref").strip_prefix('#');
+    let object = object.and_then(|place| document.pointer(place)?["properties"].as_object());
     html! {
         div.title { h2 { code { (method) " " (path) } } span.dim { (text(operation, "description")) } }
         details.fold {
@@ -70,6 +74,10 @@ fn route(visitor: &Visitor, operation: &Value) -> Markup {
                 dl.pairs { @for (name, schema) in fields { dt { code { (name) } } dd { (text(schema, "type")) } } }
             }
             @if !parameters.is_empty() { h3 { "Query" } dl.pairs { @for parameter in parameters { dt { code { (text(parameter, "name")) } } dd { (text(parameter, "description")) } } } }
+            @if let Some(object) = object {
+                h3 { @if item.is_some() { "Each item of the answer" } @else { "Answer" } }
+                dl.pairs { @for (name, schema) in object { dt { code { (name) } } dd { (schema["type"][0].as_str().unwrap_or("any")) } } }
+            }
         }
     }
 }

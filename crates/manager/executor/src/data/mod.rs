@@ -336,7 +336,10 @@ impl DeploymentData {
             }
             let facts = match self.store.deployment_facts_read(&self.reader, deployment).await {
                 Ok(facts) => facts,
-                Err(StoreError::NotFound(_)) => return Ok(all(not_found("deployment", deployment))),
+                Err(StoreError::NotFound(_)) => {
+                    let missing = StoreError::unknown("Deployment", deployment).to_string();
+                    return Ok(all(Fault::new(Class::NotFound, missing, "")));
+                }
                 Err(error) => return Err(error),
             };
             let other = Self::new(

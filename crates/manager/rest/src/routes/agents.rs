@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
+use axum::response::Response;
 use conclave_fleet::FleetError;
+use conclave_intake::check_id;
 use conclave_secrets::SecretError;
 use conclave_store::{AgentChange, AgentRow, Resource};
 use futures::StreamExt;
 use serde_json::json;
 
-use super::identity::check_id;
 use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
@@ -59,18 +60,14 @@ pub(super) fn routes() -> Routes {
         .takes(Mapping, &["agent_config"])
 }
 
-async fn list(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     let mut asked = Asked::read(Resource::AGENTS, caller.scope(), query.as_deref())?;
     for (name, _) in &mut asked.query.equal {
         if ["node_ids", "node_instance_ids", "install_methods"].contains(&name.as_str()) {
             name.pop();
         }
     }
-    asked.answer(&state.store, Resource::AGENTS).await
+    asked.respond(&state.store, Resource::AGENTS).await
 }
 
 /// With its credentials, for who may set it up.

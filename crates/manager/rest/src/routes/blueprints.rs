@@ -8,6 +8,7 @@ use axum::response::{IntoResponse, Response};
 use conclave_archive::ArchiveKind;
 use conclave_blueprint::Plan;
 use conclave_filesync::Expected;
+use conclave_intake::labels::Labels;
 use conclave_runtime::{clock, compute};
 use conclave_store::{BlueprintChange, Resource, StoreError};
 use serde::Serialize;
@@ -16,7 +17,6 @@ use serde_json::Value;
 use super::secrets::owner;
 use crate::error::ApiError;
 use crate::guard::Caller;
-use crate::labels::Labels;
 use crate::list::{Asked, flag, listed, pairs, shown};
 use crate::shape::Content;
 use crate::shape::Kind::{List, Text};
@@ -53,11 +53,7 @@ const KINDS: [ArchiveKind; 4] = [
     ArchiveKind::TarBz2,
 ];
 
-async fn list(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     let query = query.as_deref();
     // Plans are large: a list has them when it names them.
     if !pairs(query)
@@ -78,11 +74,14 @@ async fn list(
     }
     let mut items = Vec::new();
     for mut object in page.items {
-        let plan = plan_of(&state, tenant_of(&object), object["id"].as_str().unwrap_or_default()).await?;
+        let plan = state
+            .intake
+            .plan(tenant_of(&object), object["id"].as_str().unwrap_or_default())
+            .await?;
         object["plan"] = compute(move || plan.to_json()).await?;
         items.push(asked.shape(object)?);
     }
-    Ok(asked.enveloped(items, page.total, page.filtered))
+    Ok(asked.enveloped(items, page.total, page.filtered).into_response())
 }
 
 async fn get(
@@ -103,7 +102,7 @@ async fn get(
     if !asked.includes("plan") {
         return Ok(Json(asked.shape(object)?).into_response());
     }
-    let plan = plan_of(&state, tenant_of(&object), &id).await?;
+    let plan = state.intake.plan(tenant_of(&object), &id).await?;
     // It is a field that may be asked for, and is written without becoming a tree of JSON.
     object["plan"] = Value::Null;
     let mut object = asked.shape(object)?;
@@ -111,13 +110,6 @@ async fn get(
         fields.shift_remove("plan");
     }
     Ok(compute(move || Json(WithPlan { object, plan }).into_response()).await?)
-}
-
-/// The plan of a blueprint that the caller has seen.
-pub(super) async fn plan_of(state: &RestState, tenant: &str, id: &str) -> Result<Plan, ApiError> {
-    let text = state.store.blueprint_plan_text(tenant, id).await?;
-    let plan = compute(move || Plan::from_text(&text)).await?;
-    plan.map_err(|error| ApiError::internal(format!("the plan of blueprint {id} cannot be read: {error}")))
 }
 
 /// The tenant of something that is shown: a global one may be another's than the caller's.

@@ -136,7 +136,7 @@ async fn switches(
     State(state): State<RestState>,
     caller: Caller,
     RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+) -> Result<Response, ApiError> {
     listed(&state, &caller, Resource::SWITCHES, query.as_deref()).await
 }
 

@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
+use axum::response::Response;
 use conclave_store::{NewDependency, Resource};
 use serde_json::{Value, json};
 
@@ -45,11 +46,7 @@ pub(super) fn routes() -> Routes {
         .takes(List, &["inter_deployment_dependencies"])
 }
 
-async fn list(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     listed(&state, &caller, Resource::DEPENDENCIES, query.as_deref()).await
 }
 

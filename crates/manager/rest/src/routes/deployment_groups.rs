@@ -3,21 +3,21 @@
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
+use axum::response::Response;
+use conclave_intake::Mould;
+use conclave_intake::check_id;
+use conclave_intake::labels::Labels;
+use conclave_intake::rules::DEPLOYMENTS;
 use conclave_runtime::{aside, clock};
 use conclave_store::{GroupChange, GroupMembers, ListQuery, Reader, Resource};
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
-use super::creation::{Mould, check_parents};
-use super::deployments::remove;
-use super::identity::check_id;
+use super::deployments::{order, remove};
 use crate::body::{Body, only};
 use crate::error::ApiError;
 use crate::guard::Caller;
-use crate::labels::Labels;
 use crate::list::{flag, listed, shown};
-use crate::narrow::Narrowing;
-use crate::rules::DEPLOYMENTS;
 use crate::shape::Kind::{Any, List, Mapping, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
@@ -58,11 +58,7 @@ pub(super) fn routes() -> Routes {
         .query(&["force", "recursive", "delete_logs", "delete_deployments"])
 }
 
-async fn list(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     listed(&state, &caller, Resource::DEPLOYMENT_GROUPS, query.as_deref()).await
 }
 
@@ -87,7 +83,7 @@ async fn change(
     let new = specifications(&body)?;
     let labels = body.get("labels").map(Labels::of_request).transpose()?;
     if let Some(labels) = &labels {
-        check_parents(&state, &reader, labels).await?;
+        state.intake.check_parents(&reader, labels).await?;
     }
     let text = |key: &str| Ok::<_, ApiError>(body.text(key)?.map(str::to_owned));
     let change = GroupChange {
@@ -152,8 +148,7 @@ async fn members(state: &RestState, reader: &Reader, body: &Body) -> Result<Opti
     }
     if let Some(id) = body.text("filter_id")? {
         let mut found = all;
-        let filter = Narrowing::Filter(&DEPLOYMENTS, id.to_owned());
-        filter.apply(&state.store, &mut found).await?;
+        DEPLOYMENTS.filter(&state.store, id, &mut found).await?;
         wanted.push(found);
     }
     for query in wanted.iter().filter(|query| !query.rules.is_empty()) {
@@ -198,7 +193,7 @@ async fn extend(state: &RestState, caller: &Caller, id: &str, new: Vec<Value>) -
             "group {id} has no blueprint that deployments could be made of: set one first"
         ))
     })?;
-    let mould = Mould::find(state, &reader, blueprint).await?;
+    let mould = state.intake.mould(caller.creator()?, blueprint).await?;
     let (state, caller, id) = (state.clone(), caller.clone(), id.to_owned());
     // The more there are, the longer it takes: not on a thread that others wait for.
     let making = aside(async move {
@@ -207,7 +202,7 @@ async fn extend(state: &RestState, caller: &Caller, id: &str, new: Vec<Value>) -
             let mut deployments = Vec::with_capacity(specifications.len());
             for specification in specifications {
                 let (name, body) = specified(&group, &mould, specification, number)?;
-                let new = mould.deployment(&state, &caller, &name, &body, &group["labels"]);
+                let new = mould.deployment(order(&caller, &name, &body)?, &group["labels"]);
                 deployments.push(new.await?);
                 number += 1;
             }

@@ -1,27 +1,30 @@
 //! Deployments: creation, lists, outputs.
 
 use axum::Json;
-use axum::extract::{Path, RawQuery, State};
+use axum::extract::{OriginalUri, Path, RawQuery, State};
 use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use conclave_blueprint::functions::EvaluationContext;
 use conclave_executor::{DeploymentData, Section};
+use conclave_intake::check_id;
+use conclave_intake::labels::Labels;
+use conclave_intake::{DeploymentOrder, display_name};
 use conclave_runtime::{aside, clock};
 use conclave_store::{DeploymentChange, Resource};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::blueprints::tenant_of;
-use super::creation::{Mould, check_parents, display_name};
-use super::identity::check_id;
 use super::secrets::owner;
-use crate::body::Body;
+use crate::body::{Body, truth};
 use crate::error::ApiError;
 use crate::guard::Caller;
-use crate::labels::Labels;
 use crate::list::{Asked, flag, pairs, shape, shown};
 use crate::shape::Kind::{Any, Flag, List, Mapping, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
 use crate::visibility;
+
+const SKIP_PLUGINS: &str = "skip_plugins_validation";
 
 pub(super) fn routes() -> Routes {
     Routes::default()
@@ -35,7 +38,7 @@ pub(super) fn routes() -> Routes {
             Flag,
             &[
                 "private_resource",
-                "skip_plugins_validation",
+                SKIP_PLUGINS,
                 "runtime_only_evaluation",
                 "auto_correct_types",
             ],
@@ -74,14 +77,13 @@ pub(super) fn routes() -> Routes {
         .takes(Any, &["payload"])
 }
 
-async fn list(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
-    Asked::read(Resource::DEPLOYMENTS, caller.scope(), query.as_deref())?
-        .answer_as(&state.store, Resource::DEPLOYMENTS, with_workflow_list)
-        .await
+async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
+    let asked = Asked::read(Resource::DEPLOYMENTS, caller.scope(), query.as_deref())?;
+    if !asked.includes("workflows") {
+        return asked.respond(&state.store, Resource::DEPLOYMENTS).await;
+    }
+    let answer = asked.answer_as(&state.store, Resource::DEPLOYMENTS, with_workflow_list);
+    Ok(answer.await?.into_response())
 }
 
 async fn get(
@@ -156,23 +158,53 @@ async fn create(
     State(state): State<RestState>,
     caller: Caller,
     Path(id): Path<String>,
-    RawQuery(query): RawQuery,
+    OriginalUri(uri): OriginalUri,
     Json(mut body): Json<Value>,
 ) -> Result<(StatusCode, Json<Object>), ApiError> {
     check_id("deployment_id", &id)?;
-    if flag(query.as_deref(), "private_resource") {
+    if flag(uri.query(), "private_resource") {
         body["private_resource"] = true.into();
+    }
+    // Clients of older versions have no way to ask for it.
+    if body.is_object() && body[SKIP_PLUGINS].is_null() && !uri.path().starts_with("/api/v3.1/") {
+        body[SKIP_PLUGINS] = true.into();
     }
     let blueprint = body["blueprint_id"].as_str().filter(|id| !id.is_empty());
     let blueprint = blueprint.ok_or_else(|| ApiError::bad("blueprint_id is missing from json request body"))?;
-    let mould = Mould::find(&state, &caller.reader()?, blueprint).await?;
+    let mould = state.intake.mould(caller.creator()?, blueprint).await?;
     // The larger the plan, the longer it takes: not on a thread that others wait for.
     let making = aside(async move {
-        let new = mould.deployment(&state, &caller, &id, &body, &Value::Null).await?;
+        let new = mould.deployment(order(&caller, &id, &body)?, &Value::Null).await?;
         state.store.deployment_create(&new).await?;
         Ok((StatusCode::CREATED, Json(whole(&state, &caller, &id).await?)))
     });
     making.await?
+}
+
+/// What a body says of a new deployment.
+pub(super) fn order(caller: &Caller, id: &str, body: &Value) -> Result<DeploymentOrder, ApiError> {
+    let text = |key: &str| match &body[key] {
+        Value::Null => Ok(None),
+        Value::String(text) => Ok(Some(text.clone()).filter(|text| !text.is_empty())),
+        other => Err(ApiError::bad(format!("{key}: a text is expected, not {other}"))),
+    };
+    let is_private = truth(body, "private_resource")?;
+    let asked = body["visibility"].as_str().filter(|_| !is_private);
+    Ok(DeploymentOrder {
+        id: id.to_owned(),
+        display_name: text("display_name")?,
+        visibility: visibility::read(caller, asked, is_private.then_some(true))?.unwrap_or_default(),
+        site: text("site_name")?,
+        inputs: match &body["inputs"] {
+            Value::Null => Map::new(),
+            Value::Object(inputs) => inputs.clone(),
+            _ => return Err(ApiError::bad("inputs parameter is expected to be of type dict")),
+        },
+        labels: Labels::of_request(&body["labels"])?,
+        skip_plugins_validation: truth(body, SKIP_PLUGINS)?,
+        runtime_only_evaluation: truth(body, "runtime_only_evaluation")?,
+        auto_correct_types: truth(body, "auto_correct_types")?,
+    })
 }
 
 /// Changes what people may of a deployment that is there: its labels, all at once, its name and its owner. An update changes the rest.
@@ -197,7 +229,10 @@ async fn change(
     if let Some(given) = body.get("labels") {
         let given = Labels::of_request(given)?;
         let Json(now) = shown(&state, &caller, Resource::DEPLOYMENTS, &id, None).await?;
-        check_parents(&state, &caller.reader()?, &given.clone().without(&now["labels"])).await?;
+        state
+            .intake
+            .check_parents(&caller.reader()?, &given.clone().without(&now["labels"]))
+            .await?;
         change.labels = Some(given.in_place_of(&now["labels"], &caller.principal.user.username, clock::now()));
     }
     state.store.deployment_change(&own, &change).await?;

@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
+use axum::response::Response;
 use conclave_executor::GroupOrder;
 use conclave_store::{ExecutionGroupChange, Resource, StoreError};
 use serde_json::Value;
@@ -37,11 +38,7 @@ pub(super) fn routes() -> Routes {
         .takes(Number, &["concurrency"])
 }
 
-async fn list(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     listed(&state, &caller, Resource::EXECUTION_GROUPS, query.as_deref()).await
 }
 

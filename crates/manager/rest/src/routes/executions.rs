@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
+use axum::response::Response;
 use conclave_executor::{NewRequest, StartError};
 use conclave_runtime::clock;
 use conclave_store::{ListQuery, NewExecution, Resource, StoreError};
@@ -37,11 +38,7 @@ pub(super) fn routes() -> Routes {
         .get("/executions/{id}/should-start", "execution_should_start", should_start)
 }
 
-async fn list(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     let mut asked = Asked::read(Resource::EXECUTIONS, caller.scope(), query.as_deref())?;
     if !flag(query.as_deref(), "_include_system_workflows") {
         asked
@@ -50,15 +47,15 @@ async fn list(
             .push(("is_system_workflow".into(), vec!["false".into()]));
     }
     of_group(&mut asked.query, query.as_deref());
-    let answer = asked.answer(&state.store, Resource::EXECUTIONS).await?;
+    let page = state.store.list_texts(Resource::EXECUTIONS, &asked.query).await?;
     // Who has deleted a deployment follows that by an execution, until there is neither.
     let named = asked.query.equal.iter().find(|(name, _)| name == "deployment_id");
-    if let (Some((_, ids)), Some([])) = (named, answer["items"].as_array().map(Vec::as_slice)) {
+    if let Some((_, ids)) = named.filter(|_| page.items.is_empty()) {
         for id in ids {
             state.store.one(Resource::DEPLOYMENTS, &asked.query.scope, id).await?;
         }
     }
-    Ok(answer)
+    asked.written(page)
 }
 
 /// Clients name the group of executions in a way of its own.

@@ -3,14 +3,15 @@
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
-use conclave_store::NewFilter;
+use axum::response::Response;
+use conclave_intake::check_id;
+use conclave_intake::rules::{self, BLUEPRINTS, DEPLOYMENTS, Subject};
+use conclave_store::{NewFilter, Resource};
 
-use super::identity::check_id;
 use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{listed, shown};
-use crate::rules::{self, BLUEPRINTS, DEPLOYMENTS, Subject};
 use crate::shape::Kind::{List, Text};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
@@ -20,16 +21,27 @@ use crate::visibility;
 const RESERVED: &str = "csys-";
 
 pub(super) fn routes() -> Routes {
-    let blueprints = of(&BLUEPRINTS, "/filters/blueprints", "/filters/blueprints/{id}");
-    blueprints.merge(of(&DEPLOYMENTS, "/filters/deployments", "/filters/deployments/{id}"))
+    let blueprints = of(
+        &BLUEPRINTS,
+        Resource::BLUEPRINTS_FILTERS,
+        "/filters/blueprints",
+        "/filters/blueprints/{id}",
+    );
+    blueprints.merge(of(
+        &DEPLOYMENTS,
+        Resource::DEPLOYMENTS_FILTERS,
+        "/filters/deployments",
+        "/filters/deployments/{id}",
+    ))
 }
 
 /// The routes of one kind of filters.
-fn of(subject: &'static Subject, all: &'static str, one: &'static str) -> Routes {
+fn of(subject: &'static Subject, filters: Resource, all: &'static str, one: &'static str) -> Routes {
     Routes::default()
         .get(all, "filter_list", |state, caller, query| {
             list(subject, state, caller, query)
         })
+        .lists(filters)
         .get(one, "filter_get", |state, caller, id, query| {
             get(subject, state, caller, id, query)
         })
@@ -61,7 +73,7 @@ async fn list(
     State(state): State<RestState>,
     caller: Caller,
     RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+) -> Result<Response, ApiError> {
     listed(&state, &caller, subject.filters()?, query.as_deref()).await
 }
 

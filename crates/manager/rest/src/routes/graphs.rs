@@ -4,6 +4,7 @@
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
 use conclave_executor::{OperationUpdate, WorkflowRecord};
 use conclave_store::{AgentChange, Resource, StoredOperation};
 use conclave_types::{ExecutionStatus, GraphId, OperationId, OperationState};
@@ -56,7 +57,7 @@ async fn graphs(
     State(state): State<RestState>,
     caller: Caller,
     RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+) -> Result<Response, ApiError> {
     listed(&state, &caller, Resource::TASKS_GRAPHS, query.as_deref()).await
 }
 
@@ -64,7 +65,7 @@ async fn operations(
     State(state): State<RestState>,
     caller: Caller,
     RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+) -> Result<Response, ApiError> {
     let mut asked = Asked::read(Resource::OPERATIONS, caller.scope(), query.as_deref())?;
     let is_internal = |(name, _): &(String, Vec<String>)| name == "skip_internal";
     if let Some(at) = asked.query.equal.iter().position(is_internal) {
@@ -76,7 +77,7 @@ async fn operations(
             asked.query.equal.remove(at);
         }
     }
-    asked.answer(&state.store, Resource::OPERATIONS).await
+    asked.respond(&state.store, Resource::OPERATIONS).await
 }
 
 async fn operation(

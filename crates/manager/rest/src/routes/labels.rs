@@ -2,12 +2,12 @@
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
+use conclave_intake::labels::ALLOWED;
 use conclave_store::{Part, Resource};
 use serde_json::Value;
 
 use crate::error::ApiError;
 use crate::guard::Caller;
-use crate::labels::ALLOWED;
 use crate::list::{Asked, flag, whole};
 use crate::state::{Object, RestState};
 use crate::table::Routes;

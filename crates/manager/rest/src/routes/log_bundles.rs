@@ -6,12 +6,12 @@ use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::Response;
+use conclave_intake::check_id;
 use conclave_store::{Resource, TenantScope};
 use conclave_types::ExecutionId;
 use uuid::Uuid;
 use zip::ZipArchive;
 
-use super::identity::check_id;
 use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
@@ -32,11 +32,7 @@ pub(super) fn routes() -> Routes {
         .get("/log-bundles/{id}/archive", "log_bundle_download", download)
 }
 
-async fn list(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     listed(&state, &caller, Resource::LOG_BUNDLES, query.as_deref()).await
 }
 

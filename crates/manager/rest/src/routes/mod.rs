@@ -7,8 +7,6 @@ mod blueprints;
 mod changes;
 mod cluster;
 mod config;
-mod creation;
-mod default_schedules;
 mod dependencies;
 mod deployment_groups;
 mod deployments;
@@ -26,7 +24,6 @@ mod log_bundles;
 mod maintenance;
 pub(crate) mod metrics;
 mod modifications;
-mod named;
 mod permissions;
 mod plugin_hosts;
 mod plugins;
@@ -45,9 +42,13 @@ mod updates;
 
 use std::time::Duration;
 
+use axum::http::{HeaderMap, header};
 use conclave_filesync::Budget;
+use conclave_intake::IntakeError;
 
+use crate::error::ApiError;
 use crate::openapi;
+use crate::state::RestState;
 use crate::table::{Access, Routes};
 
 /// Uploads may be large; everything else is small JSON.
@@ -57,6 +58,14 @@ pub(crate) const UPLOAD: Budget = Budget {
     bytes: UPLOAD_BYTES_MAX as u64,
     time: Duration::from_secs(3600),
 };
+
+/// A folder for an upload, which goes with its handle. What an archive holds takes as much again, at least: an upload that has no room is not begun.
+fn room_for(state: &RestState, headers: &HeaderMap) -> Result<tempfile::TempDir, ApiError> {
+    let length = headers.get(header::CONTENT_LENGTH);
+    let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
+    state.files.check_upload(length.unwrap_or_default())?;
+    Ok(tempfile::tempdir_in(&state.work_dir).map_err(IntakeError::from)?)
+}
 
 /// The versioned routes.
 pub(crate) fn api() -> Routes {

@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
+use axum::response::Response;
 use conclave_store::{Resource, StoreError};
 use serde_json::{Map, Value};
 use uuid::Uuid;
@@ -35,11 +36,7 @@ pub(super) fn routes() -> Routes {
         )
 }
 
-async fn list(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     listed(&state, &caller, Resource::MODIFICATIONS, query.as_deref()).await
 }
 

@@ -5,13 +5,12 @@ use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use conclave_filesync::Expected;
-use conclave_plugins::{UploadError, UploadedPlugin, read_upload};
-use conclave_store::{NewPlugin, PluginPatch, PluginRow, Resource, StoreError, Visibility};
+use conclave_intake::PluginUpload;
+use conclave_store::{PluginPatch, PluginRow, Resource, StoreError, Visibility};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{UPLOAD, UPLOAD_BYTES_MAX};
+use super::{UPLOAD, UPLOAD_BYTES_MAX, room_for};
 use crate::body::{Body, truth};
 use crate::error::ApiError;
 use crate::guard::Caller;
@@ -45,11 +44,7 @@ pub(super) fn routes() -> Routes {
         .takes(Text, &["visibility"])
 }
 
-async fn list(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     listed(&state, &caller, Resource::PLUGINS, query.as_deref()).await
 }
 
@@ -110,13 +105,9 @@ async fn upload(
     RawQuery(query): RawQuery,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let tenant = caller.tenant()?.to_owned();
-    let wishes = Wishes::read(&caller, query.as_deref())?;
-    let length = request.headers().get(header::CONTENT_LENGTH);
-    let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
-    state.files.check_upload(length.unwrap_or_default())?;
-    let work = tempfile::tempdir_in(&state.work_dir).map_err(|error| ApiError::internal(error.to_string()))?;
-    let (archive, folder) = (work.path().join("received"), work.path().to_owned());
+    let (by, wishes) = (caller.creator()?, Wishes::read(&caller, query.as_deref())?);
+    let room = room_for(&state, request.headers())?;
+    let archive = room.path().join("received");
     let body = request.into_body().into_data_stream();
     match &wishes.url {
         Some(url) => crate::fetch::fetch(&state, url, &archive, UPLOAD.bytes).await?,
@@ -124,60 +115,26 @@ async fn upload(
             state.files.receive(body, &archive, UPLOAD).await?;
         }
     }
-    let read = tokio::task::spawn_blocking(move || read_upload(&archive, &folder)).await;
-    let uploaded = read.map_err(|error| ApiError::internal(error.to_string()))??;
-    let is_one = matches!(uploaded.as_slice(), [one] if !one.is_bundled);
-    let mut trees = Vec::new();
-    let mut new = Vec::new();
-    for plugin in uploaded {
-        let id = wishes.id.filter(|_| is_one).unwrap_or_else(Uuid::new_v4);
-        let tree = format!("plugins/{id}").into_bytes();
-        trees.push((tree, plugin.folder.clone(), Expected::Nothing));
-        new.push(NewPlugin {
-            plugin: row(plugin, id, &tenant, &wishes),
-            creator: caller.principal.user.id,
-            uploaded_at: None,
-        });
-    }
-    state.files.put_trees(trees).await?;
-    let stored = state.store.plugins_create(&new).await;
-    if let Err(error) = stored {
-        // An unknown outcome may have stored them: their files must stay then.
-        for plugin in new.iter().filter(|_| !matches!(error, StoreError::UnknownOutcome)) {
-            remove_files(&state, plugin.plugin.id).await;
-        }
-        return Err(error.into());
-    }
+    let upload = PluginUpload {
+        archive,
+        visibility: wishes.visibility,
+        title: wishes.title,
+        id: wishes.id,
+    };
+    let stored = state.intake.upload_plugins(&by, upload).await?;
     let mut objects = Vec::new();
-    for plugin in &new {
-        let id = plugin.plugin.id.to_string();
-        objects.push(shown(&state, &caller, Resource::PLUGINS, &id, None).await?.0);
+    for id in &stored.ids {
+        objects.push(
+            shown(&state, &caller, Resource::PLUGINS, &id.to_string(), None)
+                .await?
+                .0,
+        );
     }
-    if is_one {
+    if !stored.is_bundle {
         return Ok((StatusCode::CREATED, Json(objects.remove(0))).into_response());
     }
     let total = i64::try_from(objects.len()).unwrap_or(i64::MAX);
     Ok((StatusCode::CREATED, envelope(objects, total, total, 0)).into_response())
-}
-
-fn row(uploaded: UploadedPlugin, id: Uuid, tenant: &str, wishes: &Wishes) -> PluginRow {
-    PluginRow {
-        id,
-        tenant: tenant.to_owned(),
-        visibility: wishes.visibility,
-        title: wishes.title.clone().unwrap_or_else(|| uploaded.package.name.clone()),
-        package: uploaded.package,
-        yaml_files: uploaded.yaml_files,
-        labels: uploaded.labels,
-        blueprint_labels: uploaded.blueprint_labels,
-        resource_tags: uploaded.resource_tags,
-    }
-}
-
-async fn remove_files(state: &RestState, id: Uuid) {
-    if let Err(error) = state.files.remove(format!("plugins/{id}")).await {
-        tracing::warn!(plugin = %id, %error, "files of a plugin are left");
-    }
 }
 
 /// Refused while blueprints use it, unless it is forced: their deployments could not be installed on a manager that has no environment yet.
@@ -207,7 +164,7 @@ async fn delete(
     let object = shown(&state, &caller, Resource::PLUGINS, &id, None).await?;
     super::plugin_hosts::uninstall(&state, &plugin, &object).await?;
     state.store.plugin_delete(&own).await?;
-    remove_files(&state, plugin.id).await;
+    state.intake.remove_plugin_files(plugin.id).await;
     Ok(object)
 }
 
@@ -304,18 +261,4 @@ async fn set_visibility(
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
     visibility::set(&state, &caller, Resource::PLUGINS, &id, &body).await
-}
-
-impl From<UploadError> for ApiError {
-    fn from(error: UploadError) -> Self {
-        let source = match &error {
-            UploadError::System { source, .. }
-            | UploadError::Archive(conclave_archive::ArchiveError::System { source, .. }) => Some(source),
-            _ => None,
-        };
-        match source {
-            Some(_) => Self::unavailable(error.to_string()),
-            None => Self::new(StatusCode::BAD_REQUEST, "invalid_plugin_error", error.to_string()),
-        }
-    }
 }

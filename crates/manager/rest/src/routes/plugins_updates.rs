@@ -4,8 +4,8 @@ use std::collections::HashMap;
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
-use conclave_blueprint::parse;
-use conclave_store::{NewPluginsUpdate, Reader, Resource};
+use axum::response::Response;
+use conclave_store::{NewPluginsUpdate, Resource};
 use conclave_types::ExecutionId;
 use serde_json::Value;
 use uuid::Uuid;
@@ -14,7 +14,6 @@ use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{listed, shown};
-use crate::resolver::{ManagerResolver, ReplicatedTree};
 use crate::shape::Kind::{Flag, List};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
@@ -140,7 +139,10 @@ async fn initiate(
         let constraint = wish.constraint(package, version)?;
         Some((package.clone(), constraint))
     });
-    let plan = read_again(&state, &reader, &blueprint, constraints.collect()).await?;
+    let plan = state
+        .intake
+        .plan_with_versions(&reader, &blueprint, constraints.collect())
+        .await?;
     let new = NewPluginsUpdate {
         id: Uuid::new_v4(),
         execution: ExecutionId(Uuid::new_v4()),
@@ -163,37 +165,6 @@ async fn initiate(
     shown(&state, &caller, Resource::PLUGINS_UPDATES, &new.id.to_string(), None).await
 }
 
-/// Reads a stored blueprint once more, with these constraints on the versions of its plugins.
-async fn read_again(
-    state: &RestState,
-    reader: &Reader,
-    blueprint: &str,
-    constraints: HashMap<String, String>,
-) -> Result<Value, ApiError> {
-    let held = state.store.blueprints_importable(reader).await?;
-    let plugins = state.store.plugins_importable(reader).await?;
-    let tree = ReplicatedTree {
-        files: state.files.clone(),
-        runtime: tokio::runtime::Handle::current(),
-    };
-    let system = |error: &dyn std::fmt::Display| ApiError::internal(error.to_string());
-    // Nothing is beside it: all of its files are in the tree.
-    let nowhere = tempfile::tempdir_in(&state.work_dir).map_err(|error| system(&error))?;
-    let (id, of) = (blueprint.to_owned(), reader.tenant.clone());
-    let reading = conclave_runtime::compute(move || {
-        let resolver = ManagerResolver::new(nowhere.path(), tree, held, &of).with_plugins(plugins);
-        let resolver = resolver.with_constraints(constraints);
-        let main = conclave_blueprint::Resolver::blueprint(&resolver, &id);
-        let main = main.ok_or_else(|| ApiError::not_found(format!("the files of blueprint {id} are not there")))?;
-        let plan = parse(&main, &resolver).map_err(|faults| {
-            let message = format!("blueprint {id} cannot be read with other versions of its plugins: {faults}");
-            ApiError::bad_as("plugins_update_failed", message)
-        })?;
-        Ok(plan.to_json())
-    });
-    reading.await.map_err(|error| system(&error))?
-}
-
 /// The managers end it. This is for clients that do so too.
 async fn finalize(
     State(state): State<RestState>,
@@ -203,11 +174,7 @@ async fn finalize(
     shown(&state, &caller, Resource::PLUGINS_UPDATES, &id, None).await
 }
 
-async fn list(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     listed(&state, &caller, Resource::PLUGINS_UPDATES, query.as_deref()).await
 }
 

@@ -2,6 +2,9 @@
 
 use axum::Json;
 use axum::extract::{RawQuery, State};
+use conclave_intake::rules::{
+    BLUEPRINTS, CAPABILITIES, DEPLOYMENTS, NODE_INSTANCES, NODE_TYPES, NODES, SCALING_GROUPS, SECRETS, Subject, Wanted,
+};
 use conclave_store::{Part, Resource};
 
 use super::deployments::{with_workflow_list, workflow_object};
@@ -11,9 +14,6 @@ use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::Asked;
 use crate::narrow::Narrowing;
-use crate::rules::{
-    BLUEPRINTS, CAPABILITIES, DEPLOYMENTS, NODE_INSTANCES, NODE_TYPES, NODES, SCALING_GROUPS, SECRETS, Subject, Wanted,
-};
 use crate::shape::Kind::{List, Mapping};
 use crate::state::{Object, RestState};
 use crate::table::Routes;
@@ -61,7 +61,7 @@ pub(super) fn routes() -> Routes {
         })
         .takes(List, &["filter_rules"])
         .takes(Mapping, &["constraints"])
-        .lists(Resource::NODES)
+        .lists_parts_of(Resource::NODES)
         .post(
             "/searches/scaling-groups",
             "deployment_get",
@@ -71,7 +71,7 @@ pub(super) fn routes() -> Routes {
         )
         .takes(List, &["filter_rules"])
         .takes(Mapping, &["constraints"])
-        .lists(Resource::DEPLOYMENTS)
+        .lists_parts_of(Resource::DEPLOYMENTS)
         .post(
             "/searches/capabilities",
             "deployment_capabilities",
@@ -81,7 +81,7 @@ pub(super) fn routes() -> Routes {
         )
         .takes(List, &["filter_rules"])
         .takes(Mapping, &["constraints"])
-        .lists(Resource::DEPLOYMENTS)
+        .lists_parts_of(Resource::DEPLOYMENTS)
         .post(
             "/searches/workflows",
             "deployment_list",
@@ -89,7 +89,7 @@ pub(super) fn routes() -> Routes {
         )
         .takes(List, &["filter_rules"])
         .takes(Mapping, &["constraints"])
-        .lists(Resource::DEPLOYMENTS)
+        .lists_parts_of(Resource::DEPLOYMENTS)
         .get("/workflows", "deployment_list", |state, caller, query| {
             search_parts(&DEPLOYMENTS, Part::Workflows, state, caller, query, None)
         })

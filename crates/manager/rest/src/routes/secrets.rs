@@ -2,12 +2,13 @@
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
+use axum::response::Response;
+use conclave_intake::check_id;
 use conclave_store::{
     NewSecret, Own, Resource, SealedKind, SealedPlace, SecretChange, SecretRow, StoreError, Visibility,
 };
 use serde_json::Value;
 
-use super::identity::check_id;
 use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
@@ -36,11 +37,7 @@ pub(super) fn routes() -> Routes {
         .takes(Text, &["visibility"])
 }
 
-async fn list(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     listed(&state, &caller, Resource::SECRETS, query.as_deref()).await
 }
 

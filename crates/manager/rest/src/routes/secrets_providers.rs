@@ -4,11 +4,11 @@ use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use conclave_intake::check_id;
 use conclave_secrets::{Provider, SecretError};
 use conclave_store::{NewProvider, ProviderRow, Resource, SealedKind, SealedPlace, Visibility};
 use serde_json::{Map, Value};
 
-use super::identity::check_id;
 use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
@@ -33,11 +33,7 @@ pub(super) fn routes() -> Routes {
         .delete("/secrets-providers/{name}", "secrets_provider_delete", delete)
 }
 
-async fn list(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     listed(&state, &caller, Resource::SECRETS_PROVIDERS, query.as_deref()).await
 }
 

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::extract::{RawQuery, State};
+use conclave_intake::{boolean, check_id};
 use conclave_secrets::Passphrase;
 use conclave_store::{NewSecret, Resource, SecretChange, SecretRow, StoreError};
 use serde_json::{Map, Value, json};
 
-use super::identity::check_id;
 use super::secrets::{is_trusted, options_place, owner, stored_text, value_place};
-use crate::body::{Body, boolean};
+use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
 use crate::list::{Asked, flag, pairs};
@@ -294,7 +294,7 @@ impl Import<'_> {
         };
         let (tenant, key) = (text("tenant_name").unwrap_or_default(), text("key").unwrap_or_default());
         if has("key") {
-            note("key", check_id("key", key));
+            note("key", check_id("key", key).map_err(ApiError::from));
         }
         if has("tenant_name") {
             note("tenant_name", self.may_create_in(tenant).await?);

@@ -2,9 +2,10 @@
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
+use axum::response::Response;
+use conclave_intake::check_id;
 use conclave_store::{Location, NewSite, Resource, SiteChange};
 
-use super::identity::check_id;
 use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
@@ -28,11 +29,7 @@ pub(super) fn routes() -> Routes {
         .delete("/sites/{name}", "site_delete", delete)
 }
 
-async fn list(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     listed(&state, &caller, Resource::SITES, query.as_deref()).await
 }
 

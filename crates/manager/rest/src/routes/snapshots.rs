@@ -8,10 +8,10 @@ use axum::extract::{Path, RawQuery, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use conclave_filesync::Budget;
+use conclave_intake::check_lettered_id;
 use conclave_snapshots::Wishes;
 use conclave_store::{NewSnapshot, Resource, TenantScope};
 
-use super::identity::check_lettered_id;
 use crate::body::Body;
 use crate::error::ApiError;
 use crate::fetch::fetch;
@@ -72,11 +72,7 @@ fn refused(message: impl Into<String>) -> ApiError {
     ApiError::bad_as("snapshot_action_error", message)
 }
 
-async fn list(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     listed(&state, &caller, Resource::SNAPSHOTS, query.as_deref()).await
 }
 

@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
+use axum::response::Response;
 use conclave_auth::ApiToken;
 use conclave_runtime::clock;
 use conclave_store::{NewToken, Resource, StoreError, TenantScope};
@@ -31,16 +32,12 @@ fn own_alone(caller: &Caller) -> bool {
     caller.may("manage_others_tokens").is_err()
 }
 
-async fn list(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     let mut asked = Asked::read(Resource::TOKENS, TenantScope::All, query.as_deref())?;
     if own_alone(&caller) {
         asked.query = asked.query.with("username", &caller.principal.user.username);
     }
-    asked.answer(&state.store, Resource::TOKENS).await
+    asked.respond(&state.store, Resource::TOKENS).await
 }
 
 async fn get(

@@ -2,17 +2,15 @@
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
+use axum::response::Response;
 use conclave_executor::{GroupOrder, Outlook, UpdateOrder};
-use conclave_runtime::clock;
 use conclave_store::{Resource, SideEffects, TenantScope};
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
-use super::creation::check_parents;
 use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
-use crate::labels::Labels;
 use crate::list::{Asked, listed};
 use crate::shape::Kind::{Any, Flag};
 use crate::state::{Object, RestState};
@@ -154,18 +152,7 @@ async fn foresee(
         group,
     };
     let outlook = state.executor.update_foresee(&order).await?;
-    super::named::check(state, &order.reader, &outlook.named).await?;
-    let labels = Labels::default()
-        .with_declared(&outlook.plan()["labels"])?
-        .without(&now["labels"]);
-    check_parents(state, &order.reader, &labels).await?;
-    let labels = labels.shown(&caller.principal.user.username, clock::now()).collect();
-    let (schedules, former_schedules) = super::default_schedules::changes(state, &order, &now, &outlook).await?;
-    let side_effects = SideEffects {
-        labels,
-        schedules,
-        former_schedules,
-    };
+    let side_effects = state.intake.side_effects(&order, &now, &outlook).await?;
     Ok((order, outlook, side_effects))
 }
 
@@ -198,11 +185,7 @@ async fn finalize(
     shown(&state, &caller, &id, None).await
 }
 
-async fn list(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     listed(&state, &caller, Resource::UPDATES, query.as_deref()).await
 }
 

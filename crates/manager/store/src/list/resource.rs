@@ -239,7 +239,7 @@ impl Resource {
     );
 
     /// As the API names it.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         self.name
     }
 

@@ -1,5 +1,6 @@
 //! No list reads all there is: with 100,000 of everything, as PostgreSQL counts what it reads.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use conclave_testkit::TestPostgres;
@@ -181,6 +182,7 @@ async fn no_list_reads_all_there_is() {
     ];
     let mut dear = Vec::new();
     for (resource, asked) in lists {
+        objects_are_as_described(&store, resource).await;
         for scope in &scopes {
             let all = ListQuery {
                 size: Some(10),
@@ -208,6 +210,32 @@ fn ten_from(offset: i64) -> ListQuery {
         offset,
         ..ListQuery::all(TenantScope::All)
     }
+}
+
+async fn objects_are_as_described(store: &Store, resource: Resource) {
+    let mut query = ten_from(0);
+    query.is_counted = false;
+    let object = store.list(resource, &query).await.unwrap().items.remove(0);
+    let described: HashMap<&str, Kind> = resource.object().collect();
+    for (name, value) in object.as_object().unwrap() {
+        let kind = match value {
+            Value::Null => None,
+            Value::Bool(_) => Some(Kind::Flag),
+            Value::Number(_) => Some(Kind::Number),
+            Value::String(_) => Some(Kind::Text),
+            Value::Array(_) => Some(Kind::List),
+            Value::Object(_) => Some(Kind::Mapping),
+        };
+        let fits = |said: &Kind| *said == Kind::Any || kind.is_none_or(|kind| kind == *said);
+        let said = described.get(name.as_str());
+        assert!(
+            said.is_some_and(fits),
+            "{}.{name} is {value}, not {said:?}",
+            resource.name()
+        );
+    }
+    let missing: Vec<_> = described.keys().filter(|name| object.get(name).is_none()).collect();
+    assert!(missing.is_empty(), "{} has no {missing:?}", resource.name());
 }
 
 async fn deployments_are_sorted_by_a_label(store: &Store) {

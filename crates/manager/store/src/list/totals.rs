@@ -1,4 +1,4 @@
-//! How long lists are. Events count themselves as they come and go; other lists are counted, long ones once a second.
+//! How long lists are. Events count themselves as they come and go; other lists are counted, long ones now and then.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,7 +12,10 @@ use crate::connection::Connection;
 
 /// A total is exact unless so many objects come after the page: who goes through a list page by page finds its true end.
 const MANY: i64 = 2000;
-const FRESH_FOR: Duration = Duration::from_secs(1);
+/// A total is kept so many times as long as its counting took, within these bounds.
+const KEPT_TIMES: u32 = 50;
+const KEPT_MIN: Duration = Duration::from_secs(1);
+const KEPT_MAX: Duration = Duration::from_secs(10);
 /// Requests can make any number of lists.
 const LISTS_MAX: usize = 256;
 /// What `api_event_counts` tells events apart by.
@@ -32,6 +35,7 @@ pub(crate) struct Totals(Mutex<HashMap<String, Counted>>);
 struct Counted {
     total: i64,
     at: Instant,
+    kept_for: Duration,
     /// Whether somebody is counting anew.
     is_renewed: bool,
 }
@@ -79,13 +83,14 @@ impl Totals {
         let row = client.query_one(&sql, &conditions.parameters()).await;
         let total = row.map_err(bad_value)?.get(0);
         let mut known = self.lock();
-        known.retain(|other, counted| *other != key && counted.at.elapsed() < FRESH_FOR);
+        known.retain(|other, counted| *other != key && counted.at.elapsed() < counted.kept_for);
         if total >= MANY && known.len() < LISTS_MAX {
             known.insert(
                 key,
                 Counted {
                     total,
                     at,
+                    kept_for: (at.elapsed() * KEPT_TIMES).clamp(KEPT_MIN, KEPT_MAX),
                     is_renewed: false,
                 },
             );
@@ -96,8 +101,10 @@ impl Totals {
     /// Towards the end of its time one caller is told nothing, and counts for all.
     fn recall(&self, key: &str) -> Option<i64> {
         let mut known = self.lock();
-        let counted = known.get_mut(key).filter(|counted| counted.at.elapsed() < FRESH_FOR)?;
-        let renews = counted.at.elapsed() > FRESH_FOR * 2 / 3 && !counted.is_renewed;
+        let counted = known
+            .get_mut(key)
+            .filter(|counted| counted.at.elapsed() < counted.kept_for)?;
+        let renews = counted.at.elapsed() > counted.kept_for * 2 / 3 && !counted.is_renewed;
         counted.is_renewed |= renews;
         (!renews).then_some(counted.total)
     }

@@ -3,9 +3,11 @@
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
+use axum::response::Response;
+use conclave_intake::check_id;
 use conclave_store::{Resource, TenantScope};
 
-use super::{check_id, check_role, named};
+use super::{check_role, named};
 use crate::body::Body;
 use crate::error::ApiError;
 use crate::list::{Asked, whole_if_asked};
@@ -19,10 +21,10 @@ async fn shown(state: &RestState, name: &str, query: Option<&str>) -> Result<Jso
     Ok(Json(named(state, resource(query), name, query).await?))
 }
 
-pub(super) async fn list(State(state): State<RestState>, RawQuery(query): RawQuery) -> Result<Json<Object>, ApiError> {
+pub(super) async fn list(State(state): State<RestState>, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     let resource = resource(query.as_deref());
     let asked = Asked::read(resource, TenantScope::All, query.as_deref())?;
-    asked.answer(&state.store, resource).await
+    asked.respond(&state.store, resource).await
 }
 
 pub(super) async fn get(

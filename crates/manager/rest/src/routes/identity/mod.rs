@@ -102,29 +102,6 @@ pub(super) fn routes() -> Routes {
         .delete("/tenants/{name}", "tenant_delete", tenants::delete)
 }
 
-/// 1 to 256 letters, digits, `-`, `.`, `_`; a letter or digit first (docs/reference/rest-api.md#names-and-times).
-pub(super) fn check_id(what: &str, id: &str) -> Result<(), ApiError> {
-    let fits = |c: char| c.is_ascii_alphanumeric() || "-._~".contains(c);
-    let valid =
-        (1..=256).contains(&id.len()) && id.chars().all(fits) && id.starts_with(|c: char| c.is_ascii_alphanumeric());
-    if valid {
-        Ok(())
-    } else {
-        Err(ApiError::bad(format!(
-            "The `{what}` argument contains illegal characters: {id:?}"
-        )))
-    }
-}
-
-/// The same for ids that begin with a letter.
-pub(super) fn check_lettered_id(what: &str, id: &str) -> Result<(), ApiError> {
-    check_id(what, id)?;
-    if id.starts_with(|c: char| c.is_ascii_alphabetic()) {
-        return Ok(());
-    }
-    Err(ApiError::bad(format!("{what} {id}: it must begin with a letter")))
-}
-
 /// An object that is known by a name in place of an id, with the fields that the request asks for.
 async fn named(state: &RestState, resource: Resource, name: &str, query: Option<&str>) -> Result<Value, ApiError> {
     let asked = Asked::read(resource, TenantScope::All, query)?;

@@ -4,9 +4,11 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
+use axum::response::Response;
+use conclave_intake::check_id;
 use conclave_store::{Member, Resource, TenantScope};
 
-use super::{check_id, check_role, named};
+use super::{check_role, named};
 use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
@@ -28,7 +30,7 @@ pub(super) async fn list(
     State(state): State<RestState>,
     caller: Caller,
     RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
+) -> Result<Response, ApiError> {
     if flag(query.as_deref(), "_get_data") {
         caller.may("tenant_list_get_data")?;
     }
@@ -37,7 +39,7 @@ pub(super) async fn list(
     if !caller.principal.is_sys_admin() {
         asked.query.equal.push(("name".into(), caller.principal.tenants()));
     }
-    asked.answer(&state.store, resource).await
+    asked.respond(&state.store, resource).await
 }
 
 pub(super) async fn get(

@@ -3,10 +3,12 @@
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
+use axum::response::Response;
 use conclave_auth::{Ldap, hash_password};
+use conclave_intake::check_lettered_id;
 use conclave_store::{Resource, StoreError, TenantScope, UserChange, UserRow};
 
-use super::{check_lettered_id, check_role, named};
+use super::{check_role, named};
 use crate::body::Body;
 use crate::error::ApiError;
 use crate::guard::Caller;
@@ -21,10 +23,10 @@ async fn shown(state: &RestState, username: &str, query: Option<&str>) -> Result
     Ok(Json(named(state, resource(query), username, query).await?))
 }
 
-pub(super) async fn list(State(state): State<RestState>, RawQuery(query): RawQuery) -> Result<Json<Object>, ApiError> {
+pub(super) async fn list(State(state): State<RestState>, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     let resource = resource(query.as_deref());
     let asked = Asked::read(resource, TenantScope::All, query.as_deref())?;
-    asked.answer(&state.store, resource).await
+    asked.respond(&state.store, resource).await
 }
 
 pub(super) async fn me(

@@ -4,9 +4,10 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use conclave_store::StoreError;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+
+use crate::StoreError;
 
 type Answer<T> = Result<T, StoreError>;
 type Round<T> = Shared<BoxFuture<'static, Answer<T>>>;
@@ -15,7 +16,7 @@ type Round<T> = Shared<BoxFuture<'static, Answer<T>>>;
 ///
 /// Invariant: nobody gets the answer to a question that was put before he came, so that what is changed or deleted counts for every
 /// request that comes later. Whoever comes while a question is under way waits for the next one, with all who come until it is put.
-pub(crate) struct Together<T: Clone> {
+pub struct Together<T: Clone> {
     patience: Duration,
     asked: Mutex<HashMap<String, Asked<T>>>,
 }
@@ -49,7 +50,7 @@ impl<T: Clone> Drop for Caller<'_, T> {
 
 impl<T: Clone + Send + Sync + 'static> Together<T> {
     /// Each caller waits for `patience` at most.
-    pub(crate) fn new(patience: Duration) -> Self {
+    pub fn new(patience: Duration) -> Self {
         Self {
             patience,
             asked: Mutex::default(),
@@ -60,7 +61,7 @@ impl<T: Clone + Send + Sync + 'static> Together<T> {
     ///
     /// # Errors
     /// What `question` says, and [`StoreError::Unavailable`] when the patience is over.
-    pub(crate) async fn ask<F>(&self, key: &str, question: impl FnOnce() -> F + Send + 'static) -> Answer<T>
+    pub async fn ask<F>(&self, key: &str, question: impl FnOnce() -> F + Send + 'static) -> Answer<T>
     where
         F: Future<Output = Answer<T>> + Send + 'static,
     {

@@ -5,15 +5,14 @@ use conclave_executor::{DeploymentData, Named, Section};
 use conclave_store::{ListQuery, Operator, Part, Reader, Resource, Rule};
 use serde_json::{Map, Value};
 
-use crate::error::ApiError;
-use crate::narrow::Narrowing;
+use crate::Intake;
+use crate::error::IntakeError;
 use crate::rules::{self, Wanted};
-use crate::state::RestState;
 
 /// Refuses a value that names nothing, or nothing that meets its constraints.
-pub(super) async fn check(state: &RestState, reader: &Reader, named: &[Named]) -> Result<(), ApiError> {
+pub(crate) async fn check(intake: &Intake, reader: &Reader, named: &[Named]) -> Result<(), IntakeError> {
     for named in named {
-        if !is_there(state, reader, named).await? {
+        if !is_there(intake, reader, named).await? {
             let mut message = format!(
                 "An input of type '{}' has the value {}, and there is none such",
                 named.kind, named.value
@@ -27,7 +26,7 @@ pub(super) async fn check(state: &RestState, reader: &Reader, named: &[Named]) -
     Ok(())
 }
 
-async fn is_there(state: &RestState, reader: &Reader, named: &Named) -> Result<bool, ApiError> {
+async fn is_there(intake: &Intake, reader: &Reader, named: &Named) -> Result<bool, IntakeError> {
     let (subject, field) = match named.kind.as_str() {
         "blueprint_id" => (&rules::BLUEPRINTS, "id"),
         "deployment_id" => (&rules::DEPLOYMENTS, "id"),
@@ -37,10 +36,10 @@ async fn is_there(state: &RestState, reader: &Reader, named: &Named) -> Result<b
         "node_instance" => (&rules::NODE_INSTANCES, "id"),
         "operation_name" => (&rules::OPERATION_NAMES, "operation_name"),
         "scaling_group" => {
-            let groups = parts(state, reader, &Part::ScalingGroups, &named.constraints).await?;
+            let groups = parts(intake, reader, &Part::ScalingGroups, &named.constraints).await?;
             return Ok(groups.iter().any(|group| group["name"] == named.value));
         }
-        _ => return is_capability(state, reader, named).await,
+        _ => return is_capability(intake, reader, named).await,
     };
     let Some(name) = named.value.as_str() else {
         return Ok(false);
@@ -62,18 +61,18 @@ async fn is_there(state: &RestState, reader: &Reader, named: &Named) -> Result<b
         ..ListQuery::all(reader.into())
     };
     if let Some(id) = filter {
-        Narrowing::Filter(subject, id).apply(&state.store, &mut query).await?;
+        subject.filter(&intake.store, &id, &mut query).await?;
     }
-    Ok(state.store.list_texts(subject.resource(), &query).await?.total > 0)
+    Ok(intake.store.list_texts(subject.resource(), &query).await?.total > 0)
 }
 
 /// What the deployment holds that the constraints name, by the names that they allow.
 async fn parts(
-    state: &RestState,
+    intake: &Intake,
     reader: &Reader,
     part: &Part,
     constraints: &Map<String, Value>,
-) -> Result<Vec<Value>, ApiError> {
+) -> Result<Vec<Value>, IntakeError> {
     let mut wanted = rules::CAPABILITIES.constraints(constraints)?;
     let names = wanted.take_names();
     let query = ListQuery {
@@ -85,7 +84,7 @@ async fn parts(
         rules: wanted.rules,
         ..ListQuery::all(reader.into())
     };
-    Ok(state
+    Ok(intake
         .store
         .parts(Resource::DEPLOYMENTS, part, &names, &query)
         .await?
@@ -93,18 +92,18 @@ async fn parts(
 }
 
 /// Here `name_pattern` is about the capability's name, and `valid_values` about its value.
-async fn is_capability(state: &RestState, reader: &Reader, named: &Named) -> Result<bool, ApiError> {
+async fn is_capability(intake: &Intake, reader: &Reader, named: &Named) -> Result<bool, IntakeError> {
     let mut constraints = named.constraints.clone();
     if let Some(Value::Array(valid)) = constraints.shift_remove("valid_values")
         && !valid.contains(&named.value)
     {
         return Ok(false);
     }
-    let Some(found) = parts(state, reader, &Part::Capabilities, &constraints).await?.pop() else {
+    let Some(found) = parts(intake, reader, &Part::Capabilities, &constraints).await?.pop() else {
         return Ok(false);
     };
     let deployment = found["deployment_id"].as_str().unwrap_or_default();
-    let data = DeploymentData::load(&state.store, &state.secrets, reader.clone(), deployment).await?;
+    let data = DeploymentData::load(&intake.store, &intake.secrets, reader.clone(), deployment).await?;
     let values = data.section(Section::Capabilities).await?;
     let allowed = found["capabilities"]
         .as_array()

@@ -1,10 +1,10 @@
 //! Filter rules and constraints of searches (docs/finding.md#filters).
 
-use conclave_store::{LabelOperator, Operator, Resource, Rule};
+use conclave_store::{LabelOperator, ListQuery, Operator, Resource, Rule, Store};
 use serde_json::{Map, Value, json};
 
-use crate::body::Body;
-use crate::error::ApiError;
+use crate::error::IntakeError;
+use crate::fields::Fields;
 use crate::labels::{Labels, read_key, read_value};
 
 /// Names of operators in rules, and which need values.
@@ -27,7 +27,7 @@ const LABEL_OPERATORS: [(&str, LabelOperator, bool); 5] = [
 ];
 
 /// What is searched, and by what.
-pub(crate) struct Subject {
+pub struct Subject {
     resource: Resource,
     /// The field that constraints are about.
     name: &'static str,
@@ -41,7 +41,8 @@ pub(crate) struct Subject {
     filters: Option<Resource>,
 }
 
-pub(crate) const BLUEPRINTS: Subject = Subject {
+/// Blueprints.
+pub const BLUEPRINTS: Subject = Subject {
     resource: Resource::BLUEPRINTS,
     name: "id",
     attributes: &["created_by", "state", "id", "tenant_name"],
@@ -49,7 +50,8 @@ pub(crate) const BLUEPRINTS: Subject = Subject {
     needs_place: false,
     filters: Some(Resource::BLUEPRINTS_FILTERS),
 };
-pub(crate) const DEPLOYMENTS: Subject = Subject {
+/// Deployments.
+pub const DEPLOYMENTS: Subject = Subject {
     resource: Resource::DEPLOYMENTS,
     name: "id",
     attributes: &[
@@ -66,7 +68,8 @@ pub(crate) const DEPLOYMENTS: Subject = Subject {
     needs_place: false,
     filters: Some(Resource::DEPLOYMENTS_FILTERS),
 };
-pub(crate) const NODES: Subject = Subject {
+/// Nodes of deployments.
+pub const NODES: Subject = Subject {
     resource: Resource::NODES,
     name: "id",
     attributes: &["id", "type", OPERATION_NAME],
@@ -74,13 +77,14 @@ pub(crate) const NODES: Subject = Subject {
     needs_place: true,
     filters: None,
 };
-pub(crate) const NODE_TYPES: Subject = Subject { name: "type", ..NODES };
+/// Their types.
+pub const NODE_TYPES: Subject = Subject { name: "type", ..NODES };
 pub(crate) const OPERATION_NAMES: Subject = Subject {
     name: OPERATION_NAME,
     ..NODES
 };
-/// They are found among deployments.
-pub(crate) const SCALING_GROUPS: Subject = Subject {
+/// Scaling groups. They are found among deployments.
+pub const SCALING_GROUPS: Subject = Subject {
     resource: Resource::DEPLOYMENTS,
     name: PART_NAME,
     attributes: &[],
@@ -88,14 +92,15 @@ pub(crate) const SCALING_GROUPS: Subject = Subject {
     needs_place: true,
     filters: None,
 };
-/// They are found among deployments.
-pub(crate) const CAPABILITIES: Subject = Subject {
+/// Capabilities. They are found among deployments.
+pub const CAPABILITIES: Subject = Subject {
     places: &["deployment_id"],
     ..SCALING_GROUPS
 };
 /// What constraints are about that choose among the parts of objects.
 const PART_NAME: &str = "name";
-pub(crate) const NODE_INSTANCES: Subject = Subject {
+/// Node instances.
+pub const NODE_INSTANCES: Subject = Subject {
     resource: Resource::NODE_INSTANCES,
     name: "id",
     attributes: &["id"],
@@ -103,7 +108,8 @@ pub(crate) const NODE_INSTANCES: Subject = Subject {
     needs_place: false,
     filters: None,
 };
-pub(crate) const SECRETS: Subject = Subject {
+/// Secrets.
+pub const SECRETS: Subject = Subject {
     resource: Resource::SECRETS,
     name: "key",
     attributes: &["key", "provider_name"],
@@ -118,17 +124,18 @@ const SCHEDULES: &str = "schedules";
 
 /// What a search's body asks for.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Wanted {
-    pub(crate) rules: Vec<Rule>,
+pub struct Wanted {
+    /// All of them must hold.
+    pub rules: Vec<Rule>,
     /// A stored filter.
-    pub(crate) filter: Option<String>,
+    pub filter: Option<String>,
     /// Fields and the value that they must have.
-    pub(crate) equal: Vec<(String, Vec<String>)>,
+    pub equal: Vec<(String, Vec<String>)>,
 }
 
 impl Wanted {
     /// Takes out what is about the names of parts.
-    pub(crate) fn take_names(&mut self) -> Vec<(Operator, Vec<String>)> {
+    pub fn take_names(&mut self) -> Vec<(Operator, Vec<String>)> {
         let is_about_parts = |rule: &mut Rule| matches!(rule, Rule::Field { field, .. } if field == PART_NAME);
         let names = self.rules.extract_if(.., is_about_parts);
         names
@@ -141,20 +148,39 @@ impl Wanted {
 }
 
 impl Subject {
-    pub(crate) fn resource(&self) -> Resource {
+    /// What is listed for it.
+    pub fn resource(&self) -> Resource {
         self.resource
     }
 
     /// Where its filters are stored.
-    pub(crate) fn filters(&self) -> Result<Resource, ApiError> {
+    ///
+    /// # Errors
+    /// [`IntakeError::Malformed`] when it has none.
+    pub fn filters(&self) -> Result<Resource, IntakeError> {
         self.filters
-            .ok_or_else(|| ApiError::bad("these objects have no filters"))
+            .ok_or_else(|| IntakeError::malformed("these objects have no filters"))
+    }
+
+    /// Narrows a list by a stored filter that its viewer sees.
+    ///
+    /// # Errors
+    /// [`IntakeError::Store`] when there is none.
+    pub async fn filter(&self, store: &Store, id: &str, query: &mut ListQuery) -> Result<(), IntakeError> {
+        let filter = store.one(self.filters()?, &query.scope, id).await?;
+        query.rules.extend(self.rules(&filter["value"])?);
+        Ok(())
     }
 
     /// Reads the body of a search.
-    pub(crate) fn read(&self, body: &Body) -> Result<Wanted, ApiError> {
+    ///
+    /// # Errors
+    /// [`IntakeError::Rule`]; [`IntakeError::Malformed`] for a constraint.
+    pub fn read(&self, body: &Fields) -> Result<Wanted, IntakeError> {
         match (body.get("filter_rules"), body.object("constraints")?) {
-            (Some(_), Some(_)) => Err(ApiError::bad("filter_rules and constraints exclude each other")),
+            (Some(_), Some(_)) => Err(IntakeError::malformed(
+                "filter_rules and constraints exclude each other",
+            )),
             (Some(rules), None) => Ok(Wanted {
                 rules: self.rules(rules)?,
                 ..Wanted::default()
@@ -165,22 +191,31 @@ impl Subject {
     }
 
     /// Refuses constraints on what is nowhere, or in two places, where that takes too long to look for.
-    pub(crate) fn check_place(&self, body: &Body, equal: &[(String, Vec<String>)]) -> Result<(), ApiError> {
+    ///
+    /// # Errors
+    /// [`IntakeError::Malformed`].
+    pub fn check_place(&self, body: &Fields, equal: &[(String, Vec<String>)]) -> Result<(), IntakeError> {
         let places = equal.iter().filter(|(field, _)| self.places.contains(&field.as_str()));
         if self.needs_place && body.get("constraints").is_some() && places.count() != 1 {
-            return Err(ApiError::bad(format!("one of {} is needed", self.places.join(" and "))));
+            return Err(IntakeError::malformed(format!(
+                "one of {} is needed",
+                self.places.join(" and ")
+            )));
         }
         Ok(())
     }
 
     /// Reads a list of rules.
-    pub(crate) fn rules(&self, rules: &Value) -> Result<Vec<Rule>, ApiError> {
+    ///
+    /// # Errors
+    /// [`IntakeError::Rule`]; [`IntakeError::Malformed`] when it is no list.
+    pub fn rules(&self, rules: &Value) -> Result<Vec<Rule>, IntakeError> {
         let rules = rules.as_array();
-        let rules = rules.ok_or_else(|| ApiError::bad("filter_rules: a list is expected"))?;
+        let rules = rules.ok_or_else(|| IntakeError::malformed("filter_rules: a list is expected"))?;
         rules.iter().map(|rule| self.rule(rule)).collect()
     }
 
-    fn rule(&self, rule: &Value) -> Result<Rule, ApiError> {
+    fn rule(&self, rule: &Value) -> Result<Rule, IntakeError> {
         let bad = |why: &str| bad_rule(rule, why);
         let text = |name: &str| rule[name].as_str().ok_or_else(|| bad(&format!("{name} is missing")));
         let (key, operator, kind) = (text("key")?, text("operator")?, text("type")?);
@@ -223,7 +258,7 @@ impl Subject {
     }
 
     /// Reads constraints, as searches and inputs have them.
-    pub(crate) fn constraints(&self, constraints: &Map<String, Value>) -> Result<Wanted, ApiError> {
+    pub(crate) fn constraints(&self, constraints: &Map<String, Value>) -> Result<Wanted, IntakeError> {
         let mut wanted = Wanted::default();
         let field = |operator, values| Rule::Field {
             field: self.name.to_owned(),
@@ -231,7 +266,7 @@ impl Subject {
             values,
         };
         for (constraint, value) in constraints {
-            let fault = |why: &str| ApiError::bad(format!("constraint {constraint}: {why}"));
+            let fault = |why: &str| IntakeError::malformed(format!("constraint {constraint}: {why}"));
             let list = || texts(value).ok_or_else(|| fault("a list of texts is expected"));
             let text = || value.as_str().ok_or_else(|| fault("a text is expected"));
             match constraint.as_str() {
@@ -259,7 +294,7 @@ impl Subject {
 }
 
 /// That a deployment is an environment.
-pub(crate) fn environments() -> Rule {
+pub fn environments() -> Rule {
     Rule::Label {
         key: "csys-obj-type".into(),
         operator: LabelOperator::AnyOf,
@@ -287,7 +322,7 @@ fn patterns(value: &Value, field: &str) -> Result<Vec<Rule>, &'static str> {
 }
 
 /// What `{key: value}` and `{key: [value, …]}` ask for: one of the values.
-fn one_of(label: &Value) -> Result<Option<Rule>, ApiError> {
+fn one_of(label: &Value) -> Result<Option<Rule>, IntakeError> {
     let (keys, values): (Vec<_>, Vec<_>) = Labels::of_request(&json!([label]))?.into_pairs().unzip();
     Ok(keys.into_iter().next().map(|key| Rule::Label {
         key,
@@ -296,11 +331,11 @@ fn one_of(label: &Value) -> Result<Option<Rule>, ApiError> {
     }))
 }
 
-fn bad_rule(rule: &Value, why: &str) -> ApiError {
-    let message = format!("The filter rule {rule} is not in the right format: {why}");
-    ApiError::bad_as("invalid_filter_rule", message)
-        .with("err_filter_rule", rule.clone())
-        .with("err_reason", why)
+fn bad_rule(rule: &Value, why: &str) -> IntakeError {
+    IntakeError::Rule {
+        rule: rule.clone(),
+        why: why.to_owned(),
+    }
 }
 
 /// The operator of this name, if it takes these values.
@@ -322,7 +357,7 @@ fn texts(value: &Value) -> Option<Vec<String>> {
 }
 
 /// Rules as they are stored and shown: in the words of requests.
-pub(crate) fn shown(rules: &[Rule]) -> Value {
+pub fn shown(rules: &[Rule]) -> Value {
     fn name<T: Copy + PartialEq>(operators: &[(&'static str, T, bool)], operator: T) -> &'static str {
         let found = operators.iter().find(|(_, known, _)| *known == operator);
         found.map(|(name, ..)| *name).unwrap_or_default()
@@ -346,7 +381,9 @@ mod tests {
 
     fn read(subject: &Subject, body: Value) -> Result<Wanted, String> {
         let Value::Object(fields) = body else { unreachable!() };
-        subject.read(&Body::from(fields)).map_err(|error| format!("{error:?}"))
+        subject
+            .read(&Fields::from(fields))
+            .map_err(|error| format!("{error:?}"))
     }
 
     #[test]
@@ -402,7 +439,7 @@ mod tests {
             (rule("schedules", "any_of", "attribute", json!(["x"])), "is_not_empty"),
         ] {
             let refused = read(&DEPLOYMENTS, body).unwrap_err();
-            assert!(refused.contains(named) && refused.contains("err_reason"), "{refused}");
+            assert!(refused.contains(named) && refused.starts_with("Rule"), "{refused}");
         }
     }
 }

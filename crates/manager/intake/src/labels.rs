@@ -3,15 +3,16 @@
 use serde_json::{Map, Value, json};
 use unicode_normalization::UnicodeNormalization;
 
-use crate::error::ApiError;
+use crate::error::IntakeError;
 
 /// Names the deployment that another one belongs to.
 pub(crate) const PARENT: &str = "csys-obj-parent";
 /// Names who uses a deployment. Whoever replaces its labels leaves these.
 const CONSUMER: &str = "csys-consumer-id";
-/// Keys with this prefix belong to the manager, but for these.
+/// Keys with this prefix belong to the manager.
 const RESERVED: &str = "csys-";
-pub(crate) const ALLOWED: [&str; 11] = [
+/// The keys with that prefix that users may set.
+pub const ALLOWED: [&str; 11] = [
     "csys-obj-name",
     "csys-obj-type",
     "csys-env-type",
@@ -24,17 +25,22 @@ pub(crate) const ALLOWED: [&str; 11] = [
     "csys-environment",
     CONSUMER,
 ];
+/// Keys that say where something is, and how far their values go.
+const DEGREES: [(&str, f64); 2] = [("csys-location-lat", 90.0), ("csys-location-long", 180.0)];
 const CHARACTERS_MAX: usize = 256;
 
 /// Keys in small letters, each with one value; a key may come several times, a pair only once.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Labels(Vec<(String, String)>);
+pub struct Labels(Vec<(String, String)>);
 
 impl Labels {
     /// Reads the labels of a request: `[{"env": "prod"}, {"tier": ["a", "b"]}]`, or `[{"key": "env", "value": "prod"}]`.
-    pub(crate) fn of_request(given: &Value) -> Result<Self, ApiError> {
+    ///
+    /// # Errors
+    /// [`IntakeError::Malformed`] when it is neither, or a key or value is not allowed.
+    pub fn of_request(given: &Value) -> Result<Self, IntakeError> {
         let malformed =
-            || ApiError::bad("labels: a list of one-entry objects is expected, as in [{\"env\": \"prod\"}]");
+            || IntakeError::malformed("labels: a list of one-entry objects is expected, as in [{\"env\": \"prod\"}]");
         let mut labels = Self::default();
         let items = match given {
             Value::Null => return Ok(labels),
@@ -58,7 +64,7 @@ impl Labels {
     }
 
     /// Adds the labels that a blueprint declares: `{"env": {"values": ["prod"]}}`.
-    pub(crate) fn with_declared(mut self, declared: &Value) -> Result<Self, ApiError> {
+    pub(crate) fn with_declared(mut self, declared: &Value) -> Result<Self, IntakeError> {
         for (key, entry) in declared.as_object().unwrap_or(&Map::new()) {
             self.add_all(key, &entry["values"])?;
         }
@@ -76,14 +82,15 @@ impl Labels {
     }
 
     /// Those that are not among `stored` ones.
-    pub(crate) fn without(mut self, stored: &Value) -> Self {
+    #[must_use]
+    pub fn without(mut self, stored: &Value) -> Self {
         let stored = stored.as_array().map(Vec::as_slice).unwrap_or_default();
         self.0.retain(|label| !stored.iter().any(|known| is_same(label, known)));
         self
     }
 
     /// What is stored when these replace `stored` ones: what stays keeps its date and its creator.
-    pub(crate) fn in_place_of(&self, stored: &Value, creator: &str, now: jiff::Timestamp) -> Value {
+    pub fn in_place_of(&self, stored: &Value, creator: &str, now: jiff::Timestamp) -> Value {
         let stays = |known: &&Value| known["key"] == CONSUMER || self.0.iter().any(|label| is_same(label, known));
         let staying = stored.as_array().into_iter().flatten().filter(stays).cloned();
         staying
@@ -91,22 +98,28 @@ impl Labels {
             .collect()
     }
 
-    fn add_all(&mut self, key: &str, value: &Value) -> Result<(), ApiError> {
+    fn add_all(&mut self, key: &str, value: &Value) -> Result<(), IntakeError> {
         match value {
             Value::Array(values) => values.iter().try_for_each(|value| self.add(key, value)),
             single => self.add(key, single),
         }
     }
 
-    fn add(&mut self, key: &str, value: &Value) -> Result<(), ApiError> {
+    fn add(&mut self, key: &str, value: &Value) -> Result<(), IntakeError> {
         let key = read_key(key)?;
         if key.starts_with(RESERVED) && !ALLOWED.contains(&key.as_str()) {
-            return Err(ApiError::bad(format!(
+            return Err(IntakeError::malformed(format!(
                 "the label key {key} is reserved for internal use: of those that begin with {RESERVED} there are {}",
                 ALLOWED.join(", ")
             )));
         }
         let value = read_value(&key, value)?;
+        let is_beyond = |most: f64| !value.parse().is_ok_and(|degrees: f64| degrees.abs() <= most);
+        if let Some((_, most)) = DEGREES.iter().find(|(name, most)| *name == key && is_beyond(*most)) {
+            return Err(IntakeError::malformed(format!(
+                "the value {value:?} of label {key} is no number of degrees from -{most} to {most}"
+            )));
+        }
         self.put(key, value);
         Ok(())
     }
@@ -131,7 +144,7 @@ impl Labels {
     }
 
     /// As they are stored and shown.
-    pub(crate) fn to_json(&self, creator: &str, now: jiff::Timestamp) -> Value {
+    pub fn to_json(&self, creator: &str, now: jiff::Timestamp) -> Value {
         self.shown(creator, now).collect()
     }
 
@@ -143,10 +156,10 @@ impl Labels {
 }
 
 /// A key as it is stored.
-pub(crate) fn read_key(key: &str) -> Result<String, ApiError> {
+pub(crate) fn read_key(key: &str) -> Result<String, IntakeError> {
     let fits = |c: char| c.is_ascii_alphanumeric() || "-._~".contains(c);
     if key.is_empty() || key.len() > CHARACTERS_MAX || !key.chars().all(fits) {
-        return Err(ApiError::bad(format!(
+        return Err(IntakeError::malformed(format!(
             "the label key `{}` is empty, too long or contains illegal characters: 1 to {CHARACTERS_MAX} letters, digits, `-`, `.`, `_` and `~` are needed",
             key.escape_debug()
         )));
@@ -155,15 +168,15 @@ pub(crate) fn read_key(key: &str) -> Result<String, ApiError> {
 }
 
 /// A value of this key as it is stored.
-pub(crate) fn read_value(key: &str, value: &Value) -> Result<String, ApiError> {
+pub(crate) fn read_value(key: &str, value: &Value) -> Result<String, IntakeError> {
     let text = value
         .as_str()
-        .ok_or_else(|| ApiError::bad(format!("the value {value} of label {key} is no text")))?;
+        .ok_or_else(|| IntakeError::malformed(format!("the value {value} of label {key} is no text")))?;
     // What looks the same is the same.
     let text: String = text.nfkc().collect();
     let refused = |c: char| c.is_control() || c == '"';
     if text.is_empty() || text.chars().count() > CHARACTERS_MAX || text.contains(refused) {
-        return Err(ApiError::bad(format!(
+        return Err(IntakeError::malformed(format!(
             "the value {text:?} of label {key} is empty, too long or contains illegal characters: 1 to {CHARACTERS_MAX} are needed, without quotation marks and control characters"
         )));
     }
@@ -216,6 +229,7 @@ mod tests {
 
     #[test]
     fn what_is_no_label_is_refused() {
+        assert!(Labels::of_request(&json!([{"csys-location-lat": "-90"}, {"csys-location-long": "179.5"}])).is_ok());
         for wrong in [
             json!({"a": "b"}),
             json!(["a"]),
@@ -224,6 +238,8 @@ mod tests {
             json!([{"a": 1}]),
             json!([{"a": "say \"x\""}]),
             json!([{"csys-own": "x"}]),
+            json!([{"csys-location-lat": "90.5"}]),
+            json!([{"csys-location-long": "NaN"}]),
         ] {
             assert!(Labels::of_request(&wrong).is_err(), "{wrong}");
         }
