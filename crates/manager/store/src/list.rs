@@ -98,6 +98,7 @@ pub(crate) struct Conditions {
     values: Vec<Box<dyn ToSql + Sync + Send>>,
     /// The parameter with the tenants.
     tenants: Option<usize>,
+    is_of_one_execution: bool,
 }
 
 impl Conditions {
@@ -138,12 +139,18 @@ impl Conditions {
     }
 
     fn equal(&mut self, resource: Resource, column: &str, values: &[String]) {
-        if resource.is_uuid(column) {
-            // Nothing has what is no UUID.
-            let values = values.iter().filter_map(|value| value.parse::<Uuid>().ok());
-            self.any_of(&format!("{column}_uuid"), values.collect());
-        } else {
-            self.any_of(&format!("{column}::text"), values.to_vec());
+        if !resource.is_uuid(column) {
+            return self.any_of(&format!("{column}::text"), values.to_vec());
+        }
+        // Nothing has what is no UUID.
+        let values: Vec<Uuid> = values.iter().filter_map(|value| value.parse().ok()).collect();
+        match values[..] {
+            // With `=`, PostgreSQL would strike the column from the order: see `keys`.
+            [one] if (resource, column) == (Resource::EVENTS, "execution_id") => {
+                self.add(|n| format!("execution_id_uuid = ANY(ARRAY[${n}::uuid])"), one);
+                self.is_of_one_execution = true;
+            }
+            _ => self.any_of(&format!("{column}_uuid"), values),
         }
     }
 
@@ -246,6 +253,10 @@ fn keys(
     let ties = resource.order().split(", ");
     let ties = ties.filter(|column| !sort.iter().any(|(field, _)| field == column));
     keys.extend(ties.map(|column| (column.to_owned(), downwards)));
+    // It changes no order, and leaves one index. For a large execution PostgreSQL would else go through the events of all, hoping to meet its soon.
+    if conditions.is_of_one_execution && keys.first().is_some_and(|(key, _)| key == "reported_timestamp") {
+        keys.insert(0, ("execution_id_uuid".into(), downwards));
+    }
     Ok(keys)
 }
 

@@ -202,6 +202,7 @@ async fn no_list_reads_all_there_is() {
     a_small_tenant_does_not_read_the_events_of_others(&store).await;
     far_pages_of_events_are_right_and_cheap(&store).await;
     who_reaches_the_end_is_told_the_true_total(&store).await;
+    the_end_of_a_large_execution_is_not_looked_for_among_later_events(&store, &execution).await;
 }
 
 fn ten_from(offset: i64) -> ListQuery {
@@ -287,4 +288,19 @@ async fn who_reaches_the_end_is_told_the_true_total(store: &Store) {
     store.client().await.unwrap().batch_execute(more).await.unwrap();
     let page = store.list(Resource::BLUEPRINTS, &ten_from(before - 10)).await.unwrap();
     assert_eq!(page.total, before + 1);
+}
+
+async fn the_end_of_a_large_execution_is_not_looked_for_among_later_events(store: &Store, execution: &str) {
+    let lines = |execution: &str| {
+        format!(
+            "INSERT INTO events (message_id, execution_id, tenant_name, type, reported_timestamp, message)
+            SELECT gen_random_uuid(), {execution}, 'default_tenant', 'cloudify_log', clock_timestamp(), 'more' FROM generate_series(1, 50000)"
+        )
+    };
+    let (large, later) = (lines(&format!("'{execution}'")), lines("md5('e1.1')::uuid"));
+    let changes = format!("TRUNCATE events, event_counts; {large}; ANALYZE events; {later}");
+    store.client().await.unwrap().batch_execute(&changes).await.unwrap();
+    let query = ten_from(49_990).with("execution_id", execution);
+    let (pages, plan) = cost(store, Resource::EVENTS, &query).await;
+    assert!(pages <= PAGES_MAX, "{plan}");
 }
