@@ -235,7 +235,9 @@ async fn objects_are_as_described(store: &Store, resource: Resource) {
             resource.name()
         );
     }
-    let missing: Vec<_> = described.keys().filter(|name| object.get(name).is_none()).collect();
+    // The events here are log lines.
+    let is_missing = |name: &&&str| object.get(name).is_none() && **name != "event_type";
+    let missing: Vec<_> = described.keys().filter(is_missing).collect();
     assert!(missing.is_empty(), "{} has no {missing:?}", resource.name());
 }
 
