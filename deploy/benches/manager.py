@@ -1,5 +1,7 @@
 """What a manager takes for the work of a day: large blueprints, many small ones, lists, and log lines."""
 import concurrent.futures
+import itertools
+import os
 import pathlib
 import re
 import statistics
@@ -26,6 +28,24 @@ TALK = f'''#!/bin/sh
 seq {LINES}
 '''
 LISTS = ('blueprints', 'deployments', 'nodes', 'node-instances', 'executions', 'events')
+STORED = 100000
+# Copies of the first hello world. Lists don't read plans, and nobody has to check references.
+COPIES = f'''
+SET session_replication_role = replica;
+CREATE TEMPORARY TABLE made AS SELECT 1000000 + n AS id, 'copy-' || n AS name, now() + n * interval '1 ms' AS at FROM generate_series(1, {STORED}) n;
+CREATE TEMPORARY TABLE first AS SELECT row_id AS id, blueprint_row_id AS blueprint FROM deployments WHERE id = 'hello-0';
+''' + ''.join(f'''
+INSERT INTO {table} OVERRIDING SYSTEM VALUE SELECT copy.* FROM made m, (SELECT t FROM {table} t, first f WHERE {original} LIMIT 1) original,
+    jsonb_populate_record(t, jsonb_build_object('created_at', m.at, {changes})) copy;
+''' for table, original, changes in (
+    ('blueprints', 't.row_id = f.blueprint', "'row_id', m.id, 'id', m.name, 'plan', '{}'::jsonb"),
+    ('deployments', 't.row_id = f.id', "'row_id', m.id, 'id', m.name, 'blueprint_row_id', m.id"),
+    ('nodes', 't.deployment_row_id = f.id', "'deployment_row_id', m.id"),
+    ('executions', "t.deployment_row_id = f.id AND t.workflow_id = 'install'", "'id', gen_random_uuid(), 'deployment_row_id', m.id, 'token_hash', NULL"),
+)) + 'VACUUM ANALYZE;'
+# A flag that is not raised asks for nothing, and makes each request one that nobody has sent before.
+NEW = '&_%d=false'
+WRK = f'n = 0; path = wrk.path; function request() n = n + 1; return wrk.format(nil, path .. string.format("{NEW}", n)) end'
 SECONDS = 2
 
 
@@ -73,13 +93,12 @@ def many_deployments(facts):
     print(f'{DEPLOYMENTS} deployments of hello world at once, created and installed: {taken:.1f} s')
 
 
-def log_lines(manager):
+def log_lines(manager, rounds):
     files = {'blueprint.yaml': HELLO, 'hello.sh': TALK}
     manager.upload_files('talk', files)
-    manager.create('talk', 'talk')
-    taken = manager.run('talk', 'install')
+    taken = statistics.median(manager.install('talk', f'talk-{number}') for number in range(rounds))
     print(f'log lines of a script: {LINES / taken:.0f} a second')
-    execution = manager.call('GET', '/executions?deployment_id=talk&workflow_id=install')['items'][0]['id']
+    execution = manager.call('GET', '/executions?deployment_id=talk-0&workflow_id=install')['items'][0]['id']
     page = f'/events?execution_id={execution}&_size=100&_offset={LINES - 100}&_sort=reported_timestamp'
     print(f'the last page of 100 of {LINES} log lines: {latency(manager, page):.1f} ms')
 
@@ -93,30 +112,42 @@ def many_instances(manager: scripts.Manager) -> None:
     print(f'{INSTANCES} instances of one node: created in {created:.1f} s, installed in {manager.run("many", "install"):.1f} s')
 
 
-def latency(manager: scripts.Manager, path: str) -> float:
+def copies(facts: dict) -> None:
+    folder = pathlib.Path(facts['nodes'][0]['data_dir'], 'postgres')
+    psql = ['psql', '-Xq', '-v', 'ON_ERROR_STOP=1', '-h', str(folder / 'run'), '-U', 'conclave', 'conclave']
+    subprocess.run(psql, input=COPIES, text=True, check=True, env={**os.environ, 'PGPASSFILE': str(folder / 'passfile')})
+
+
+def latency(manager: scripts.Manager, path: str, is_repeated: bool = False) -> float:
     """The median of one client, in milliseconds."""
     times = []
-    end = time.perf_counter() + SECONDS
+    end, numbers = time.perf_counter() + SECONDS, itertools.count()
     while time.perf_counter() < end:
-        times.append(timed(lambda: manager.send('GET', path)))
+        asked = path if is_repeated else path + NEW % next(numbers)
+        times.append(timed(lambda: manager.send('GET', asked)))
     return statistics.median(times) * 1000
 
 
-def rate(manager: scripts.Manager, path: str) -> float:
+def rate(manager: scripts.Manager, path: str, is_repeated: bool = False) -> float:
     """Requests a second of 16 clients."""
     headers = [f'--header={name}: {value}' for name, value in manager.headers.items()]
     url = f'https://{manager.connection.host}:{manager.connection.port}/api/v3.1{path}'
-    said = subprocess.run(['wrk', '-t1', '-c16', f'-d{SECONDS}s', *headers, url], check=True, capture_output=True, text=True).stdout
+    wrk = ['wrk', '-t1', '-c16', f'-d{SECONDS}s', *headers, url]
+    with tempfile.NamedTemporaryFile('w') as script:
+        print('' if is_repeated else WRK, file=script, flush=True)
+        said = subprocess.run([*wrk, '-s', script.name], check=True, capture_output=True, text=True).stdout
     if 'Non-2xx' in said:
         sys.exit(f'{path}: {said}')
     return float(re.findall(r'Requests/sec: *([\d.]+)', said)[0])
 
 
 def lists(manager):
-    print('list                        stored  one client (ms)  16 clients (requests/s)')
+    print('                                    the same page again      each page read anew')
+    print('list                        stored  1 client (ms)  16 (/s)   1 client (ms)  16 (/s)')
     for path in [*(f'/{resource}?_size=10' for resource in LISTS), '/node-instances?_size=1000']:
         stored = manager.call('GET', path)['metadata']['pagination']['total']
-        print(f'{path:27}{stored:7}{latency(manager, path):17.1f}{rate(manager, path):25.0f}')
+        figures = (f'{latency(manager, path, again):15.2f}{rate(manager, path, again):9.0f}' for again in (True, False))
+        print(f'{path:27}{stored:7}{" ".join(figures)}')
 
 
 def memory(facts: dict) -> None:
@@ -131,8 +162,9 @@ def main():
         manager = scripts.Manager(facts)
         large_blueprints(manager, rounds)
         many_deployments(facts)
-        log_lines(manager)
+        log_lines(manager, rounds)
         many_instances(manager)
+        copies(facts)
         lists(manager)
         memory(facts)
 

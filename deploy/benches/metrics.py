@@ -107,7 +107,7 @@ def metrics(manager: scripts.Manager, facts: dict) -> None:
     for count, pattern in ((1, '000'), (10, '00.'), (20, '0[01].'), (100, '0..'), (1000, '...')):
         query = path(f'SELECT mean(value) FROM /load_{pattern}$/ WHERE time > now() - 1d GROUP BY time(5m)')
         assert len(manager.call('GET', query)['results'][0]['series']) == count
-        print(f'the day of {count} of these series, by five minutes: {latency(manager, query):.0f} ms')
+        print(f'the day of {count} of these series, by five minutes: {latency(manager, query, is_repeated=True):.0f} ms')
     files = [file for ending in ('tsm', 'wal') for file in pathlib.Path(host.data).rglob(f'autogen/*/*.{ending}')]
     print(f'{sum(file.stat().st_size for file in files) >> 20} MiB on disk')
 
