@@ -29,6 +29,7 @@ mod life;
 mod links;
 mod load;
 mod operators;
+mod pages;
 mod patroni;
 mod plain_http;
 mod plugins;
