@@ -99,7 +99,9 @@ fn is_full(error: &std::io::Error) -> bool {
 
 impl From<std::io::Error> for IntakeError {
     fn from(error: std::io::Error) -> Self {
-        let message = format!("the upload cannot be kept on this node: {error}");
+        // The error itself may name a path of the node.
+        tracing::warn!(%error, "an upload cannot be kept");
+        let message = format!("the upload cannot be kept on this node: {}", error.kind());
         if is_full(&error) {
             Self::DiskFull(message)
         } else {
