@@ -5,6 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use conclave_runtime::process::Process;
+
 /// In a node's folder: how far its clock is from the machine's.
 const FILE: &str = "clock";
 /// The library looks at the file no more often than that.
@@ -20,6 +22,7 @@ pub fn starter(program: &Path, folder: &Path) -> Option<PathBuf> {
         eprintln!("clocks stay as they are: there is no libfaketime");
         return None;
     };
+    remove_what_the_killed_have_left();
     let text = format!(
         "#!/bin/sh\n\
          # A manager is started in its node's folder.\n\
@@ -46,6 +49,21 @@ pub fn set(node: &Path, seconds: i64) -> std::io::Result<()> {
     std::fs::write(&new, format!("{seconds:+}\n"))?;
     // Whole or absent: every process of the node reads it.
     std::fs::rename(new, node.join(FILE))
+}
+
+/// The library keeps two files by the number of a process, which stay when that is killed. A later process with this number, under
+/// another account than its parent, ends with status 1.
+fn remove_what_the_killed_have_left() {
+    for entry in std::fs::read_dir("/dev/shm").expect("shared memory").flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let number = |prefix| name.strip_prefix(prefix)?.parse().ok();
+        let pid = ["sem.faketime_sem_", "faketime_shm_"].into_iter().find_map(number);
+        if pid.is_some_and(|pid| Process::running(pid).is_none())
+            && let Err(error) = std::fs::remove_file(entry.path())
+        {
+            eprintln!("{} is left: {error}", entry.path().display());
+        }
+    }
 }
 
 /// Where Debian puts it, on this kind of machine.
