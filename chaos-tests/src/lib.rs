@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use conclave_localcluster::{FIRST_ADDRESS, Layout, LocalCluster, Progress, RestClient, Signal, Spec, UpError};
+use conclave_runtime::process::kill_all;
 use serde_json::{Map, Value, json};
 
 pub use cfy::Cfy;
@@ -91,6 +92,8 @@ impl Progress for Quiet {
 
 /// How much of each log a failed test shows.
 const LOG_LINES_SHOWN: usize = 60;
+/// How long the ports of the test before may stay taken: by a killed process that waits for the disk, or by a closed connection.
+const PORTS_LIMIT: Duration = Duration::from_secs(70);
 
 /// A cluster that is stopped and wiped when the guard is dropped, also when a test fails.
 pub struct TestCluster {
@@ -255,7 +258,12 @@ impl TestCluster {
         for folder in &disks {
             hosts::mount_small_disk(folder, disk.unwrap_or_default());
         }
-        let started = LocalCluster::up_in(&spec, first_address, namespaces, &Quiet).await;
+        let up = || LocalCluster::up_in(&spec, first_address, namespaces, &Quiet);
+        let once_free = || async { Some(up().await).filter(|up| !matches!(up, Err(UpError::PortInUse { .. }))) };
+        let started = match within(PORTS_LIMIT, once_free).await {
+            Some(started) => started,
+            None => up().await,
+        };
         Self::healthy(started, dir, disks, turn).await
     }
 
@@ -436,7 +444,7 @@ impl Drop for TestCluster {
         // The test's runtime may be going down: the clean-up has one of its own.
         let cleanup = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.map(|runtime| runtime.block_on(async { cluster.down(false, &Quiet).await }))
+            runtime.map(|runtime| runtime.block_on(end_all(&cluster)))
         });
         match cleanup.join() {
             Ok(Ok(Ok(()))) => {}
@@ -447,6 +455,13 @@ impl Drop for TestCluster {
             eprintln!("{} was not removed: {error}", self.dir.path().display());
         }
     }
+}
+
+/// Also a server that its manager had just started when it was killed, which no file names yet.
+async fn end_all(cluster: &LocalCluster) -> Result<(), UpError> {
+    cluster.down(false, &Quiet).await?;
+    let folder = cluster.layout().dir();
+    Ok(kill_all(|process| process.working_dir().is_some_and(|dir| dir.starts_with(folder))).await?)
 }
 
 /// A new folder that the servers' accounts may pass through.
