@@ -22,7 +22,16 @@ const FORMAT: u32 = 1;
 /// The right to a data folder, for as long as it lives: two managers on one folder would ruin the replicated log.
 #[derive(Debug)]
 pub struct DataFolder {
-    _lock: File,
+    lock: File,
+}
+
+impl Drop for DataFolder {
+    /// Closing is not enough: a child that has not begun its own program yet shares the lock.
+    fn drop(&mut self) {
+        if let Err(error) = self.lock.unlock() {
+            tracing::warn!(%error, "the data folder stays locked until this process has ended");
+        }
+    }
 }
 
 impl DataFolder {
@@ -59,7 +68,7 @@ impl DataFolder {
             tracing::warn!(file = %path.display(), %error, "the lock does not say who holds it");
         }
         check_format(data_dir)?;
-        Ok(Self { _lock: file })
+        Ok(Self { lock: file })
     }
 }
 
@@ -199,6 +208,7 @@ mod tests {
         let refused = DataFolder::take(dir.path()).unwrap_err().to_string();
         let own = format!("in use by another manager (process {})", std::process::id());
         assert!(refused.contains(&own), "{refused}");
+        let _of_a_child = first.lock.try_clone().unwrap();
         drop(first);
         DataFolder::take(dir.path()).unwrap();
     }
