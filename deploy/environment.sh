@@ -36,7 +36,7 @@ need_cargo() {
 
 # The release build. The agent is linked statically, so that it runs on any Linux of this kind of machine.
 build_programs() {
-    say "building (the first time takes a quarter of an hour on two cores)"
+    say "building (the first time takes 20 minutes on two cores)"
     local package=(--release --manifest-path "$repository/Cargo.toml" -p conclave-cli)
     cargo build "${package[@]}" --bin conclave
     cargo rustc "${package[@]}" --bin conclave-agent -- -C target-feature=+crt-static -C relocation-model=static -C strip=symbols
