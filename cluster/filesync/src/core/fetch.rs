@@ -109,6 +109,8 @@ impl Fetcher {
     pub(crate) fn step(&mut self, now: Duration, input: Input) -> Vec<Ask> {
         match input {
             Input::Want(hashes) => self.want(hashes),
+            // The most frequent inputs free no peer, and a look at what waits is dear.
+            Input::Peers(peers) if self.peers.keys().eq(&peers) => return Vec::new(),
             Input::Peers(peers) => self.set_peers(peers),
             Input::Got(hash) => {
                 if let Some(want) = self.wants.remove(&hash) {
@@ -116,6 +118,7 @@ impl Fetcher {
                     self.queue.remove(&want.order);
                     self.exhausted.remove(&hash);
                 }
+                return Vec::new();
             }
             Input::Wrong(peer, hash) => {
                 if let Some(want) = self.wants.get_mut(&hash) {
@@ -160,9 +163,6 @@ impl Fetcher {
     }
 
     fn set_peers(&mut self, peers: BTreeSet<NodeId>) {
-        if self.peers.keys().eq(peers.iter()) {
-            return;
-        }
         self.peers.retain(|id, _| peers.contains(id));
         for id in peers {
             self.peers.entry(id).or_default();
