@@ -121,34 +121,45 @@ async fn no_list_reads_all_there_is() {
             Resource::DEPLOYMENTS,
             "id=dep77 blueprint_id=bp77 sort=id sort=created_at search=p7777 search_name=p7777 labels=",
         ),
-        (Resource::NODES, "id=node7 deployment_id=dep77"),
+        (Resource::NODES, "id=node7 deployment_id=dep77 search=rare"),
         (
             Resource::NODE_INSTANCES,
-            "id=node7_77 deployment_id=dep77 node_id=node7 sort=id sort=node_id",
+            "id=node7_77 deployment_id=dep77 node_id=node7 sort=id sort=node_id search=de77_777",
         ),
         (
             Resource::EXECUTIONS,
-            &format!("id={execution} deployment_id=dep77 sort=created_at"),
+            &format!("id={execution} deployment_id=dep77 status=failed workflow_id=heal sort=created_at"),
         ),
         (
             Resource::EVENTS,
-            &format!("execution_id={execution} sort=reported_timestamp"),
+            &format!(
+                "execution_id={execution} deployment_id=dep77 node_instance_id=rare level=error sort=reported_timestamp"
+            ),
         ),
         (Resource::TASKS_GRAPHS, &format!("id={graph} execution_id={execution}")),
         (
             Resource::OPERATIONS,
             &format!("graph_id={graph} execution_id={execution}"),
         ),
-        (Resource::AGENTS, "name=node7_77 node_instance_id=node7_77"),
+        (
+            Resource::AGENTS,
+            "name=node7_77 node_instance_id=node7_77 deployment_id=dep77 search=de77_777",
+        ),
         (
             Resource::AUDIT_LOG,
             &format!("creator_name=x77 execution_id={uuid} sort=created_at"),
         ),
         (Resource::DEPLOYMENT_GROUPS, "id=x77"),
         (Resource::MODIFICATIONS, &format!("id={uuid} deployment_id=dep77")),
-        (Resource::UPDATES, "id=x77 deployment_id=dep77 sort=created_at"),
+        (
+            Resource::UPDATES,
+            "id=x77 deployment_id=dep77 sort=created_at search=x7777",
+        ),
         (Resource::EXECUTION_GROUPS, &format!("id={uuid}")),
-        (Resource::SCHEDULES, "id=x77 deployment_id=dep77 sort=created_at"),
+        (
+            Resource::SCHEDULES,
+            "id=x77 deployment_id=dep77 sort=created_at search=x7777",
+        ),
         (
             Resource::DEPENDENCIES,
             "source_deployment_id=dep77 target_deployment_id=dep77",
@@ -156,7 +167,7 @@ async fn no_list_reads_all_there_is() {
         (Resource::LOG_BUNDLES, "id=x77 sort=created_at"),
         (
             Resource::PLUGINS,
-            &format!("id={uuid} package_name=x77 sort=uploaded_at"),
+            &format!("id={uuid} package_name=x77 sort=uploaded_at search=x7777"),
         ),
         (
             Resource::PLUGINS_UPDATES,
@@ -164,13 +175,13 @@ async fn no_list_reads_all_there_is() {
         ),
         (Resource::SECRETS, "key=x77 sort=key search=x7777"),
         (Resource::SECRETS_PROVIDERS, "name=x77"),
-        (Resource::SITES, "name=x77 sort=name"),
-        (Resource::SNAPSHOTS, "id=x77 sort=created_at"),
-        (Resource::BLUEPRINTS_FILTERS, "id=x77 sort=id"),
+        (Resource::SITES, "name=x77 sort=name search=x7777"),
+        (Resource::SNAPSHOTS, "id=x77 sort=created_at search=x7777"),
+        (Resource::BLUEPRINTS_FILTERS, "id=x77 sort=id search=x7777"),
         (Resource::SWITCHES, "sort=at"),
-        (Resource::TENANTS, "name=x77 sort=name"),
-        (Resource::USERS, "username=x77 sort=username"),
-        (Resource::USER_GROUPS, "name=x77 sort=name"),
+        (Resource::TENANTS, "name=x77 sort=name search=x7777"),
+        (Resource::USERS, "username=x77 sort=username search=x7777"),
+        (Resource::USER_GROUPS, "name=x77 sort=name search=x7777"),
         (Resource::TOKENS, "id=x77 username=x77"),
     ];
     let scopes = [
@@ -268,7 +279,7 @@ async fn a_small_tenant_does_not_read_the_events_of_others(store: &Store) {
 async fn far_pages_of_events_are_right_and_cheap(store: &Store) {
     let changes = "DELETE FROM events WHERE message = 'line 7'; DELETE FROM deployments WHERE row_id = 3";
     store.client().await.unwrap().batch_execute(changes).await.unwrap();
-    let total = 900 * 99;
+    let total = 900 * 99 + 1;
     for offset in [FAR, total / 2 + 1, total - 10, total - 3, total, total + 5] {
         for is_down in [false, true] {
             let mut query = ten_from(offset);

@@ -73,6 +73,12 @@ INSERT INTO events (message_id, execution_id, tenant_name, type, reported_timest
 SELECT gen_random_uuid(), e.id, e.tenant_name, 'cloudify_log', e.created_at + n * interval '1 ms', 'line ' || n
 FROM executions e, generate_series(1, 100) n WHERE e.deployment_row_id <= 10;
 
+-- What is looked for among the many.
+UPDATE executions SET status = 'failed', workflow_id = 'heal' WHERE id = md5('e77.7')::uuid;
+INSERT INTO events (message_id, execution_id, tenant_name, type, reported_timestamp, message, level, node_instance_id)
+VALUES (gen_random_uuid(), md5('e77.7')::uuid, 'default_tenant', 'cloudify_log', now(), 'a rare line', 'error', 'rare');
+INSERT INTO nodes SELECT (jsonb_populate_record(n, '{"id": "rare", "position": 101}')).* FROM nodes n WHERE (deployment_row_id, id) = (777, 'node7');
+
 -- As autovacuum would.
 SELECT gin_clean_pending_list(c.oid) FROM pg_class c JOIN pg_am a ON a.oid = c.relam WHERE a.amname = 'gin';
 ANALYZE;
