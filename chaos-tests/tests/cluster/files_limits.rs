@@ -135,11 +135,9 @@ async fn a_full_disk(test: &TestCluster) {
     );
     assert_eq!(by_command.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&by_command.stderr).contains("bytes free"));
-    assert_eq!(
-        std::fs::read_dir(data.join("uploads")).unwrap().count(),
-        0,
-        "nothing of it is left"
-    );
+    wait_until("nothing of it is left", || {
+        std::fs::read_dir(data.join("uploads")).unwrap().count() == 0
+    });
     assert_eq!(
         files_json(test, 1, &["status"])["seen"],
         version,

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use conclave_chaos_tests::{TestCluster, call, install, upload, wait_for, within};
 use conclave_localcluster::RestClient;
 use conclave_runtime::{TaskHandle, Tasks};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// For a request that is large, on a machine that is busy.
 const LONG: Duration = Duration::from_secs(600);
@@ -115,6 +115,26 @@ fn keep_busy(test: &TestCluster, tasks: &Tasks, load: Load) -> Vec<TaskHandle<Re
         .collect()
 }
 
+/// Makes small changes through one node until `stop` is set: how long each took, the quickest first.
+async fn change_a_little(client: RestClient, stop: Arc<AtomicBool>) -> Result<Vec<Duration>, String> {
+    let (mut taken, mut beat) = (Vec::new(), tokio::time::interval(Duration::from_millis(200)));
+    beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    while !stop.load(Ordering::Relaxed) {
+        let begun = Instant::now();
+        call(
+            &client,
+            "PUT",
+            &format!("/api/v3.1/sites/site{}", taken.len()),
+            json!({}),
+        )
+        .await?;
+        taken.push(begun.elapsed());
+        beat.tick().await;
+    }
+    taken.sort();
+    Ok(taken)
+}
+
 /// Who leads, in which term, and since which epoch a database is the primary: as each node says.
 async fn order(test: &TestCluster) -> Vec<String> {
     const FACTS: [&str; 3] = [
@@ -158,10 +178,19 @@ async fn nobody_takes_work_for_death(load: Load) {
     let test = TestCluster::three().await;
     let tasks = Tasks::new("test");
     let (before, since) = (order(&test).await, Instant::now());
+    let stop = Arc::new(AtomicBool::new(false));
+    let small = tasks.spawn("user", change_a_little(test.client(2), Arc::clone(&stop)));
     for user in keep_busy(&test, &tasks, load) {
         user.join().await.unwrap().unwrap_or_else(|error| test.fail(&error));
     }
-    eprintln!("busy for {} s", since.elapsed().as_secs());
+    stop.store(true, Ordering::Relaxed);
+    let taken = small.join().await.unwrap().unwrap_or_else(|error| test.fail(&error));
+    eprintln!(
+        "busy for {} s; a small change took {:.0?} in the middle, {:.0?} at most",
+        since.elapsed().as_secs(),
+        taken[taken.len() / 2],
+        taken[taken.len() - 1]
+    );
     let (after, suspected) = (order(&test).await, suspected(&test, since).await);
     if before != after || !suspected.is_empty() {
         test.fail(&format!(

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use conclave_runtime::Pace;
 use futures::{Stream, StreamExt};
 use tokio::io::AsyncWriteExt;
 
@@ -63,7 +64,7 @@ impl FileSync {
     ) -> Result<(), ReceiveError> {
         let failed = || FileSyncError::system("keep an upload in", into);
         let mut file = tokio::fs::File::create(into).await.map_err(failed())?;
-        let (mut came, mut looked_at) = (0, 0);
+        let (mut came, mut looked_at, mut pace) = (0, 0, Pace::default());
         while let Some(piece) = body.next().await {
             let piece = piece.map_err(|error| ReceiveError::BrokenOff(error.to_string()))?;
             came += piece.len() as u64;
@@ -76,6 +77,9 @@ impl FileSync {
                 self.check_room(came)?;
             }
             file.write_all(&piece).await.map_err(failed())?;
+            if pace.is_due_after(piece.len()) {
+                file.sync_data().await.map_err(failed())?;
+            }
         }
         Ok(file.flush().await.map_err(failed())?)
     }

@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
 use conclave_catalog::files::{ContentHash, Entry, FileEntry, FilePath, Layout, Manifest};
+use conclave_runtime::Paced;
 use rustix::fs::{AtFlags, Mode, OFlags};
 
 use super::disk::{
@@ -245,13 +246,13 @@ impl Hands {
             let lists = contents.lacking.into_iter();
             return Err(Fault::Lacks(lists.map(|list| (list.hash, list.bytes.into())).collect()));
         }
-        let (mut written, mut begun) = (0, 0);
+        let (mut written, mut begun, mut paced) = (0, 0, Paced::new(out));
         for listed in contents.chunks {
             let bytes = self
                 .store
                 .get(listed.hash)
                 .ok_or_else(|| lacks(listed.hash, listed.bytes.into()))?;
-            out.write_all(&bytes)?;
+            paced.write_all(&bytes)?;
             written += bytes.len() as u64;
             if written - begun >= WRITE_OUT_BYTES {
                 begin_to_write_out(out, begun, written - begun);

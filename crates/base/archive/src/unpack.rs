@@ -195,7 +195,7 @@ impl Target<'_> {
         if path.is_symlink() {
             std::fs::remove_file(path).map_err(system)?;
         }
-        let mut file = std::fs::OpenOptions::new()
+        let file = std::fs::OpenOptions::new()
             .create(true)
             .write(true)
             .truncate(true)
@@ -203,7 +203,7 @@ impl Target<'_> {
             .open(path)
             .map_err(system)?;
         let left = self.limits.bytes - self.bytes;
-        let copied = std::io::copy(&mut content.take(left + 1), &mut file)
+        let copied = std::io::copy(&mut content.take(left + 1), &mut conclave_runtime::Paced::new(&file))
             .map_err(|error| ArchiveError::Damaged(error.to_string()))?;
         self.bytes += copied;
         if copied > left {

@@ -10,6 +10,7 @@ pub mod account;
 mod backoff;
 pub mod clock;
 mod compute;
+mod disk;
 mod lane;
 pub mod process;
 mod shutdown;
@@ -18,6 +19,7 @@ mod turns;
 
 pub use backoff::Backoff;
 pub use compute::{aside, compute};
+pub use disk::{Pace, Paced, WorkFolder};
 pub use lane::Lane;
 pub use shutdown::{Shutdown, ShutdownTrigger};
 pub use tasks::{StopReport, TaskFailed, TaskHandle, Tasks};

@@ -9,10 +9,10 @@ use axum::http::StatusCode;
 use axum::{Extension, Json};
 use conclave_archive::Limits;
 use conclave_filesync::{Expected, FilePath, Modified};
+use conclave_runtime::WorkFolder;
 use http::{HeaderMap, Uri, header};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
 use crate::error::FileServerError;
 use crate::{FileServer, UPLOAD, encoded};
@@ -28,7 +28,7 @@ pub(crate) struct Wanted {
 
 /// An upload that has come in whole.
 struct Upload {
-    folder: TempDir,
+    folder: WorkFolder,
     file: PathBuf,
     modified: Option<Modified>,
 }
@@ -90,10 +90,7 @@ pub(crate) async fn delete(
 /// The body to its end, on this node's disk: an upload that breaks off changes nothing, and one that has no room is not begun.
 async fn receive(server: &FileServer, headers: &HeaderMap, request: Request) -> Result<Upload, FileServerError> {
     server.files.check_upload(said_length(headers))?;
-    let folder = tempfile::Builder::new()
-        .prefix("resource-")
-        .tempdir_in(&server.work_dir)
-        .map_err(FileServerError::system("make a folder for an upload"))?;
+    let folder = WorkFolder::new(&server.work_dir).map_err(FileServerError::system("make a folder for an upload"))?;
     let file = folder.path().join("upload");
     let mut modified = None;
     let in_parts = headers

@@ -5,11 +5,10 @@ use std::path::{Path, PathBuf};
 
 use conclave_archive::{ArchiveKind, Limits, single_folder, unpack};
 use conclave_blueprint::{Plan, Resolver, parse};
-use conclave_runtime::{aside, clock, compute};
+use conclave_runtime::{WorkFolder, aside, clock, compute};
 use conclave_store::{NewBlueprint, Reader, StoreError, Visibility};
 use conclave_types::ExecutionId;
 use serde_json::Value;
-use tempfile::TempDir;
 use uuid::Uuid;
 
 use crate::error::IntakeError;
@@ -42,7 +41,7 @@ struct Read {
     /// Its files.
     root: PathBuf,
     /// Holds them.
-    work: TempDir,
+    work: WorkFolder,
 }
 
 impl Intake {

@@ -21,6 +21,7 @@ mod update;
 use std::path::PathBuf;
 
 use conclave_filesync::FileSync;
+use conclave_runtime::WorkFolder;
 use conclave_secrets::Secrets;
 use conclave_store::{Reader, Store};
 
@@ -61,7 +62,7 @@ impl Intake {
     }
 
     /// A folder that goes with its handle.
-    fn work(&self) -> Result<tempfile::TempDir, IntakeError> {
-        Ok(tempfile::tempdir_in(&self.work_dir)?)
+    fn work(&self) -> Result<WorkFolder, IntakeError> {
+        Ok(WorkFolder::new(&self.work_dir)?)
     }
 }

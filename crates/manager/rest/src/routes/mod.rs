@@ -45,6 +45,7 @@ use std::time::Duration;
 use axum::http::{HeaderMap, header};
 use conclave_filesync::Budget;
 use conclave_intake::IntakeError;
+use conclave_runtime::WorkFolder;
 
 use crate::error::ApiError;
 use crate::openapi;
@@ -60,11 +61,11 @@ pub(crate) const UPLOAD: Budget = Budget {
 };
 
 /// A folder for an upload, which goes with its handle. What an archive holds takes as much again, at least: an upload that has no room is not begun.
-fn room_for(state: &RestState, headers: &HeaderMap) -> Result<tempfile::TempDir, ApiError> {
+fn room_for(state: &RestState, headers: &HeaderMap) -> Result<WorkFolder, ApiError> {
     let length = headers.get(header::CONTENT_LENGTH);
     let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
     state.files.check_upload(length.unwrap_or_default())?;
-    Ok(tempfile::tempdir_in(&state.work_dir).map_err(IntakeError::from)?)
+    Ok(WorkFolder::new(&state.work_dir).map_err(IntakeError::from)?)
 }
 
 /// The versioned routes.

@@ -9,6 +9,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use conclave_filesync::Budget;
 use conclave_intake::check_lettered_id;
+use conclave_runtime::WorkFolder;
 use conclave_snapshots::Wishes;
 use conclave_store::{NewSnapshot, Resource, TenantScope};
 
@@ -202,7 +203,7 @@ async fn upload(
         visibility: visibility::read(&caller, named.as_deref(), private)?.unwrap_or_default(),
         creator: caller.principal.user.username.clone(),
     };
-    let work = tempfile::tempdir_in(&state.work_dir).map_err(|error| ApiError::internal(error.to_string()))?;
+    let work = WorkFolder::new(&state.work_dir).map_err(|error| ApiError::internal(error.to_string()))?;
     let packed = work.path().join("received");
     receive(&state, request, url.as_deref(), &packed).await?;
     state.snapshots.take(&new, &packed).await?;
