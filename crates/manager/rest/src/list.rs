@@ -6,6 +6,7 @@ use axum::Json;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use conclave_intake::rules;
+use conclave_runtime::compute;
 use conclave_store::{JsonText, ListQuery, Operator, Page, Part, Resource, Store, TenantScope};
 use percent_encoding::percent_decode_str;
 use serde_json::value::RawValue;
@@ -23,6 +24,11 @@ const EVENTS_SIZE: i64 = 10_000;
 
 /// As many a page may be asked to have.
 const LARGEST_SIZE: i64 = 100_000;
+/// A page of up to so many bytes is written within milliseconds, on the thread that serves.
+const QUICK_BYTES: usize = 512 << 10;
+
+/// Gives an object the form that clients are shown.
+type Present = fn(Value) -> Value;
 
 /// What a request asks of a list.
 pub(crate) struct Asked {
@@ -185,18 +191,40 @@ impl Asked {
 
     /// The same for who adds nothing to it: objects go out as the record has written them.
     pub(crate) async fn respond(&self, store: &Store, resource: Resource) -> Result<Response, ApiError> {
-        self.written(store.list_texts(resource, &self.narrowed(store).await?).await?)
+        self.respond_as(store, resource, None).await
+    }
+
+    /// The same with each object in the form that clients are shown.
+    pub(crate) async fn respond_as(
+        &self,
+        store: &Store,
+        resource: Resource,
+        present: Option<Present>,
+    ) -> Result<Response, ApiError> {
+        let page = store.list_texts(resource, &self.narrowed(store).await?).await?;
+        self.written(page, present).await
     }
 
     /// A page in its envelope.
-    pub(crate) fn written(&self, page: Page<JsonText>) -> Result<Response, ApiError> {
+    pub(crate) async fn written(&self, page: Page<JsonText>, present: Option<Present>) -> Result<Response, ApiError> {
         let Json(empty) = self.enveloped(Vec::new(), page.total, page.filtered);
-        let shape = |JsonText(text)| match &self.include {
-            Some(fields) => included_text(fields, &text),
-            None => Ok(text),
+        let bytes: usize = page.items.iter().map(|JsonText(text)| text.len()).sum();
+        let include = self.include.clone();
+        let write = move || {
+            let mut answer = String::with_capacity(if include.is_none() { bytes + bytes / 16 } else { 0 });
+            answer += r#"{"items":["#;
+            for (number, JsonText(text)) in page.items.into_iter().enumerate() {
+                answer += if number == 0 { "" } else { "," };
+                answer += &shown_text(text, include.as_deref(), present)?;
+            }
+            answer += &format!(r#"],"metadata":{}}}"#, empty["metadata"]);
+            Ok::<_, ApiError>(answer)
         };
-        let items = page.items.into_iter().map(shape).collect::<Result<Vec<_>, _>>()?;
-        let text = format!(r#"{{"items":[{}],"metadata":{}}}"#, items.join(","), empty["metadata"]);
+        let text = if bytes > QUICK_BYTES {
+            compute(write).await?
+        } else {
+            write()
+        }?;
         Ok(([(CONTENT_TYPE, "application/json")], text).into_response())
     }
 
@@ -258,7 +286,19 @@ fn included(fields: Option<&[String]>, object: Value) -> Result<Value, ApiError>
     Ok(Value::Object(shaped))
 }
 
-/// The same without building what is in the fields.
+/// An object as it is answered. It is built only to be presented.
+fn shown_text(object: String, fields: Option<&[String]>, present: Option<Present>) -> Result<String, ApiError> {
+    match (present, fields) {
+        (None, None) => Ok(object),
+        (None, Some(fields)) => included_text(fields, &object),
+        (Some(present), _) => {
+            let object = serde_json::from_str(&object).map_err(|error| ApiError::internal(error.to_string()))?;
+            Ok(included(fields, present(object))?.to_string())
+        }
+    }
+}
+
+/// Keeps these fields without building what is in them.
 fn included_text(fields: &[String], object: &str) -> Result<String, ApiError> {
     let defect = |error: serde_json::Error| ApiError::internal(error.to_string());
     let mut object: BTreeMap<&str, &RawValue> = serde_json::from_str(object).map_err(defect)?;

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::{OriginalUri, Path, RawQuery, State};
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use conclave_blueprint::functions::EvaluationContext;
 use conclave_executor::{DeploymentData, Section};
 use conclave_intake::labels::Labels;
@@ -78,11 +78,8 @@ pub(super) fn routes() -> Routes {
 
 async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     let asked = Asked::read(Resource::DEPLOYMENTS, caller.scope(), query.as_deref())?;
-    if !asked.includes("workflows") {
-        return asked.respond(&state.store, Resource::DEPLOYMENTS).await;
-    }
-    let answer = asked.answer_as(&state.store, Resource::DEPLOYMENTS, with_workflow_list);
-    Ok(answer.await?.into_response())
+    let present = asked.includes("workflows").then_some(with_workflow_list as _);
+    asked.respond_as(&state.store, Resource::DEPLOYMENTS, present).await
 }
 
 async fn get(

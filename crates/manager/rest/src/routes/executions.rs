@@ -55,7 +55,7 @@ async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): R
             state.store.one(Resource::DEPLOYMENTS, &asked.query.scope, id).await?;
         }
     }
-    asked.written(page)
+    asked.written(page, None).await
 }
 
 /// Clients name the group of executions in a way of its own.
