@@ -1,6 +1,5 @@
 //! Large requests keep every core busy: nobody may take that for a dead node, and one that does die is noticed all the same.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
 use std::sync::Arc;
@@ -8,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use conclave_chaos_tests::{TestCluster, call, install, upload, wait_for, within};
+use conclave_chaos_tests::{TestCluster, call, install, wait_for, within};
 use conclave_localcluster::RestClient;
 use conclave_runtime::{TaskHandle, Tasks};
 use serde_json::{Value, json};
@@ -27,39 +26,41 @@ struct Load {
     mebibytes: u64,
 }
 
-fn blueprint(templates: usize) -> BTreeMap<&'static str, String> {
+fn blueprint(templates: usize) -> String {
     let mut text = String::from(
         "tosca_definitions_version: cloudify_dsl_1_3\nimports: [cloudify/types/types.yaml]\nnode_templates:\n",
     );
     for number in 0..templates {
         text += &format!("  node{number}:\n    type: cloudify.nodes.Root\n    properties: {{}}\n");
     }
-    BTreeMap::from([("blueprint.yaml", text)])
+    text
 }
 
-async fn get(client: &RestClient, path: &str) -> Result<Value, String> {
-    let answer = client.call("GET", path, Bytes::new(), LONG).await;
+/// A request whose answer is not read: this program would take seconds for a large one, while its other requests wait for their threads.
+async fn ask(client: &RestClient, method: &str, path: &str, body: Bytes) -> Result<(), String> {
+    let answer = client.call_raw(method, &format!("/api/v3.1/{path}"), body, LONG).await;
     let answer = answer.map_err(|error| error.to_string())?;
     match answer.status {
-        200 => Ok(answer.body),
-        status => Err(format!("{path}: {status} {}", answer.body)),
+        200 | 201 => Ok(()),
+        status => Err(format!("{path}: {status} {}", String::from_utf8_lossy(&answer.body))),
     }
 }
 
 async fn installed(client: &RestClient, blueprint: &str, number: usize) -> Result<(), String> {
     let execution = install(client, blueprint, &format!("{blueprint}-{number}")).await?;
+    let path = format!("/api/v3.1/executions/{execution}");
     let ended = || async {
-        let execution = get(client, &format!("/api/v3.1/executions/{execution}")).await.ok()?;
+        let execution = call(client, "GET", &path, Value::Null).await.ok()?;
         (execution["status"] == "terminated").then_some(())
     };
     Ok(within(LONG, ended).await.ok_or("the install does not end")?)
 }
 
 /// A blueprint with a file of noise, which no packing and no chunk of another makes smaller.
-async fn upload_archive(client: RestClient, mebibytes: u64) -> Result<(), String> {
+async fn upload(client: &RestClient, id: &str, templates: usize, mebibytes: u64) -> Result<(), String> {
     let pack = move || {
         let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("blueprint.yaml"), &blueprint(1)["blueprint.yaml"]).unwrap();
+        std::fs::write(folder.path().join("blueprint.yaml"), blueprint(templates)).unwrap();
         let mut noise = File::open("/dev/urandom").unwrap().take(mebibytes << 20);
         std::io::copy(&mut noise, &mut File::create(folder.path().join("noise")).unwrap()).unwrap();
         let mut tar = std::process::Command::new("tar");
@@ -70,27 +71,15 @@ async fn upload_archive(client: RestClient, mebibytes: u64) -> Result<(), String
             .stdout
     };
     let archive = conclave_runtime::compute(pack).await.unwrap();
-    let answer = client
-        .call("PUT", "/api/v3.1/blueprints/archive", archive.into(), LONG)
-        .await;
-    let answer = answer.map_err(|error| error.to_string())?;
-    (answer.status == 201).then_some(()).ok_or(answer.body.to_string())
+    ask(client, "PUT", &format!("blueprints/{id}"), archive.into()).await
 }
 
 /// Uploads, installs and lists, round by round.
 async fn use_it(client: RestClient, node: u8, load: Load) -> Result<(), String> {
     for round in 0..load.rounds {
-        let id = format!("big{node}-{round}");
-        // The answer may come later than the client of this crate waits: the list says when it is there.
-        if let Err(error) = upload(&client, &id, &blueprint(load.templates)).await
-            && !error.contains("no answer within")
-        {
-            return Err(error);
-        }
-        let there = || async { get(&client, &format!("/api/v3.1/blueprints/{id}")).await.ok() };
-        within(LONG, there).await.ok_or("the blueprint is not there")?;
+        upload(&client, &format!("big{node}-{round}"), load.templates, 0).await?;
         let small = format!("small{node}-{round}");
-        upload(&client, &small, &blueprint(20)).await?;
+        upload(&client, &small, 20, 0).await?;
         let installs = (0..load.executions).map(|number| installed(&client, &small, number));
         futures::future::try_join_all(installs).await?;
         for list in [
@@ -101,17 +90,18 @@ async fn use_it(client: RestClient, node: u8, load: Load) -> Result<(), String> 
             "deployments",
             "blueprints",
         ] {
-            get(&client, &format!("/api/v3.1/{list}?_size=1000")).await?;
+            ask(&client, "GET", &format!("{list}?_size=1000"), Bytes::new()).await?;
         }
     }
     Ok(())
 }
 
 fn keep_busy(test: &TestCluster, tasks: &Tasks, load: Load) -> Vec<TaskHandle<Result<(), String>>> {
-    let nodes = 1..=3;
+    let (nodes, client) = (1..=3, test.client(1));
+    let archive = async move { upload(&client, "archive", 1, load.mebibytes).await };
     nodes
         .map(|node| tasks.spawn("user", use_it(test.client(node), node, load)))
-        .chain([tasks.spawn("user", upload_archive(test.client(1), load.mebibytes))])
+        .chain([tasks.spawn("user", archive)])
         .collect()
 }
 
@@ -216,11 +206,8 @@ async fn nobody_takes_work_for_death(load: Load) {
             done.store(true, Ordering::Relaxed);
         });
     }
-    let begun = || async {
-        get(&client, &format!("/api/v3.1/blueprints/big{}-0", survivor + 3))
-            .await
-            .ok()
-    };
+    let first = format!("blueprints/big{}-0?_include=id", survivor + 3);
+    let begun = || async { ask(&client, "GET", &first, Bytes::new()).await.ok() };
     wait_for("the first upload of the next round", LONG, begun).await;
     let killed = Instant::now();
     test.cluster.kill(leader);

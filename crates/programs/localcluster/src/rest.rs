@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use bytes::Bytes;
-use conclave_net::{HttpsClient, NetError};
+use conclave_net::{Answer, HttpsClient, NetError};
 use http_body_util::Full;
 use serde_json::Value;
 
@@ -50,6 +50,15 @@ pub struct Response {
     pub body: Value,
 }
 
+impl From<Answer> for Response {
+    fn from(answer: Answer) -> Self {
+        Self {
+            status: answer.status,
+            body: serde_json::from_slice(&answer.body).unwrap_or(Value::Null),
+        }
+    }
+}
+
 /// A client that is logged in as the administrator, in the default tenant.
 #[derive(Clone)]
 pub struct RestClient {
@@ -91,10 +100,24 @@ impl RestClient {
     /// # Errors
     /// When no answer comes within `timeout`.
     pub async fn call(&self, method: &str, path: &str, body: Bytes, timeout: Duration) -> Result<Response, RestError> {
+        Ok(self.call_raw(method, path, body, timeout).await?.into())
+    }
+
+    /// The same with the answer's bytes, for who need not read them.
+    ///
+    /// # Errors
+    /// When no answer comes within `timeout`.
+    pub async fn call_raw(
+        &self,
+        method: &str,
+        path: &str,
+        body: Bytes,
+        timeout: Duration,
+    ) -> Result<Answer, RestError> {
         self.send(method, &format!("{}{path}", self.rest), body, timeout).await
     }
 
-    async fn send(&self, method: &str, url: &str, body: Bytes, timeout: Duration) -> Result<Response, RestError> {
+    async fn send(&self, method: &str, url: &str, body: Bytes, timeout: Duration) -> Result<Answer, RestError> {
         let request = http::Request::builder()
             .method(method)
             .uri(url)
@@ -102,11 +125,7 @@ impl RestClient {
             .header("tenant", &self.tenant)
             .header("content-type", "application/json")
             .body(Full::new(body))?;
-        let answer = self.client.send(request, timeout).await?;
-        Ok(Response {
-            status: answer.status,
-            body: serde_json::from_slice(&answer.body).unwrap_or(Value::Null),
-        })
+        Ok(self.client.send(request, timeout).await?)
     }
 
     /// A short GET, for probes.
@@ -122,10 +141,8 @@ impl RestClient {
     /// # Errors
     /// When no answer comes.
     pub async fn get_status(&self, path: &str) -> Result<Value, RestError> {
-        Ok(self
-            .send("GET", &format!("{}{path}", self.status), Bytes::new(), PROBE_TIMEOUT)
-            .await?
-            .body)
+        let url = format!("{}{path}", self.status);
+        Ok(Response::from(self.send("GET", &url, Bytes::new(), PROBE_TIMEOUT).await?).body)
     }
 
     /// A call that must succeed.
