@@ -98,6 +98,9 @@ def log_lines(manager, rounds):
     manager.upload_files('talk', files)
     taken = statistics.median(manager.install('talk', f'talk-{number}') for number in range(rounds))
     print(f'log lines of a script: {LINES / taken:.0f} a second')
+
+
+def last_page(manager: scripts.Manager) -> None:
     execution = manager.call('GET', '/executions?deployment_id=talk-0&workflow_id=install')['items'][0]['id']
     page = f'/events?execution_id={execution}&_size=100&_offset={LINES - 100}&_sort=reported_timestamp'
     print(f'the last page of 100 of {LINES} log lines: {latency(manager, page):.1f} ms')
@@ -165,6 +168,7 @@ def main():
         log_lines(manager, rounds)
         many_instances(manager)
         copies(facts)
+        last_page(manager)
         lists(manager)
         memory(facts)
 

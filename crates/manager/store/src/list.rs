@@ -342,7 +342,7 @@ impl Store {
         let mut client = self.client().await?;
         let transaction = client.transaction().await.map_err(StoreError::reading)?;
         // Total and page are of one moment. An execution that PostgreSQL has no figures of yet is not small enough to be sorted.
-        let begin = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SET LOCAL enable_bitmapscan = off; SET LOCAL enable_sort = off";
+        let begin = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SET LOCAL enable_bitmapscan = off";
         transaction.batch_execute(begin).await.map_err(StoreError::reading)?;
         let (count, conditions) = totals::statement(resource, query)?;
         let counted = transaction.query_one(&count, &conditions.parameters()).await;
