@@ -341,10 +341,14 @@ impl Store {
     async fn far_page<T: FromSqlOwned>(&self, resource: Resource, query: &ListQuery) -> Result<Page<T>, StoreError> {
         let mut client = self.client().await?;
         let transaction = client.transaction().await.map_err(StoreError::reading)?;
-        // Total and page are of one moment. An execution that PostgreSQL has no figures of yet is not small enough to be sorted.
-        let begin = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SET LOCAL enable_bitmapscan = off";
-        transaction.batch_execute(begin).await.map_err(StoreError::reading)?;
         let (count, conditions) = totals::statement(resource, query)?;
+        // Total and page are of one moment. An execution that PostgreSQL has no figures of yet is not small enough to be sorted.
+        let mut begin = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SET LOCAL enable_bitmapscan = off".to_owned();
+        if conditions.is_of_one_execution {
+            // One index serves whatever the offset, and to plan anew takes longer than to read.
+            begin += "; SET LOCAL plan_cache_mode = force_generic_plan";
+        }
+        transaction.batch_execute(&begin).await.map_err(StoreError::reading)?;
         let counted = transaction.query_one(&count, &conditions.parameters()).await;
         let total = counted.map_err(bad_value)?.get(0);
         let (select, conditions) = page(resource, query, Some(total))?;
