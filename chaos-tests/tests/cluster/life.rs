@@ -44,18 +44,6 @@ async fn write_all_the_time(client: RestClient, prefix: &str, stop: Arc<AtomicBo
     written
 }
 
-/// Makes a node the active one: whether node 2 finds it leading, as well as primary.
-fn leads_after_a_move(test: &TestCluster, name: &str) -> bool {
-    let moved = cluster(test, 1, &["set-active", name]).unwrap_or_else(|error| test.fail(&error));
-    let seen = cluster(test, 2, &["nodes"]).unwrap_or_else(|error| test.fail(&error));
-    let nodes = seen["nodes"].as_array().unwrap();
-    let named = |part: &str, role: &str| nodes.iter().find(|node| node[part] == role)?["name"].as_str();
-    let leader = named("raft", "leader");
-    eprintln!("set-active {name}: {} ms, led by {leader:?}", moved["milliseconds"]);
-    assert_eq!(named("database", "primary"), Some(name), "{seen}");
-    leader == Some(name)
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn the_active_node_moves_without_a_failed_request() {
     let test = TestCluster::three().await;
@@ -70,10 +58,19 @@ async fn the_active_node_moves_without_a_failed_request() {
         })
         .collect();
     for name in ["node2", "node3", "node1", "node1"] {
-        // Raft promises no term of any length: on a busy machine an election may follow a move at once.
-        if !(0..2).any(|_| leads_after_a_move(&test, name)) {
-            test.fail(&format!("{name} does not stay the leader"));
-        }
+        let moved = cluster(&test, 1, &["set-active", name]).unwrap_or_else(|error| test.fail(&error));
+        eprintln!("set-active {name}: {} ms", moved["milliseconds"]);
+        let nodes = cluster(&test, 2, &["nodes"]).unwrap();
+        let node = nodes["nodes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|node| node["name"] == name);
+        let node = node.unwrap();
+        assert_eq!(
+            (node["raft"].as_str(), node["database"].as_str()),
+            (Some("leader"), Some("primary"))
+        );
         // The node that was primary comes back as a standby before the next move.
         if let Err(error) = test.cluster.wait_healthy(1, LONG).await {
             test.fail(&error);

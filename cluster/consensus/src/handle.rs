@@ -37,6 +37,8 @@ const TRANSFER_LAG: u64 = 1000;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the election of the target may take; without it, the timers elect someone.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a read that has failed waits to hear of another leader.
+const SUCCESSION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Who leads, as this node knows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -209,13 +211,28 @@ impl Consensus {
     /// # Errors
     /// [`ConsensusError::Unavailable`] without a majority.
     pub async fn linearizable(&self) -> Result<Arc<ClusterState>, ConsensusError> {
-        let unavailable = |why: String| ConsensusError::Unavailable(why);
+        let mut roles = self.raft.server_metrics();
         // The condensed view follows Raft's own a moment later: whoever has just proposed knows the leader already.
         let published = self.leadership.borrow().leader;
-        let heard = self.raft.server_metrics().borrow_watched().current_leader;
-        let leader = published
-            .or(heard.map(NodeId))
-            .ok_or_else(|| unavailable("no leader is known".into()))?;
+        let heard = roles.borrow_and_update().current_leader;
+        let asked = published.or(heard.map(NodeId));
+        let failure = match self.read_with(asked).await {
+            Ok(state) => return Ok(state),
+            Err(failure) => failure,
+        };
+        // A leader that has just handed over refuses, and this node hears of the next one a moment later.
+        let elected = another_leader(&mut roles, asked.map(|leader| leader.0));
+        if tokio::time::timeout(SUCCESSION_TIMEOUT, elected).await.is_err() {
+            return Err(failure);
+        }
+        let successor = roles.borrow_watched().current_leader;
+        self.read_with(successor.map(NodeId)).await
+    }
+
+    /// One try, with the leader that is given.
+    async fn read_with(&self, leader: Option<NodeId>) -> Result<Arc<ClusterState>, ConsensusError> {
+        let unavailable = |why: String| ConsensusError::Unavailable(why);
+        let leader = leader.ok_or_else(|| unavailable("no leader is known".into()))?;
         let index = if leader == self.me {
             let reading = self.raft.get_read_linearizer(ReadPolicy::ReadIndex);
             let linearizer = tokio::time::timeout(CALL_TIMEOUT, reading)

@@ -94,12 +94,20 @@ fn unavailable(error: impl std::fmt::Display) -> Status {
     Status::unavailable(error.to_string())
 }
 
+/// The caller says that no leader answered; this is why.
+fn cause(error: ConsensusError) -> Status {
+    match error {
+        ConsensusError::Unavailable(why) => unavailable(why),
+        other => unavailable(other),
+    }
+}
+
 #[tonic::async_trait]
 impl Operator for OperatorService {
     type BackupStream = BackupStream;
 
     async fn backup(&self, _: Request<BackupRequest>) -> Result<Response<BackupStream>, Status> {
-        let state = self.consensus.linearizable().await.map_err(unavailable)?;
+        let state = self.consensus.linearizable().await.map_err(cause)?;
         let facts = self.consensus.facts();
         let part = self.backups.write(state, facts.term, facts.applied).await;
         Ok(Response::new(
@@ -108,7 +116,7 @@ impl Operator for OperatorService {
     }
 
     async fn inspect(&self, _: Request<InspectRequest>) -> Result<Response<InspectReply>, Status> {
-        let state = self.consensus.linearizable().await.map_err(unavailable)?;
+        let state = self.consensus.linearizable().await.map_err(cause)?;
         let inspection = Inspection::of(&self.consensus, &state);
         let json = serde_json::to_vec(&inspection).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(InspectReply { json: json.into() }))
@@ -128,7 +136,7 @@ impl Operator for OperatorService {
             return Err(Status::failed_precondition(format!("node {node} does not vote")));
         }
         if leader == self.consensus.me() {
-            self.consensus.transfer_leader(node).await.map_err(unavailable)?;
+            self.consensus.transfer_leader(node).await.map_err(cause)?;
             return Ok(Response::new(TransferLeadershipReply {}));
         }
         let channel = self.consensus.channel(leader).map_err(unavailable)?;

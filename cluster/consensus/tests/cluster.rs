@@ -222,6 +222,31 @@ fn voters(node: &Node) -> Vec<u64> {
 }
 
 #[test]
+fn reads_go_on_while_the_leader_moves() {
+    let root = tempfile::tempdir().unwrap();
+    let one = founded(root.path());
+    let lifetime = Duration::from_secs(60);
+    let two = joining(root.path(), &one, "node2", &one.token(lifetime)).unwrap();
+    let three = joining(root.path(), &one, "node3", &one.token(lifetime)).unwrap();
+    let nodes = [&one, &two, &three];
+    wait("three voters", || nodes.iter().all(|node| voters(node).len() == 3));
+    for _ in 0..6 {
+        let leads = |node: &&&Node| node.consensus.leadership().borrow().is_leader;
+        wait("a leader", || nodes.iter().filter(leads).count() == 1);
+        let at = nodes.iter().position(|node| leads(&node)).unwrap();
+        let [old, new, reader] = [0, 1, 2].map(|step| nodes[(at + step) % 3]);
+        std::thread::scope(|scope| {
+            let moving = scope.spawn(|| old.block_on(old.consensus.transfer_leader(new.consensus.me())));
+            while !moving.is_finished() {
+                reader.block_on(reader.consensus.linearizable()).unwrap();
+            }
+            moving.join().unwrap().unwrap();
+        });
+        wait("the move", || leads(&&new));
+    }
+}
+
+#[test]
 fn five_voters_lose_two_and_go_on() {
     let root = tempfile::tempdir().unwrap();
     let mut nodes = vec![founded(root.path())];
