@@ -11,6 +11,7 @@ use crate::{AdminClient, ConsensusError, Inspection};
 const MOVE_DEADLINE: Duration = Duration::from_secs(20);
 /// A transfer takes two round trips; one that has not happened by then will not.
 const ORDER_AGAIN: Duration = Duration::from_millis(700);
+const SWITCHOVERS_MAX: usize = 3;
 const POLL: Duration = Duration::from_millis(10);
 
 impl Inspection {
@@ -41,21 +42,34 @@ impl AdminClient {
     /// [`ConsensusError::NotMoved`] when one of the two stayed where it was; as [`Self::propose`] and
     /// [`Self::transfer_leadership`] otherwise.
     pub async fn make_active(&self, wanted: &NodeRecord) -> Result<(), ConsensusError> {
-        let seen = self.inspect().await?;
-        // Without a rule the database is somebody else's, and its primary is not ours to move.
-        if seen.database.rule.is_some() && !seen.is_primary(wanted.id) {
+        self.move_primary(wanted).await?;
+        self.lead(wanted).await
+    }
+
+    /// A switchover promotes a third node if that has more of the log, as when autovacuum wrote last; the next goes on from there.
+    async fn move_primary(&self, wanted: &NodeRecord) -> Result<(), ConsensusError> {
+        let primary = |seen: Inspection| seen.database.rule.map(|rule| rule.primary);
+        let mut now = primary(self.inspect().await?);
+        for _ in 0..SWITCHOVERS_MAX {
+            // Without a rule the database is somebody else's, and its primary is not ours to move.
+            let Some(before) = now.filter(|now| *now != wanted.id) else {
+                return Ok(());
+            };
             let order = Command::Database(DatabaseCommand::Switchover { to: wanted.id });
             self.propose(order).await?;
-            let seen = self.wait(|seen| seen.database.change.is_none()).await?;
-            if !seen.is_primary(wanted.id) {
-                return Err(ConsensusError::NotMoved(format!(
-                    "PostgreSQL's primary did not move to {}: its standby could not take over in time, and the old primary \
-                     serves on; `conclave cluster status` shows what is wrong with it",
-                    wanted.name
-                )));
+            now = primary(self.wait(|seen| seen.database.change.is_none()).await?);
+            if now == Some(before) {
+                break;
             }
         }
-        self.lead(wanted).await
+        if now == Some(wanted.id) {
+            return Ok(());
+        }
+        Err(ConsensusError::NotMoved(format!(
+            "PostgreSQL's primary did not move to {}: its standby could not take over in time, and another node serves; \
+             `conclave cluster status` shows what is wrong with it",
+            wanted.name
+        )))
     }
 
     /// Orders the transfer until it has happened: one that a slow follower or a vote of its own kind has thwarted is forgotten.
