@@ -80,9 +80,15 @@ impl WorkFolder {
 
 impl Drop for WorkFolder {
     fn drop(&mut self) {
-        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            let folder = self.0.take();
-            runtime.spawn_blocking(move || drop(folder));
+        let Some(folder) = self.0.take() else { return };
+        let remove = move || {
+            if let Err(error) = folder.close() {
+                tracing::warn!(%error, "a folder for work stays on the disk");
+            }
+        };
+        match tokio::runtime::Handle::try_current() {
+            Ok(runtime) => drop(runtime.spawn_blocking(remove)),
+            Err(_outside) => remove(),
         }
     }
 }
