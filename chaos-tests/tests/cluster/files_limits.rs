@@ -127,6 +127,17 @@ async fn a_full_disk(test: &TestCluster) {
         .unwrap();
     assert_eq!(answer.status, 503, "{}", answer.body);
     refused(&answer.body);
+    // Small as it comes, and more than there is room for.
+    let zeros = std::fs::File::create(folder.join("large")).unwrap();
+    zeros.set_len(16 * MIB).unwrap();
+    let archive = conclave_archive::pack_tar_gz(&folder, "limits").unwrap();
+    let answer = test
+        .client(3)
+        .call("PUT", "/api/v3.1/blueprints/limits", archive.into(), SOON)
+        .await
+        .unwrap();
+    assert_eq!(answer.status, 503, "{}", answer.body);
+    refused(&answer.body);
     let by_command = files(
         test,
         3,

@@ -12,7 +12,7 @@ use conclave_consensus::Consensus;
 use conclave_net::{NodeIdentity, ServerTls, serve};
 use conclave_proto::files::contents_server::ContentsServer;
 use conclave_proto::files::operator_server::OperatorServer;
-use conclave_runtime::{Tasks, clock};
+use conclave_runtime::{RESERVE_BYTES, Tasks, clock};
 use futures::TryStreamExt;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
@@ -37,8 +37,6 @@ const LOCAL_WAIT: Duration = Duration::from_secs(10);
 const ORDERS: usize = 64;
 /// What [`FileSync::read`] keeps in memory at most.
 const READ_BYTES_MAX: u64 = 256 << 20;
-/// Of the disk, this stays free for Raft and the database.
-const RESERVE_BYTES: u64 = 256 << 20;
 
 /// What the files need.
 pub struct FileSyncOptions {

@@ -14,6 +14,8 @@ pub struct Limits {
     pub entries: usize,
     /// All contents together, unpacked.
     pub bytes: u64,
+    /// Bytes of the disk that stay free.
+    pub reserve: u64,
 }
 
 impl Default for Limits {
@@ -22,6 +24,7 @@ impl Default for Limits {
         Self {
             entries: 20_000,
             bytes: 2 << 30,
+            reserve: conclave_runtime::RESERVE_BYTES,
         }
     }
 }
@@ -42,7 +45,7 @@ pub enum ArchiveError {
     #[error("the archive unfolds to more than {0}")]
     TooLarge(String),
     /// The system refused.
-    #[error("unpacking to {path}: {source}", path = path.display())]
+    #[error("the archive cannot be unpacked: {source}")]
     System {
         /// Where.
         path: PathBuf,
@@ -68,7 +71,8 @@ pub fn unpack(archive: &Path, into: &Path, limits: &Limits) -> Result<ArchiveKin
         .map_err(system)?;
     file.seek(SeekFrom::Start(0)).map_err(system)?;
     let kind = ArchiveKind::detect(&start).ok_or(ArchiveError::UnknownFormat)?;
-    std::fs::create_dir_all(into).map_err(|source| ArchiveError::System {
+    let made = std::fs::create_dir_all(into).and_then(|()| Ok(rustix::fs::statvfs(into)?));
+    let disk = made.map_err(|source| ArchiveError::System {
         path: into.to_owned(),
         source,
     })?;
@@ -77,6 +81,7 @@ pub fn unpack(archive: &Path, into: &Path, limits: &Limits) -> Result<ArchiveKin
         limits,
         entries: 0,
         bytes: 0,
+        free: disk.f_bavail.saturating_mul(disk.f_frsize),
     };
     let reader = BufReader::new(file);
     let outcome = match kind {
@@ -106,6 +111,8 @@ pub fn single_folder(folder: &Path) -> Option<PathBuf> {
 struct Target<'a> {
     root: &'a Path,
     limits: &'a Limits,
+    /// Bytes of the disk, at the start.
+    free: u64,
     entries: usize,
     bytes: u64,
 }
@@ -202,10 +209,22 @@ impl Target<'_> {
             .mode(0o600)
             .open(path)
             .map_err(system)?;
-        let left = self.limits.bytes - self.bytes;
-        let copied = std::io::copy(&mut content.take(left + 1), &mut conclave_runtime::Paced::new(&file))
-            .map_err(|error| ArchiveError::Damaged(error.to_string()))?;
+        let room = self.free.saturating_sub(self.limits.reserve);
+        let left = self.limits.bytes.min(room) - self.bytes;
+        let copied =
+            std::io::copy(&mut content.take(left + 1), &mut conclave_runtime::Paced::new(&file)).map_err(|error| {
+                match error.raw_os_error() {
+                    // A decoder's complaints have no number.
+                    Some(_) => system(error),
+                    None => ArchiveError::Damaged(error.to_string()),
+                }
+            })?;
         self.bytes += copied;
+        if self.bytes > room {
+            let (free, reserve) = (self.free, self.limits.reserve);
+            let why = format!("the disk has {free} bytes free, of which {reserve} are kept; free some and try again");
+            return Err(system(std::io::Error::new(std::io::ErrorKind::StorageFull, why)));
+        }
         if copied > left {
             return Err(ArchiveError::TooLarge(format!("{} bytes", self.limits.bytes)));
         }
@@ -328,9 +347,16 @@ mod tests {
             assert!(matches!(outcome, Err(ArchiveError::Refused(..))), "{name}");
             assert!(!dir.path().join("out").exists() && !dir.path().join("evil").exists());
         }
+        let no_room = Limits {
+            reserve: u64::MAX,
+            ..Limits::default()
+        };
+        let (_dir, outcome) = unpacked(&tar_of(&[("a", "x")]), &no_room);
+        assert!(outcome.unwrap_err().to_string().contains("bytes free"));
         let small = Limits {
             entries: 10,
             bytes: 100,
+            reserve: 0,
         };
         assert!(matches!(
             unpacked(&tar_of(&[("a", &"x".repeat(101))]), &small).1,

@@ -6,6 +6,8 @@ use std::path::Path;
 
 use tempfile::TempDir;
 
+/// What files leave of a node's disk: Raft and the database stop when it is full.
+pub const RESERVE_BYTES: u64 = 256 << 20;
 /// So much of a file may wait in memory: most files are smaller, and many are removed before the disk has seen them.
 const UNSYNCED_BYTES: u64 = 256 << 20;
 /// The rest goes to the disk in pieces of this.

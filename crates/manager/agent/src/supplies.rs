@@ -157,7 +157,12 @@ impl Supplies for HostSupplies {
         tokio::fs::write(&file, content).await.map_err(recoverable)?;
         if !is_file {
             tokio::fs::create_dir(&into).await.map_err(recoverable)?;
-            let unpack = move || conclave_archive::unpack(&file, &into, &conclave_archive::Limits::default());
+            // A host has no database that would stop.
+            let limits = conclave_archive::Limits {
+                reserve: 0,
+                ..Default::default()
+            };
+            let unpack = move || conclave_archive::unpack(&file, &into, &limits);
             tokio::task::spawn_blocking(unpack)
                 .await
                 .map_err(recoverable)?

@@ -74,7 +74,12 @@ impl Inner {
         let (entries, bytes) = archive::measure(std::fs::File::open(&packed).map_err(failed())?)?;
         // Once as they are unpacked, and once more as chunks and in the tree.
         self.files.check_upload(bytes)?;
-        unpack(&packed, &into, &Limits { entries, bytes })?;
+        let limits = Limits {
+            entries,
+            bytes,
+            ..Limits::default()
+        };
+        unpack(&packed, &into, &limits)?;
         std::fs::remove_file(&packed).map_err(failed())?;
         Ok(into)
     }
