@@ -2,6 +2,7 @@
 import json
 import ssl
 import sys
+import time
 
 import pika
 import requests
@@ -26,6 +27,11 @@ def may(method, *arguments):
 point = {'deployment_id': 'shop', 'node_name': 'own', 'node_id': instance, 'name': 'till', 'path': 'takings, net', 'metric': 7, 'unit': ''}
 assert may('basic_publish', 'cloudify-monitoring', 'shop', 'no JSON')
 assert may('basic_publish', 'cloudify-monitoring', 'shop', json.dumps(point))
+# Most of a day with hours missing, and one point that takes the place of another.
+now = int(time.time())
+past = [{**point, 'name': 'past', 'path': f'n{number % 3}', 'metric': number % 17, 'time': now - 80000 + 31 * number}
+        for number in range(2500) if not 900 < number < 1400]
+assert may('basic_publish', 'cloudify-monitoring', 'shop', json.dumps([*past, {**past[500], 'metric': 1000}]))
 assert may('queue_declare', user + '_response_own')
 for refused in [
     ('basic_publish', 'cloudify-monitoring', 'another', '{}'),

@@ -104,10 +104,14 @@ def metrics(manager: scripts.Manager, facts: dict) -> None:
     host = Host(manager, facts, 'day', HOST)
     host.publish('single', 1, SINGLY, 1)
     host.publish('load', SERIES, DAY // STEP, STEP)
-    for count, pattern in ((1, '000'), (10, '00.'), (20, '0[01].'), (100, '0..'), (1000, '...')):
-        query = path(f'SELECT mean(value) FROM /load_{pattern}$/ WHERE time > now() - 1d GROUP BY time(5m)')
-        assert len(manager.call('GET', query)['results'][0]['series']) == count
-        print(f'the day of {count} of these series, by five minutes: {latency(manager, query, is_repeated=True):.0f} ms')
+    for count, pattern, step in ((1, '000', '5m'), (10, '00.', '5m'), (100, '0..', '5m'), (1000, '...', '5m'), (1000, '...', '2m')):
+        query = f'SELECT mean(value) FROM /load_{pattern}$/ WHERE time > now() - 1d GROUP BY time({step})'
+        first = timed(lambda query=query: manager.send('GET', path(query))) * 1000
+        answer = manager.send('GET', path(query))
+        assert len(json.loads(answer)['results'][0]['series']) == count
+        # Rollups leave a query with a limit to InfluxDB.
+        rolled, raw = (latency(manager, path(text), is_repeated=True) for text in (query, f'{query} LIMIT 9999'))
+        print(f'the day of {count} of these series by {step}, {len(answer) / 1e6:.1f} MB: {rolled:.1f} ms, at first {first:.1f}; InfluxDB alone {raw:.0f}')
     files = [file for ending in ('tsm', 'wal') for file in pathlib.Path(host.data).rglob(f'autogen/*/*.{ending}')]
     print(f'{sum(file.stat().st_size for file in files) >> 20} MiB on disk')
 

@@ -113,6 +113,45 @@ pub(super) async fn are_on_every_node(site: &Site) {
     assert_eq!(ask(1, "", "cloudify", "SHOW MEASUREMENTS").0, 401);
 }
 
+/// Rollups answer what InfluxDB would: of points that came at once, of those that go on coming, and after managers have died.
+pub(super) async fn a_day_is_recalled(site: &Site) {
+    let url = format!(
+        "http://127.0.0.1:8086/query?u=admin&p={}",
+        site.test.cluster.admin().password
+    );
+    let minute = conclave_runtime::clock::now().as_second() / 60;
+    let (day, noon) = (minute - 1440, minute - 700);
+    for (node, epoch, rest) in [
+        (1, "ms", format!("time >= {day}m GROUP BY time(5m)")),
+        (
+            2,
+            "s",
+            format!("time >= {day}m AND time <= now() GROUP BY time(1m) fill(none)"),
+        ),
+        (
+            3,
+            "",
+            format!("time >= {day}m AND time < {noon}m GROUP BY time(1h) fill(null)"),
+        ),
+    ] {
+        let query = format!("SELECT mean(value) FROM /past_n.$|example_metric$/ WHERE {rest}");
+        let ask = |query: &str| curl(site, node, &url, &[("q", query), ("epoch", epoch)]).1;
+        let recalled = async || {
+            let status = site.test.client(node).get_status("/v1/cluster/status").await.ok()?;
+            status["nodes"][usize::from(node - 1)]["report"]["parts"]["metrics"]["details"]["recalled"].as_u64()
+        };
+        site.until(&query, async || {
+            ask(&query);
+            recalled().await.filter(|count| *count > 0)
+        })
+        .await;
+        // The limit is more than rollups understand. A point may come between the two.
+        let alike = async || Some(ask(&query)).filter(|answer| *answer == ask(&format!("{query} LIMIT 9999")));
+        let answer = site.until("the same from InfluxDB", alike).await;
+        assert!(answer["results"][0]["series"][2]["values"][9].is_array(), "{answer}");
+    }
+}
+
 /// Every panel of the managers' dashboard shows something.
 pub(super) async fn managers_measure_themselves(site: &Site) {
     let rest = site

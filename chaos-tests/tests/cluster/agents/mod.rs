@@ -253,6 +253,7 @@ fn a_shop_on_hosts_lives_through_the_deaths_of_managers_and_hosts() {
         shop::gets_a_plugin_in_advance(site).await;
         installing::by_proxy(site).await;
         metrics::managers_measure_themselves(site).await;
+        metrics::a_day_is_recalled(site).await;
         shop::goes(site, &dead).await;
         let spare = site.machines.keys().find(|address| **address != dead).unwrap();
         installing::refusals(site, spare).await;

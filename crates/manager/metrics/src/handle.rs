@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
 
 use crate::influx::{Influx, MetricsError};
+use crate::rollups::Rollups;
 use crate::watch::Watches;
 use crate::writer::Pending;
 
@@ -60,6 +61,9 @@ pub struct Metrics {
     pub(crate) influx: Influx,
     pub(crate) pending: Pending,
     pub(crate) watches: Mutex<Watches>,
+    pub(crate) rollups: Arc<Mutex<Rollups>>,
+    /// Queries that they have answered.
+    pub(crate) recalled: AtomicU64,
     /// Points, since the start.
     pub(crate) stored: AtomicU64,
     pub(crate) dropped: AtomicU64,
@@ -81,6 +85,8 @@ impl Metrics {
             options,
             pending: Pending::default(),
             watches: Mutex::default(),
+            rollups: Arc::default(),
+            recalled: AtomicU64::new(0),
             stored: AtomicU64::new(0),
             dropped: AtomicU64::new(0),
             rejected: AtomicU64::new(0),
@@ -116,10 +122,16 @@ impl Metrics {
         whose: Whose<'_>,
         parameters: &[(String, String)],
     ) -> Result<(u16, String), MetricsError> {
-        let mark = match whose {
-            Whose::Tenant(name) => self.options.store.tenant_mark(name).await?,
-            Whose::Managers => crate::managers::MARK.to_owned(),
+        let Whose::Tenant(name) = whose else {
+            return self.influx.query(crate::managers::MARK, parameters).await;
         };
+        let mark = self.options.store.tenant_mark(name).await?;
+        match self.recall(&mark, parameters).await {
+            Ok(Some(answer)) => return Ok((200, answer)),
+            Ok(None) => {}
+            // What is wrong with the query or with itself, InfluxDB says best.
+            Err(error) => tracing::debug!(%error, "rollups do not answer a panel"),
+        }
         self.influx.query(&mark, parameters).await
     }
 
@@ -130,6 +142,7 @@ impl Metrics {
         let details = json!({
             "influxdb": state.to_string(), "stored": count(&self.stored), "dropped": count(&self.dropped),
             "rejected": count(&self.rejected), "watched": count(&self.watched),
+            "rollups": lock(&self.rollups).held(), "recalled": count(&self.recalled),
         });
         (
             matches!(state, crate::server::State::Failed(_)).then(|| state.to_string()),

@@ -60,7 +60,7 @@ impl Influx {
         self.key.derive(&format!("influxdb/password/{user}"))
     }
 
-    async fn post(&self, path: &str, user: &str, body: String) -> Result<(u16, String), MetricsError> {
+    async fn post(&self, path: &str, user: &str, body: Bytes) -> Result<(u16, String), MetricsError> {
         let exchange = async {
             // The path of a socket may have a hundred bytes only.
             let folder = std::fs::File::open(&self.folder)?;
@@ -76,7 +76,7 @@ impl Influx {
             let request = request
                 .header("host", "influxdb")
                 .header("content-type", kind)
-                .body(Full::new(Bytes::from(body)))?;
+                .body(Full::new(body))?;
             let asking = async move {
                 let (head, body) = sender.send_request(request).await?.into_parts();
                 let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await?.to_bytes();
@@ -131,7 +131,7 @@ impl Influx {
     }
 
     /// Stores lines whose times are milliseconds.
-    pub(crate) async fn write(&self, mark: &str, lines: String) -> Result<(), MetricsError> {
+    pub(crate) async fn write(&self, mark: &str, lines: Bytes) -> Result<(), MetricsError> {
         match self
             .post(
                 &format!("/write?precision=ms&db={}", self.database(mark).await?),
@@ -165,11 +165,12 @@ impl Influx {
     }
 }
 
-fn form(pairs: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> String {
+fn form(pairs: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Bytes {
     let encoded =
         |text: &str| percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string();
     pairs
         .into_iter()
         .map(|(name, value)| format!("{}={}&", encoded(name.as_ref()), encoded(value.as_ref())))
-        .collect()
+        .collect::<String>()
+        .into()
 }

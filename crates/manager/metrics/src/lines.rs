@@ -32,6 +32,15 @@ pub(crate) fn add(lines: &mut String, parts: &[&str], tags: &[(&str, &str)], val
     writeln!(lines, " value={value:?} {milliseconds}").is_ok()
 }
 
+/// Name, value and time of each line that [`add`] wrote without tags.
+pub(crate) fn points(lines: &str) -> impl Iterator<Item = (&str, f64, i64)> {
+    lines.lines().filter_map(|line| {
+        let (name, rest) = line.split_once(' ')?;
+        let (value, time) = rest.strip_prefix("value=")?.split_once(' ')?;
+        Some((name, value.parse().ok()?, time.parse().ok()?))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     proptest::proptest! {
@@ -41,6 +50,14 @@ mod tests {
             assert!(super::add(&mut line, &[&name], &[("tag", &name), ("none", "")], 1.5, 7));
             assert_eq!([' ', ',', '=', '\n', '\\'].map(|mark| line.matches(mark).count()), [2, 1, 2, 1, 0]);
             assert!(line.ends_with(" value=1.5 7\n") && !line.starts_with('#'));
+        }
+
+        #[test]
+        fn points_are_read_as_they_were_written(name in "(?s).{1,20}", value: f64, time: i64) {
+            let mut line = String::new();
+            let is_stored = super::add(&mut line, &[&name], &[], value, time);
+            let read = super::points(&line).map(|(_, value, time)| (value, time));
+            assert!(read.eq(is_stored.then_some((value, time))));
         }
     }
 }

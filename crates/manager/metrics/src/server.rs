@@ -9,8 +9,12 @@ use conclave_runtime::account::Account;
 use tokio::process::{Child, Command};
 
 use crate::Metrics;
+use crate::handle::lock;
 use crate::influx::SOCKET;
+use crate::rollups::Rollups;
 
+/// Of one answer.
+pub(crate) const ROWS_MAX: usize = 1_000_000;
 const PROGRAM: &str = "influxd";
 const READY_POLL: Duration = Duration::from_millis(200);
 /// It reads its log first, which may be long.
@@ -40,7 +44,7 @@ fn config(address: &str) -> String {
          [monitor]\nstore-enabled = false\n[subscriber]\nenabled = false\n[continuous_queries]\nenabled = false\n\
          [logging]\nlevel = \"warn\"\nsuppress-logo = true\n\
          [http]\nbind-address = \"{address}:0\"\nunix-socket-enabled = true\nbind-socket = \"{SOCKET}\"\nauth-enabled = true\n\
-         log-enabled = false\npprof-enabled = false\nmax-row-limit = 1000000\nmax-body-size = 0\n"
+         log-enabled = false\npprof-enabled = false\nmax-row-limit = {ROWS_MAX}\nmax-body-size = 0\n"
     )
 }
 
@@ -58,6 +62,7 @@ impl Metrics {
                         self.options.folder.display()
                     ),
                 };
+                *lock(&self.rollups) = Rollups::default();
                 tracing::warn!(why, "InfluxDB is started anew");
                 if state.send_replace(State::Failed(why)) == State::Running {
                     backoff.reset();

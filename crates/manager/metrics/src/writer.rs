@@ -5,10 +5,12 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::sync::Notify;
 
 use crate::Metrics;
 use crate::handle::lock;
+use crate::managers::MARK;
 use crate::server::State;
 
 const BYTES_MAX: usize = 16 << 20;
@@ -23,6 +25,13 @@ pub(crate) struct Pending {
     lines: Mutex<HashMap<String, (String, u64)>>,
     added: Notify,
     taken: Notify,
+}
+
+impl Pending {
+    /// Has the writer take a turn.
+    pub(crate) fn wake(&self) {
+        self.added.notify_one();
+    }
 }
 
 impl Metrics {
@@ -46,7 +55,7 @@ impl Metrics {
         let (all, total) = pending.entry(mark.to_owned()).or_default();
         all.push_str(lines);
         *total += count;
-        self.pending.added.notify_one();
+        self.pending.wake();
     }
 
     pub(crate) async fn write(&self) {
@@ -62,12 +71,22 @@ impl Metrics {
             let pending = std::mem::take(&mut *lock(&self.pending.lines));
             self.pending.taken.notify_waiters();
             for (mark, (lines, count)) in pending {
-                let written = self.influx.write(&mark, lines).await;
+                let lines = Bytes::from(lines);
+                let written = self.influx.write(&mark, lines.clone()).await;
                 if let (Err(error), false) = (&written, is_failing) {
                     tracing::warn!(%error, "metrics are dropped");
                 }
                 is_failing = written.is_err();
                 if is_failing { &self.dropped } else { &self.stored }.fetch_add(count, Relaxed);
+                // The managers' own series have tags, and no rollups.
+                if mark != MARK && (is_failing || self.roll_up(&mark, lines).await.is_err()) {
+                    lock(&self.rollups).forget(&mark);
+                }
+            }
+            match self.read_rollups().await {
+                Ok(true) => self.pending.wake(),
+                Ok(false) => {}
+                Err(error) => tracing::warn!(%error, "some series get no rollup until they are asked for again"),
             }
             if !self.is_full() {
                 pause.await;

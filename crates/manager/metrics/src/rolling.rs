@@ -1,0 +1,154 @@
+//! Keeps the rollups in step with InfluxDB, and answers panels from them (docs/decisions/0061).
+//!
+//! The writer alone changes what a rollup counts, between two writes: so no point is missed, and none counted twice.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::Bytes;
+use conclave_runtime::{TaskFailed, clock, compute};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use crate::handle::lock;
+use crate::panel::{Panel, Unwritten};
+use crate::rollup::{MINUTE, MINUTES, Rollup};
+use crate::server::ROWS_MAX;
+use crate::{Metrics, MetricsError, lines};
+
+/// Series that are read between two writes: a third of a second, if each has a point every ten.
+const READ_AT_ONCE: usize = 100;
+
+/// Why rollups are of no help.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RollupError {
+    #[error(transparent)]
+    Influx(#[from] MetricsError),
+    #[error("InfluxDB's answer: {0}")]
+    Unreadable(#[from] serde_json::Error),
+    #[error("InfluxDB's answer is not whole: {0}")]
+    Partial(String),
+    #[error(transparent)]
+    Unwritten(#[from] Unwritten),
+    #[error(transparent)]
+    Failed(#[from] TaskFailed),
+}
+
+#[derive(Deserialize)]
+struct Answer<Row> {
+    results: [Statement<Row>; 1],
+}
+
+#[derive(Deserialize)]
+struct Statement<Row> {
+    #[serde(default = "Vec::new")]
+    series: Vec<Series<Row>>,
+    error: Option<String>,
+    #[serde(default)]
+    partial: bool,
+}
+
+#[derive(Deserialize)]
+struct Series<Row> {
+    name: String,
+    values: Vec<Row>,
+}
+
+impl Metrics {
+    /// The rows of each series.
+    async fn rows<Row>(&self, mark: &str, query: String) -> Result<HashMap<String, Vec<Row>>, RollupError>
+    where
+        Row: DeserializeOwned + Send + 'static,
+    {
+        let parameters = [("q".into(), query), ("epoch".into(), "ms".into())];
+        let (status, answer) = self.influx.query(mark, &parameters).await?;
+        if status != 200 {
+            return Err(MetricsError::Refused(answer).into());
+        }
+        let [statement] = compute(move || serde_json::from_str::<Answer<Row>>(&answer))
+            .await??
+            .results;
+        if statement.partial || statement.error.is_some() {
+            return Err(RollupError::Partial(statement.error.unwrap_or_default()));
+        }
+        Ok(statement
+            .series
+            .into_iter()
+            .map(|series| (series.name, series.values))
+            .collect())
+    }
+
+    /// For the writer, with lines that InfluxDB has stored.
+    pub(crate) async fn roll_up(&self, mark: &str, text: Bytes) -> Result<(), RollupError> {
+        let (rollups, mark, now) = (
+            Arc::clone(&self.rollups),
+            mark.to_owned(),
+            clock::now().as_millisecond(),
+        );
+        Ok(compute(move || lock(&rollups).follow(&mark, lines::points(&String::from_utf8_lossy(&text)), now)).await?)
+    }
+
+    /// For the writer: reads some of the series that are wanted. Whether there were any.
+    pub(crate) async fn read_rollups(&self) -> Result<bool, RollupError> {
+        let Some((mark, names)) = lock(&self.rollups).take_wanted(READ_AT_ONCE) else {
+            return Ok(false);
+        };
+        let present = clock::now().as_millisecond() / MINUTE;
+        let (since, until) = (present - MINUTES + 5, present + MINUTES);
+        // No name has a quote in it.
+        let source = format!(
+            "FROM \"{}\" WHERE time >= {since}m AND time < {until}m",
+            names.join("\", \"")
+        );
+        let sums = format!("SELECT sum(value), count(value) {source} GROUP BY time(1m) fill(none)");
+        let mut sums = self.rows::<(i64, f64, u32)>(&mark, sums).await?;
+        let lasts = self
+            .rows::<(i64, f64)>(&mark, format!("SELECT last(value) {source}"))
+            .await?;
+        for name in names {
+            let last = lasts
+                .get(&name)
+                .and_then(|rows| rows.first())
+                .map_or(i64::MAX, |(time, _)| *time);
+            let (minutes, mut rollup) = (sums.remove(&name).unwrap_or_default(), Rollup::since(since));
+            if minutes
+                .into_iter()
+                .all(|(start, sum, count)| rollup.add(last.min(start + MINUTE - 1), sum, count))
+            {
+                lock(&self.rollups).hold(&mark, &name, rollup);
+            }
+        }
+        Ok(true)
+    }
+
+    /// The answer to a query, if it is a panel's and all its series have a rollup.
+    pub(crate) async fn recall(
+        &self,
+        mark: &str,
+        parameters: &[(String, String)],
+    ) -> Result<Option<String>, RollupError> {
+        let now = clock::now().as_millisecond();
+        let Some(panel) = Panel::parse(parameters, now) else {
+            return Ok(None);
+        };
+        // InfluxDB says what the pattern means, and in which order.
+        let named = format!("SHOW MEASUREMENTS WITH MEASUREMENT =~ {}", panel.pattern);
+        let named = self.rows::<(String,)>(mark, named).await?;
+        let names: Vec<String> = named.into_values().flatten().map(|(name,)| name).collect();
+        if names.len() * panel.rows().count() > ROWS_MAX {
+            return Ok(None);
+        }
+        let (rollups, mark) = (Arc::clone(&self.rollups), mark.to_owned());
+        let answering = compute(move || {
+            let means = lock(&rollups).means(&mark, &names, &panel, now)?;
+            Some(panel.answer(&names.into_iter().zip(means).collect::<Vec<_>>()))
+        });
+        let answer = answering.await?.transpose()?;
+        self.recalled.fetch_add(answer.is_some().into(), Relaxed);
+        if answer.is_none() {
+            self.pending.wake();
+        }
+        Ok(answer)
+    }
+}
