@@ -86,10 +86,15 @@ impl Store {
             Part::Capabilities => ("t.id", " GROUP BY t.row_id, t.id"),
             _ => (name, ""),
         };
+        // Clients know a workflow by its name, however each blueprint defines it.
+        let distinct = match part {
+            Part::Workflows => "DISTINCT ON (1)",
+            _ => "DISTINCT",
+        };
         let (size, offset) = (conditions.bind(query.size), conditions.bind(query.offset));
         let sql = format!(
-            "WITH found AS (SELECT DISTINCT {shown_name} AS name, {item} AS item FROM {table} t, {source}
-                WHERE t.ctid IN (SELECT place FROM {view}{chosen}){wanted}{together}),
+            "WITH found AS (SELECT {distinct} {shown_name} AS name, {item} AS item FROM {table} t, {source}
+                WHERE t.ctid IN (SELECT place FROM {view}{chosen}){wanted}{together} ORDER BY 1, 2),
             page AS (SELECT * FROM found ORDER BY name, item LIMIT ${size}::bigint OFFSET ${offset}::bigint)
             SELECT ARRAY(SELECT item FROM page ORDER BY name, item), (SELECT count(*) FROM found)",
             table = resource.table(),
