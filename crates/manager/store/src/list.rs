@@ -190,6 +190,11 @@ fn literal(text: &str) -> String {
     text.replace('\\', "\\\\").replace('%', "\\%").replace('_', "\\_")
 }
 
+/// A column as its index of trigrams has it: comparisons with `=` do not take that index for theirs.
+fn searchable(column: &str) -> String {
+    format!("({column} || '')")
+}
+
 pub(crate) fn conditions(resource: Resource, query: &ListQuery) -> Result<Conditions, StoreError> {
     let mut conditions = Conditions::default();
     conditions.scope(resource, &query.scope);
@@ -216,7 +221,7 @@ pub(crate) fn conditions(resource: Resource, query: &ListQuery) -> Result<Condit
     if let Some(part) = &query.search_name {
         searched.push((resource.column("display_name")?, part));
     }
-    let searched = searched.into_iter();
+    let searched = searched.into_iter().map(|(column, part)| (searchable(column), part));
     let parts: Vec<String> = searched
         .map(|(column, part)| format!("{column} ILIKE ${}", conditions.bind(format!("%{}%", literal(part)))))
         .collect();

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{Conditions, Resource, literal};
+use super::{Conditions, Resource, literal, searchable};
 use crate::StoreError;
 
 /// What rules call the operations of nodes.
@@ -124,13 +124,14 @@ impl Conditions {
                 .map(|value| format!("{before}{}{after}", literal(value)))
                 .collect()
         };
+        let text = searchable(column);
         match operator {
             Operator::AnyOf => self.add(|n| format!("{column} = ANY(${n})"), values.to_vec()),
             Operator::NotAnyOf => self.add(|n| format!("{column} <> ALL(${n})"), values.to_vec()),
-            Operator::Contains => self.add(|n| format!("{column} LIKE ANY(${n})"), patterns("%", "%")),
+            Operator::Contains => self.add(|n| format!("{text} LIKE ANY(${n})"), patterns("%", "%")),
             Operator::NotContains => self.add(|n| format!("{column} NOT LIKE ALL(${n})"), patterns("%", "%")),
-            Operator::StartsWith => self.add(|n| format!("{column} ILIKE ANY(${n})"), patterns("", "%")),
-            Operator::EndsWith => self.add(|n| format!("{column} ILIKE ANY(${n})"), patterns("%", "")),
+            Operator::StartsWith => self.add(|n| format!("{text} ILIKE ANY(${n})"), patterns("", "%")),
+            Operator::EndsWith => self.add(|n| format!("{text} ILIKE ANY(${n})"), patterns("%", "")),
             Operator::IsNotEmpty => self.clauses.push(format!("{column} <> ''")),
         }
     }

@@ -214,6 +214,30 @@ async fn no_list_reads_all_there_is() {
     far_pages_of_events_are_right_and_cheap(&store).await;
     who_reaches_the_end_is_told_the_true_total(&store).await;
     the_end_of_a_large_execution_is_not_looked_for_among_later_events(&store, &execution).await;
+    trigrams_serve_searches_alone(&store).await;
+    a_workflow_is_listed_once(&store).await;
+}
+
+async fn trigrams_serve_searches_alone(store: &Store) {
+    let mut client = store.client().await.unwrap();
+    let trial = client.transaction().await.unwrap();
+    trial.batch_execute("DROP INDEX node_instances_id").await.unwrap();
+    let plan = "EXPLAIN (FORMAT JSON) SELECT * FROM node_instances WHERE id = 'node7_777'";
+    let plan: Value = trial.query_one(plan, &[]).await.unwrap().get(0);
+    assert!(!plan.to_string().contains("node_instances_search"), "{plan}");
+}
+
+async fn a_workflow_is_listed_once(store: &Store) {
+    let define = "UPDATE deployments SET workflows = jsonb_build_object('greet', jsonb_build_object('plugin', id))
+        WHERE id IN ('dep77', 'dep78')";
+    assert_eq!(store.client().await.unwrap().execute(define, &[]).await.unwrap(), 2);
+    let mut query = ten_from(0);
+    query.equal.push(("id".into(), vec!["dep77".into(), "dep78".into()]));
+    let listed = store
+        .parts(Resource::DEPLOYMENTS, &crate::Part::Workflows, &[], &query)
+        .await
+        .unwrap();
+    assert_eq!((listed.total, &listed.items[0]["name"]), (1, &"greet".into()));
 }
 
 fn ten_from(offset: i64) -> ListQuery {
