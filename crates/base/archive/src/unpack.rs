@@ -152,7 +152,9 @@ impl Target<'_> {
             let path = self.place(&name)?;
             match entry.header().entry_type() {
                 tar::EntryType::Directory => self.folder(&path)?,
-                tar::EntryType::Regular | tar::EntryType::Continuous => self.file(&path, mode, &mut entry)?,
+                tar::EntryType::Regular | tar::EntryType::Continuous | tar::EntryType::GNUSparse => {
+                    self.file(&path, mode, &mut entry)?
+                }
                 tar::EntryType::Symlink => {
                     let link = entry.link_name().map_err(damaged)?.unwrap_or_default().into_owned();
                     self.link(&name, &path, &link)?;
@@ -311,6 +313,24 @@ mod tests {
         assert_eq!(std::fs::read_to_string(&script).unwrap(), "echo");
         let mode = script.metadata().unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o755, "others write nothing");
+    }
+
+    #[test]
+    fn a_file_with_holes_unpacks_and_counts_in_full() {
+        let source = tempfile::tempdir().unwrap();
+        File::create(source.path().join("disk"))
+            .unwrap()
+            .set_len(1 << 20)
+            .unwrap();
+        let packed = crate::pack_tar_gz(source.path(), "bp").unwrap();
+        let (dir, outcome) = unpacked(&packed, &Limits::default());
+        outcome.unwrap();
+        assert!(std::fs::read(dir.path().join("out/bp/disk")).unwrap() == vec![0; 1 << 20]);
+        let small = Limits {
+            bytes: 9999,
+            ..Limits::default()
+        };
+        assert!(matches!(unpacked(&packed, &small).1, Err(ArchiveError::TooLarge(_))));
     }
 
     #[test]
