@@ -61,7 +61,10 @@ pub struct Metrics {
     pub(crate) influx: Influx,
     pub(crate) pending: Pending,
     pub(crate) watches: Mutex<Watches>,
-    pub(crate) rollups: Arc<Mutex<Rollups>>,
+    /// Locked while thousands of series are gone through: no thread that serves may block on it.
+    pub(crate) rollups: Arc<tokio::sync::Mutex<Rollups>>,
+    /// How many there are, for the cluster's own threads, which ask for the health.
+    pub(crate) held: AtomicU64,
     /// Queries that they have answered.
     pub(crate) recalled: AtomicU64,
     /// Points, since the start.
@@ -86,6 +89,7 @@ impl Metrics {
             pending: Pending::default(),
             watches: Mutex::default(),
             rollups: Arc::default(),
+            held: AtomicU64::new(0),
             recalled: AtomicU64::new(0),
             stored: AtomicU64::new(0),
             dropped: AtomicU64::new(0),
@@ -142,7 +146,7 @@ impl Metrics {
         let details = json!({
             "influxdb": state.to_string(), "stored": count(&self.stored), "dropped": count(&self.dropped),
             "rejected": count(&self.rejected), "watched": count(&self.watched),
-            "rollups": lock(&self.rollups).held(), "recalled": count(&self.recalled),
+            "rollups": count(&self.held), "recalled": count(&self.recalled),
         });
         (
             matches!(state, crate::server::State::Failed(_)).then(|| state.to_string()),

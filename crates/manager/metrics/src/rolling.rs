@@ -11,7 +11,6 @@ use conclave_runtime::{TaskFailed, clock, compute};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::handle::lock;
 use crate::panel::{Panel, Unwritten};
 use crate::rollup::{MINUTE, MINUTES, Rollup};
 use crate::server::ROWS_MAX;
@@ -86,12 +85,17 @@ impl Metrics {
             mark.to_owned(),
             clock::now().as_millisecond(),
         );
-        Ok(compute(move || lock(&rollups).follow(&mark, lines::points(&String::from_utf8_lossy(&text)), now)).await?)
+        Ok(compute(move || {
+            rollups
+                .blocking_lock()
+                .follow(&mark, lines::points(&String::from_utf8_lossy(&text)), now)
+        })
+        .await?)
     }
 
     /// For the writer: reads some of the series that are wanted. Whether there were any.
     pub(crate) async fn read_rollups(&self) -> Result<bool, RollupError> {
-        let Some((mark, names)) = lock(&self.rollups).take_wanted(READ_AT_ONCE) else {
+        let Some((mark, names)) = self.rollups.lock().await.take_wanted(READ_AT_ONCE) else {
             return Ok(false);
         };
         let present = clock::now().as_millisecond() / MINUTE;
@@ -116,7 +120,7 @@ impl Metrics {
                 .into_iter()
                 .all(|(start, sum, count)| rollup.add(last.min(start + MINUTE - 1), sum, count))
             {
-                lock(&self.rollups).hold(&mark, &name, rollup);
+                self.rollups.lock().await.hold(&mark, &name, rollup);
             }
         }
         Ok(true)
@@ -141,7 +145,7 @@ impl Metrics {
         }
         let (rollups, mark) = (Arc::clone(&self.rollups), mark.to_owned());
         let answering = compute(move || {
-            let means = lock(&rollups).means(&mark, &names, &panel, now)?;
+            let means = rollups.blocking_lock().means(&mark, &names, &panel, now)?;
             Some(panel.answer(&names.into_iter().zip(means).collect::<Vec<_>>()))
         });
         let answer = answering.await?.transpose()?;

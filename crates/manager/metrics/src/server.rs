@@ -9,7 +9,6 @@ use conclave_runtime::account::Account;
 use tokio::process::{Child, Command};
 
 use crate::Metrics;
-use crate::handle::lock;
 use crate::influx::SOCKET;
 use crate::rollups::Rollups;
 
@@ -62,7 +61,7 @@ impl Metrics {
                         self.options.folder.display()
                     ),
                 };
-                *lock(&self.rollups) = Rollups::default();
+                *self.rollups.lock().await = Rollups::default();
                 tracing::warn!(why, "InfluxDB is started anew");
                 if state.send_replace(State::Failed(why)) == State::Running {
                     backoff.reset();

@@ -80,7 +80,7 @@ impl Metrics {
                 if is_failing { &self.dropped } else { &self.stored }.fetch_add(count, Relaxed);
                 // The managers' own series have tags, and no rollups.
                 if mark != MARK && (is_failing || self.roll_up(&mark, lines).await.is_err()) {
-                    lock(&self.rollups).forget(&mark);
+                    self.rollups.lock().await.forget(&mark);
                 }
             }
             match self.read_rollups().await {
@@ -88,6 +88,7 @@ impl Metrics {
                 Ok(false) => {}
                 Err(error) => tracing::warn!(%error, "some series get no rollup until they are asked for again"),
             }
+            self.held.store(self.rollups.lock().await.held() as u64, Relaxed);
             if !self.is_full() {
                 pause.await;
             }
