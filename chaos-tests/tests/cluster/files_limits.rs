@@ -1,5 +1,6 @@
 //! Resource files where the machine gives no more: a disk that is full, and more events than the system keeps.
 
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -75,6 +76,17 @@ fn refused(answer: &Value) {
     assert!(message.contains("bytes free"), "{message}");
 }
 
+async fn blueprint_is_refused(test: &TestCluster, folder: &Path) {
+    let archive = conclave_archive::pack_tar_gz(folder, "limits").unwrap();
+    let answer = test
+        .client(3)
+        .call("PUT", "/api/v3.1/blueprints/limits", archive.into(), SOON)
+        .await
+        .unwrap();
+    assert_eq!(answer.status, 503, "{}", answer.body);
+    refused(&answer.body);
+}
+
 async fn a_full_disk(test: &TestCluster) {
     let (first, large) = (noise(1, 2 << 20), noise(2, 9 << 20));
     let put = |node: u8, path: &str, bytes: &[u8]| {
@@ -119,25 +131,11 @@ async fn a_full_disk(test: &TestCluster) {
     )
     .unwrap();
     std::fs::write(folder.join("large"), &large).unwrap();
-    let archive = conclave_archive::pack_tar_gz(&folder, "limits").unwrap();
-    let answer = test
-        .client(3)
-        .call("PUT", "/api/v3.1/blueprints/limits", archive.into(), SOON)
-        .await
-        .unwrap();
-    assert_eq!(answer.status, 503, "{}", answer.body);
-    refused(&answer.body);
+    blueprint_is_refused(test, &folder).await;
     // Small as it comes, and more than there is room for.
     let zeros = std::fs::File::create(folder.join("large")).unwrap();
     zeros.set_len(16 * MIB).unwrap();
-    let archive = conclave_archive::pack_tar_gz(&folder, "limits").unwrap();
-    let answer = test
-        .client(3)
-        .call("PUT", "/api/v3.1/blueprints/limits", archive.into(), SOON)
-        .await
-        .unwrap();
-    assert_eq!(answer.status, 503, "{}", answer.body);
-    refused(&answer.body);
+    blueprint_is_refused(test, &folder).await;
     let by_command = files(
         test,
         3,
@@ -203,11 +201,15 @@ async fn more_events_than_the_system_keeps(test: &TestCluster) {
     wait_until("the folder", || known.is_dir());
     let mut frozen = Frozen::default();
     frozen.freeze(test.cluster.manager(2).unwrap());
+    // That it is written is told; that it is closed is among what is lost.
+    let mut open = std::fs::File::create(here.join("open")).unwrap();
+    open.write_all(b"open").unwrap();
     // Each is three events: it is made, written and closed.
     let count = queue / 2;
     for number in 0..count {
         std::fs::write(here.join(format!("watched/file{number}")), number.to_string()).unwrap();
     }
+    drop(open);
     let (unseen, inside) = (here.join("unseen/below"), "global-resources/burst/unseen/below/file");
     std::fs::create_dir_all(&unseen).unwrap();
     std::fs::write(unseen.join("file"), "unseen").unwrap();
@@ -216,7 +218,9 @@ async fn more_events_than_the_system_keeps(test: &TestCluster) {
         let tree = resources(test, node);
         wait_until("all of them elsewhere", || {
             let watched = std::fs::read_dir(tree.join("global-resources/burst/watched"));
-            watched.is_ok_and(|watched| watched.count() == count) && tree.join(inside).exists()
+            watched.is_ok_and(|watched| watched.count() == count)
+                && tree.join(inside).exists()
+                && tree.join("global-resources/burst/open").exists()
         });
     }
     let log = std::fs::read_to_string(test.cluster.layout().node(2).log_file()).unwrap();

@@ -345,6 +345,7 @@ impl Keeper {
                 tree.settling.saw(now, path, seen);
             }
             Some(Event::Lost) => {
+                tree.settling.lost(now);
                 // What this node itself makes of a large set may be more than the queue takes, again and again.
                 let (over, took) = tree.last_scan;
                 let soon = (over + took * SCAN_SHARE).max(Instant::now());

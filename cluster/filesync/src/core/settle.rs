@@ -15,6 +15,8 @@ const QUIET: Duration = Duration::from_millis(30);
 const QUIET_NEW: Duration = Duration::from_millis(400);
 /// After a write that no close has followed.
 const QUIET_OPEN: Duration = Duration::from_secs(60);
+/// After events were lost, among which its close may have been.
+const QUIET_LOST: Duration = Duration::from_secs(5);
 /// A set that never is quiet as a whole is taken in parts.
 const PARTS: usize = 4096;
 
@@ -50,6 +52,14 @@ impl Settling {
             Seen::Whole => now + QUIET,
         };
         self.set(path, due);
+    }
+
+    /// Events were lost: nothing waits long for a close, unless it is written again.
+    pub(crate) fn lost(&mut self, now: Duration) {
+        let due = now + QUIET_LOST;
+        for path in self.order.split_off(&due).into_values().flatten() {
+            self.set(path, due);
+        }
     }
 
     /// Looks at it again after a while: it changed while it was read.
@@ -132,6 +142,20 @@ mod tests {
         assert_eq!(settling.take(ms(30_010)), []);
         assert_eq!(settling.take(ms(30_030)), [path("a")]);
         assert_eq!(settling.len(), 0);
+    }
+
+    #[test]
+    fn a_close_that_may_be_lost_is_not_waited_for() {
+        let mut settling = Settling::default();
+        settling.saw(ms(0), path("closed"), Seen::Written);
+        settling.saw(ms(0), path("open"), Seen::Written);
+        settling.lost(ms(100));
+        // The look through everything finds it, too.
+        settling.saw(ms(200), path("closed"), Seen::Made);
+        settling.saw(ms(3000), path("open"), Seen::Written);
+        assert_eq!(settling.take(ms(5000)), []);
+        assert_eq!(settling.take(ms(5100)), [path("closed")]);
+        assert_eq!(settling.next(), Some(ms(63_000)));
     }
 
     #[test]
