@@ -26,6 +26,10 @@ async fn filled(server: &TestPostgres) -> Store {
     .unwrap();
     store.migrate().await.unwrap();
     let client = store.client().await.unwrap();
+    // It would draw new statistics in the midst of the test.
+    for statement in ["ALTER SYSTEM SET autovacuum = off", "SELECT pg_reload_conf()"] {
+        client.batch_execute(statement).await.unwrap();
+    }
     client.batch_execute(include_str!("tests/rows.sql")).await.unwrap();
     store
 }
@@ -335,7 +339,8 @@ async fn the_end_of_a_large_execution_is_not_looked_for_among_later_events(store
         )
     };
     let (large, later) = (lines(&format!("'{execution}'")), lines("md5('e1.1')::uuid"));
-    let changes = format!("TRUNCATE events, event_counts; {large}; ANALYZE events; {later}");
+    let analyze = "SET default_statistics_target = 400; ANALYZE events";
+    let changes = format!("TRUNCATE events, event_counts; {large}; {analyze}; {later}");
     store.client().await.unwrap().batch_execute(&changes).await.unwrap();
     let query = ten_from(49_990).with("execution_id", execution);
     let (pages, plan) = cost(store, Resource::EVENTS, &query).await;

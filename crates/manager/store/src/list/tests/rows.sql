@@ -81,4 +81,6 @@ INSERT INTO nodes SELECT (jsonb_populate_record(n, '{"id": "rare", "position": 1
 
 -- As autovacuum would.
 SELECT gin_clean_pending_list(c.oid) FROM pg_class c JOIN pg_am a ON a.oid = c.relam WHERE a.amname = 'gin';
+-- From all rows: a sample at times holds what is searched for, which then seems frequent.
+SET default_statistics_target = 400;
 ANALYZE;
