@@ -2,7 +2,6 @@
 //! over, or none can.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use serde::Serialize;
 
@@ -48,7 +47,11 @@ impl Task {
             let state = self.shared.state.borrow();
             state.nodes().values().map(|node| node.name.clone()).collect()
         };
-        let concern = concern(room(&self.programs.layout.data), &lags, &members);
+        let concern = concern(
+            conclave_runtime::free_bytes(&self.programs.layout.data).ok(),
+            &lags,
+            &members,
+        );
         let layout = &self.programs.layout;
         self.shared.outlook.send_modify(|outlook| {
             outlook.lag = lags.into_iter().filter(|(name, _)| members.contains(name)).collect();
@@ -62,12 +65,6 @@ impl Task {
         });
         Ok(())
     }
-}
-
-/// Bytes that are left on the disk of a folder; `None` when it does not say.
-fn room(folder: &Path) -> Option<u64> {
-    let facts = nix::sys::statvfs::statvfs(folder).ok()?;
-    Some(facts.blocks_available().saturating_mul(facts.fragment_size()))
 }
 
 fn concern(room: Option<u64>, lags: &[(String, Lag)], members: &[String]) -> Option<String> {

@@ -71,8 +71,8 @@ pub fn unpack(archive: &Path, into: &Path, limits: &Limits) -> Result<ArchiveKin
         .map_err(system)?;
     file.seek(SeekFrom::Start(0)).map_err(system)?;
     let kind = ArchiveKind::detect(&start).ok_or(ArchiveError::UnknownFormat)?;
-    let made = std::fs::create_dir_all(into).and_then(|()| Ok(rustix::fs::statvfs(into)?));
-    let disk = made.map_err(|source| ArchiveError::System {
+    let made = std::fs::create_dir_all(into).and_then(|()| conclave_runtime::free_bytes(into));
+    let free = made.map_err(|source| ArchiveError::System {
         path: into.to_owned(),
         source,
     })?;
@@ -81,7 +81,7 @@ pub fn unpack(archive: &Path, into: &Path, limits: &Limits) -> Result<ArchiveKin
         limits,
         entries: 0,
         bytes: 0,
-        free: disk.f_bavail.saturating_mul(disk.f_frsize),
+        free,
     };
     let reader = BufReader::new(file);
     let outcome = match kind {

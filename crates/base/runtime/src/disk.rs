@@ -13,6 +13,15 @@ const UNSYNCED_BYTES: u64 = 256 << 20;
 /// The rest goes to the disk in pieces of this.
 const PIECE_BYTES: u64 = 8 << 20;
 
+/// What accounts other than root's may still fill of the disk of a folder. It blocks.
+///
+/// # Errors
+/// When the folder is not there, or its disk does not say.
+pub fn free_bytes(folder: &Path) -> io::Result<u64> {
+    let disk = rustix::fs::statvfs(folder)?;
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
 /// When a file that grows is to be synced. Gigabytes that the system writes out at once hold up every commit on that disk for seconds.
 #[derive(Debug, Default)]
 pub struct Pace {

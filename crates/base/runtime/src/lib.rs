@@ -19,7 +19,7 @@ mod turns;
 
 pub use backoff::Backoff;
 pub use compute::{aside, compute};
-pub use disk::{Pace, Paced, RESERVE_BYTES, WorkFolder};
+pub use disk::{Pace, Paced, RESERVE_BYTES, WorkFolder, free_bytes};
 pub use lane::Lane;
 pub use shutdown::{Shutdown, ShutdownTrigger};
 pub use tasks::{StopReport, TaskFailed, TaskHandle, Tasks};
