@@ -8,6 +8,12 @@ export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$cache/target}"
 
 say() { printf '\033[1m%s\033[0m\n' "$*" >&2; }
 
+# Runs a command that talks much, and shows what it said only if it fails.
+quietly() {
+    local said
+    said=$("$@" 2>&1) || { printf '%s\n' "$said" >&2; say "failed: $*"; return 1; }
+}
+
 # Installs Debian packages that are missing. Their services are not started: each node starts servers of its own.
 need_packages() {
     local missing=() package
@@ -25,9 +31,12 @@ need_packages() {
     if [ ! -e "$policy" ]; then
         printf '#!/bin/sh\nexit 101\n' > "$policy" && chmod +x "$policy" && made_policy=1
     fi
-    apt-get update -qq >&2
-    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >&2
+    local status=0
+    quietly apt-get update -qq &&
+        DEBIAN_FRONTEND=noninteractive quietly apt-get install -y -qq --no-install-recommends "${missing[@]}" || status=$?
+    # Also after a failure: with it no package would start its service any more.
     [ -z "$made_policy" ] || rm -f "$policy"
+    return $status
 }
 
 need_cargo() {
@@ -51,7 +60,7 @@ need_python() {
     rm -rf "$dir"
     mkdir -p "$cache"
     "${python:-python3}" -m venv "$dir"
-    "$dir/bin/pip" install --quiet --disable-pip-version-check "$@" >&2
+    quietly "$dir/bin/pip" install --disable-pip-version-check "$@"
     printf '%s' "$*" > "$dir/complete"
 }
 
@@ -88,7 +97,7 @@ need_cfy_4() {
     say "installing cloudify==4.6"
     rm -rf "$dir"
     "$cache/virtualenv/bin/virtualenv" --quiet --python "$python2" "$dir" >&2
-    "$dir/bin/pip" install --quiet --disable-pip-version-check cloudify==4.6 2>/dev/null
+    quietly "$dir/bin/pip" install --disable-pip-version-check cloudify==4.6
     touch "$dir/complete"
 }
 
@@ -114,7 +123,7 @@ need_aws_plugin() {
     say "packing cloudify-aws-plugin 3.1.7"
     rm -rf "$dir"
     mkdir -p "$dir"
-    "$cache/cloudify-7.0.5/bin/wagon" create --output-directory "$dir" cloudify-aws-plugin==3.1.7 >&2
+    quietly "$cache/cloudify-7.0.5/bin/wagon" create --output-directory "$dir" cloudify-aws-plugin==3.1.7
     touch "$dir/complete"
 }
 
