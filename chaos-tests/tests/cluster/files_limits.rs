@@ -171,7 +171,8 @@ async fn a_full_disk(test: &TestCluster) {
     let degraded = || async {
         let status = test.conclave(1, &["cluster", "status"]).unwrap();
         let causes = status["causes"].to_string();
-        (status["status"] == "degraded" && causes.contains("bytes free")).then_some(())
+        let is_told = causes.contains("bytes free") && causes.contains("no metrics are stored");
+        (status["status"] == "degraded" && is_told).then_some(())
     };
     wait_for("the cluster to say so", SOON, degraded).await;
     assert!(get(test, 3, "/resources/global-resources/large").await == large);

@@ -2,7 +2,9 @@
 
 use std::process::Command;
 
+use conclave_chaos_tests::frozen::Frozen;
 use conclave_chaos_tests::{call, package_dir};
+use conclave_runtime::process::find;
 use serde_json::{Value, json};
 
 use super::{Site, text};
@@ -152,6 +154,26 @@ pub(super) async fn a_day_is_recalled(site: &Site) {
     }
 }
 
+/// The InfluxDB of the third node hangs while something else is tested: it is replaced, and gets the points of that time.
+pub(super) async fn a_hang_leaves_no_gap(site: &mut Site, meanwhile: impl AsyncFnOnce(&mut Site)) {
+    let folder = site.test.cluster.node(3).data_dir.join("influxdb");
+    let server = find(|process| process.working_dir().as_ref() == Some(&folder))[0];
+    let (mut frozen, since) = (Frozen::default(), conclave_runtime::clock::now().as_second());
+    frozen.freeze(server);
+    meanwhile(site).await;
+    site.until("its end", async || (!server.is_running()).then_some(()))
+        .await;
+    let url = format!(
+        "http://127.0.0.1:8086/query?u=admin&p={}",
+        site.test.cluster.admin().password
+    );
+    let query = format!("SELECT value FROM /example_metric$/ WHERE time >= {since}s AND time < {since}s + 20s");
+    let ask = |node| curl(site, node, &url, &[("q", &query)]).1;
+    let alike = async || Some(ask(1)).filter(|answer| *answer == ask(3));
+    let answer = site.until("the points of that time", alike).await;
+    assert!(answer["results"][0]["series"][0]["values"][0].is_array(), "{answer}");
+}
+
 /// Every panel of the managers' dashboard shows something.
 pub(super) async fn managers_measure_themselves(site: &Site) {
     let rest = site
@@ -198,6 +220,19 @@ pub(super) async fn managers_measure_themselves(site: &Site) {
             .unwrap()
             .contains(&json!("conclave_ready"))
     );
+    // What Grafana's editor asks for.
+    for (path, data) in [
+        ("labels?match[]=up&start=0", json!(["__name__", "instance"])),
+        ("label/instance/values?limit=2", json!(["node1", "node2"])),
+        ("label/instance/values?end=9", json!([])),
+        (
+            "series?match[]=%7B__name__=%22up%22,instance=%22node2%22,none!=%22a%22%7D",
+            json!([{"__name__": "up", "instance": "node2"}]),
+        ),
+    ] {
+        assert_eq!(get(path).await.unwrap()["data"], data, "{path}");
+    }
+    assert!(get("query?query=up&timeout=60s").await.is_ok());
     assert!(
         get("query?query=sum(up)")
             .await

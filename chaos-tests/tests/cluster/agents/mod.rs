@@ -247,9 +247,12 @@ fn a_shop_on_hosts_lives_through_the_deaths_of_managers_and_hosts() {
         interruptions::the_owner_dies(site).await;
         shop::grows(site).await;
         let dead = shop::heals(site).await;
-        interruptions::users_cancel(site).await;
-        interruptions::the_agent_crashes_and_the_host_reboots(site).await;
-        shop::gets_new_agents(site).await;
+        metrics::a_hang_leaves_no_gap(site, async |site| {
+            interruptions::users_cancel(site).await;
+            interruptions::the_agent_crashes_and_the_host_reboots(site).await;
+            shop::gets_new_agents(site).await;
+        })
+        .await;
         shop::gets_a_plugin_in_advance(site).await;
         installing::by_proxy(site).await;
         metrics::managers_measure_themselves(site).await;

@@ -1,7 +1,7 @@
 //! What the parts share.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use conclave_executor::{Executor, Resources};
@@ -13,9 +13,9 @@ use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
 
 use crate::influx::{Influx, MetricsError};
+use crate::pending::Pending;
 use crate::rollups::Rollups;
 use crate::watch::Watches;
-use crate::writer::Pending;
 
 /// Firings that wait for the record. What goes on being so fires again.
 const FIRINGS: usize = 1024;
@@ -70,6 +70,7 @@ pub struct Metrics {
     /// Points, since the start.
     pub(crate) stored: AtomicU64,
     pub(crate) dropped: AtomicU64,
+    pub(crate) is_disk_full: AtomicBool,
     /// Messages that are malformed, and points of nothing that is known.
     pub(crate) rejected: AtomicU64,
     /// Deployments whose policies are at work here.
@@ -93,6 +94,7 @@ impl Metrics {
             recalled: AtomicU64::new(0),
             stored: AtomicU64::new(0),
             dropped: AtomicU64::new(0),
+            is_disk_full: AtomicBool::new(false),
             rejected: AtomicU64::new(0),
             watched: AtomicU64::new(0),
         });
@@ -148,9 +150,11 @@ impl Metrics {
             "rejected": count(&self.rejected), "watched": count(&self.watched),
             "rollups": count(&self.held), "recalled": count(&self.recalled),
         });
-        (
-            matches!(state, crate::server::State::Failed(_)).then(|| state.to_string()),
-            details,
-        )
+        let cause = match state {
+            crate::server::State::Failed(why) => Some(why),
+            _ if self.is_disk_full.load(Ordering::Relaxed) => Some(MetricsError::DiskFull.to_string()),
+            _ => None,
+        };
+        (cause, details)
     }
 }

@@ -30,6 +30,12 @@ pub enum MetricsError {
     /// It does not do that.
     #[error("InfluxDB refuses: {0}")]
     Refused(String),
+    /// What is left of it is for others.
+    #[error(
+        "no metrics are stored while the disk has less than {} MiB free: make room, or lower retention.metrics_days",
+        crate::writer::FREE_BYTES_MIN >> 20
+    )]
+    DiskFull,
     /// The record.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -108,6 +114,13 @@ impl Influx {
             self.password(ADMINISTRATOR)
         ))
         .await
+    }
+
+    /// Whether it answers anything at all.
+    pub(crate) async fn answers(&self) -> bool {
+        self.post("/query?", ADMINISTRATOR, form([("q", "SHOW USERS")]))
+            .await
+            .is_ok()
     }
 
     /// The database and the account of a tenant. Their name cannot be guessed, so that no query can ask for another's.

@@ -1,6 +1,6 @@
 //! Metrics: from all brokers into this node's InfluxDB and past the policies, and out again by queries (docs/metrics.md).
 //!
-//! Every node has all of them, and none is the record: what cannot be stored is dropped and counted. Nothing waits for InfluxDB.
+//! Every node has all of them, and none is the record: what cannot be stored is dropped and counted. Policies go on without InfluxDB.
 //!
 //! Must not know: who may read what, HTTP routes.
 
@@ -11,6 +11,7 @@ mod intake;
 mod lines;
 mod managers;
 mod panel;
+mod pending;
 pub mod promql;
 mod rolling;
 mod rollup;

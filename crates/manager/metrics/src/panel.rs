@@ -69,7 +69,7 @@ impl Panel {
                 ("q", text) if query.is_none() => query = Some(QUERY.captures(text)?),
                 ("epoch", "ms") if epoch.is_none() => epoch = Some(1),
                 ("epoch", "s") if epoch.is_none() => epoch = Some(1000),
-                ("db", _) => {}
+                ("db", _) | ("rp", "autogen") => {}
                 _ => return None,
             }
         }
@@ -199,7 +199,7 @@ pub(crate) mod tests {
         ] {
             assert_eq!(panel(&query.replace(part, other)), None, "{other}");
         }
-        for (name, value) in [("epoch", "ns"), ("chunked", "true"), ("q", query)] {
+        for (name, value) in [("epoch", "ns"), ("rp", "other"), ("chunked", "true"), ("q", query)] {
             let parameters = [("q".into(), query.into()), (name.into(), value.into())];
             assert_eq!(Panel::parse(&parameters, NOW), None, "{name}");
         }

@@ -18,6 +18,9 @@ const PROGRAM: &str = "influxd";
 const READY_POLL: Duration = Duration::from_millis(200);
 /// It reads its log first, which may be long.
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
+const PING_PERIOD: Duration = Duration::from_secs(2);
+/// One that answers nothing for so long hangs.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum State {
@@ -117,7 +120,13 @@ impl Metrics {
             .spawn()
     }
 
-    /// Why it is of no use any more.
+    async fn an_answer(&self) {
+        while !self.influx.answers().await {
+            tokio::time::sleep(READY_POLL).await;
+        }
+    }
+
+    /// Why it is of no use any more; it is killed then.
     async fn attend(&self, mut child: Child) -> String {
         let serving = async {
             let begun = Instant::now();
@@ -128,7 +137,10 @@ impl Metrics {
                 tokio::time::sleep(READY_POLL).await;
             }
             self.influx.state.send_replace(State::Running);
-            std::future::pending().await
+            while tokio::time::timeout(SILENCE_MAX, self.an_answer()).await.is_ok() {
+                tokio::time::sleep(PING_PERIOD).await;
+            }
+            format!("InfluxDB has not answered for {} s", SILENCE_MAX.as_secs())
         };
         let ended = tokio::select! {
             why = serving => return why,

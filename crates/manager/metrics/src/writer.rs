@@ -1,87 +1,47 @@
 //! Gives InfluxDB what has come, a few times a second.
 
-use std::collections::HashMap;
-use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::Notify;
+use conclave_runtime::{RESERVE_BYTES, free_bytes};
 
-use crate::Metrics;
-use crate::handle::lock;
 use crate::managers::MARK;
 use crate::server::State;
+use crate::{Metrics, MetricsError};
 
-const BYTES_MAX: usize = 16 << 20;
 /// Between the beginnings of two writes; each is one to the disk.
 const PAUSE: Duration = Duration::from_millis(500);
-/// How long those wait who bring more than it takes.
-const PATIENCE: Duration = Duration::from_secs(3);
-
-/// Lines and their number, by the marks of their tenants.
-#[derive(Default)]
-pub(crate) struct Pending {
-    lines: Mutex<HashMap<String, (String, u64)>>,
-    added: Notify,
-    taken: Notify,
-}
-
-impl Pending {
-    /// Has the writer take a turn.
-    pub(crate) fn wake(&self) {
-        self.added.notify_one();
-    }
-}
+/// Of one write. More could keep InfluxDB down for ever, if it is what ends it.
+const ATTEMPTS: u32 = 3;
+/// Metrics fill the disks of all nodes at the same pace: they stop first, while blueprints still find room.
+pub(crate) const FREE_BYTES_MIN: u64 = 2 * RESERVE_BYTES;
 
 impl Metrics {
-    fn is_full(&self) -> bool {
-        lock(&self.pending.lines)
-            .values()
-            .map(|(lines, _)| lines.len())
-            .sum::<usize>()
-            >= BYTES_MAX
-    }
-
     /// Takes so many lines on their way.
     pub(crate) async fn store(&self, mark: &str, lines: &str, count: u64) {
-        let taken = self.pending.taken.notified();
-        let is_running = *self.influx.state.borrow() == State::Running;
-        if self.is_full() && (!is_running || tokio::time::timeout(PATIENCE, taken).await.is_err()) {
+        if !self.pending.add(mark, lines, count).await {
             self.dropped.fetch_add(count, Relaxed);
-            return;
         }
-        let mut pending = lock(&self.pending.lines);
-        let (all, total) = pending.entry(mark.to_owned()).or_default();
-        all.push_str(lines);
-        *total += count;
-        self.pending.wake();
     }
 
     pub(crate) async fn write(&self) {
-        let (mut state, mut is_failing) = (self.influx.state.subscribe(), false);
+        let mut is_failing = false;
         loop {
-            self.pending.added.notified().await;
-            drop(
-                state
-                    .wait_for(|state| matches!(state, State::Running | State::Absent))
-                    .await,
-            );
+            let pending = self.pending.take().await;
             let pause = tokio::time::sleep(PAUSE);
-            let pending = std::mem::take(&mut *lock(&self.pending.lines));
-            self.pending.taken.notify_waiters();
+            let has_room = self.has_room().await;
             for (mark, (lines, count)) in pending {
-                let lines = Bytes::from(lines);
-                let written = self.influx.write(&mark, lines.clone()).await;
+                let written = if has_room {
+                    self.write_lines(&mark, lines.into()).await
+                } else {
+                    Err(MetricsError::DiskFull)
+                };
                 if let (Err(error), false) = (&written, is_failing) {
                     tracing::warn!(%error, "metrics are dropped");
                 }
                 is_failing = written.is_err();
                 if is_failing { &self.dropped } else { &self.stored }.fetch_add(count, Relaxed);
-                // The managers' own series have tags, and no rollups.
-                if mark != MARK && (is_failing || self.roll_up(&mark, lines).await.is_err()) {
-                    self.rollups.lock().await.forget(&mark);
-                }
             }
             match self.read_rollups().await {
                 Ok(true) => self.pending.wake(),
@@ -89,9 +49,42 @@ impl Metrics {
                 Err(error) => tracing::warn!(%error, "some series get no rollup until they are asked for again"),
             }
             self.held.store(self.rollups.lock().await.held() as u64, Relaxed);
-            if !self.is_full() {
+            if !self.pending.is_full() {
                 pause.await;
             }
+        }
+    }
+
+    async fn has_room(&self) -> bool {
+        let folder = self.options.folder.clone();
+        let free = tokio::task::spawn_blocking(move || free_bytes(&folder)).await;
+        // Of a folder that cannot be looked at, the server's state tells.
+        let is_full = matches!(free, Ok(Ok(free)) if free < FREE_BYTES_MIN);
+        self.is_disk_full.store(is_full, Relaxed);
+        !is_full
+    }
+
+    /// Into InfluxDB, and then into the rollups.
+    async fn write_lines(&self, mark: &str, lines: Bytes) -> Result<(), MetricsError> {
+        let written = self.deliver(mark, &lines).await;
+        // The managers' own series have tags, and no rollups.
+        if mark != MARK && (written.is_err() || self.roll_up(mark, lines).await.is_err()) {
+            self.rollups.lock().await.forget(mark);
+        }
+        written
+    }
+
+    /// Also across a restart of InfluxDB: a point that is written twice is there once.
+    async fn deliver(&self, mark: &str, lines: &Bytes) -> Result<(), MetricsError> {
+        let (mut states, mut attempts) = (self.influx.state.subscribe(), 1);
+        loop {
+            let settled = states.wait_for(|state| matches!(state, State::Running | State::Absent));
+            let is_running = settled.await.is_ok_and(|state| *state == State::Running);
+            match self.influx.write(mark, lines.clone()).await {
+                Err(MetricsError::Unavailable(_)) if is_running && attempts < ATTEMPTS => attempts += 1,
+                written => return written,
+            }
+            tokio::time::sleep(PAUSE).await;
         }
     }
 }
