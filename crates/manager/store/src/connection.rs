@@ -43,6 +43,11 @@ macro_rules! prepared {
 impl Connection {
     prepared!();
 
+    /// With a plan for these very values: from its sixth use on, a statement that is kept may have one for any.
+    pub(crate) async fn query_anew(&self, sql: &str, parameters: Parameters<'_>) -> Result<Vec<Row>, Error> {
+        self.0.query(sql, parameters).await
+    }
+
     pub(crate) async fn transaction(&mut self) -> Result<Transaction<'_>, Error> {
         self.0.transaction().await.map(Transaction)
     }

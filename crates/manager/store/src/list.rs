@@ -78,6 +78,17 @@ impl ListQuery {
         self.equal.push((field.to_owned(), vec![value.to_owned()]));
         self
     }
+
+    /// Whether its values do not matter to PostgreSQL. One id is as rare as another; the level `error` is rarer than `info`.
+    fn has_one_best_plan(&self) -> bool {
+        let is_id = |field: &str| field == "id" || field.ends_with("_id") && field != "workflow_id";
+        self.equal.iter().all(|(field, _)| is_id(field))
+            && self.like.is_empty()
+            && self.range.is_empty()
+            && self.rules.is_empty()
+            && self.search.is_none()
+            && self.search_name.is_none()
+    }
 }
 
 /// A page of a list.
@@ -317,10 +328,12 @@ impl Store {
         }
         let (select, conditions) = page(resource, query, None)?;
         let client = self.client().await?;
-        let rows = client
-            .query(&select, &conditions.parameters())
-            .await
-            .map_err(bad_value)?;
+        let rows = if query.has_one_best_plan() {
+            client.query(&select, &conditions.parameters()).await
+        } else {
+            client.query_anew(&select, &conditions.parameters()).await
+        };
+        let rows = rows.map_err(bad_value)?;
         let found = rows.len() as i64;
         let is_last = query.size.is_none_or(|size| found < size) && (found > 0 || query.offset == 0);
         let total = if is_last {

@@ -213,6 +213,7 @@ async fn no_list_reads_all_there_is() {
         }
     }
     assert!(dear.is_empty(), "{}", dear.join("\n"));
+    a_rare_level_is_planned_for_each_time(&store).await;
     deployments_are_sorted_by_a_label(&store).await;
     a_small_tenant_does_not_read_the_events_of_others(&store).await;
     far_pages_of_events_are_right_and_cheap(&store).await;
@@ -220,6 +221,18 @@ async fn no_list_reads_all_there_is() {
     the_end_of_a_large_execution_is_not_looked_for_among_later_events(&store, &execution).await;
     trigrams_serve_searches_alone(&store).await;
     a_workflow_is_listed_once(&store).await;
+}
+
+/// The costs above are those of plans for the very values.
+async fn a_rare_level_is_planned_for_each_time(store: &Store) {
+    // The pool is left with one connection.
+    let _other = store.client().await.unwrap();
+    for (field, value, kept) in [("level", "error", 0), ("node_instance_id", "rare", 1)] {
+        store.client().await.unwrap().0.statement_cache.clear();
+        let page = store.list(Resource::EVENTS, &ten_from(0).with(field, value)).await;
+        assert_eq!(page.unwrap().total, 1);
+        assert_eq!(store.client().await.unwrap().0.statement_cache.size(), kept, "{field}");
+    }
 }
 
 async fn trigrams_serve_searches_alone(store: &Store) {
