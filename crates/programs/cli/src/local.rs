@@ -159,7 +159,7 @@ async fn up(spec: &Spec, first_address: Ipv4Addr, printer: &Printer) -> Result<L
     cluster.wait_serving(1, SERVING_DEADLINE).await?;
     printer.step("the API reads and writes");
     cluster.wait_healthy(1, HEALTHY_DEADLINE).await?;
-    printer.step(&format!("{} nodes are healthy in every part", spec.nodes));
+    printer.step("every node is healthy in every part");
     Ok(cluster)
 }
 
