@@ -100,9 +100,11 @@ pub(super) async fn are_on_every_node(site: &Site) {
         eve("others", "SELECT * FROM /.*/"),
         (200, json!({"results": [{"statement_id": 0}]}))
     );
+    let databases = |login: &str| ask(1, login, "", "show  DATABASES;").1["results"][0]["series"][0]["values"].take();
+    assert_eq!(databases("u=eve&p=of-others-1"), json!([["_managers"], ["others"]]));
     assert_eq!(
-        eve("others", "SHOW DATABASES").1["results"][0]["series"][0]["values"],
-        json!([["others"]])
+        databases(&admin),
+        json!([["_managers"], ["cloudify"], ["default_tenant"], ["others"]])
     );
     for (db, query) in [
         ("default_tenant", "SHOW MEASUREMENTS"),
@@ -110,7 +112,8 @@ pub(super) async fn are_on_every_node(site: &Site) {
         ("others", "DELETE FROM a"),
         ("others", "SELECT * FROM default_tenant..a"),
     ] {
-        assert_eq!(eve(db, query).0, 403, "{query}");
+        let (status, answer) = eve(db, query);
+        assert!(status == 403 && answer["error"].is_string(), "{query}: {answer}");
     }
     assert_eq!(ask(1, "", "cloudify", "SHOW MEASUREMENTS").0, 401);
 }

@@ -62,6 +62,12 @@ impl ApiError {
         self
     }
 
+    /// Repeats the message where the clients of InfluxDB and Prometheus look for it.
+    pub(crate) fn also_as_error(self) -> Self {
+        let message = self.message.clone();
+        self.with("error", message)
+    }
+
     pub(crate) fn bad(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "bad_parameters_error", message)
     }

@@ -1,11 +1,15 @@
 //! InfluxDB's API, for reading.
 
+use std::collections::BTreeSet;
+
 use axum::Router;
 use axum::extract::{RawQuery, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use conclave_metrics::Whose;
+use conclave_store::{ListQuery, Resource, TenantScope};
+use serde_json::json;
 
 use super::Form;
 use crate::error::ApiError;
@@ -16,9 +20,12 @@ use crate::shape::Kind::Text;
 use crate::state::RestState;
 use crate::table::{Access, Routes};
 
-const BY_DATABASE: Access = Access::Handler("event_list", "in the tenant that `db` names");
+const PERMISSION: &str = "event_list";
+const BY_DATABASE: Access = Access::Handler(PERMISSION, "in the tenant that `db` names");
 /// What the managers' own metrics are called; no tenant is.
 const MANAGERS: &str = "_managers";
+/// The original's one database: here, that of the request's tenant.
+const OWN: &str = "cloudify";
 
 pub(super) fn routes() -> Routes {
     Routes::default()
@@ -66,22 +73,60 @@ async fn ping() -> Response {
 
 async fn query(State(state): State<RestState>, caller: Caller, mut form: Form) -> Result<Response, ApiError> {
     form.0.retain(|(name, _)| name != "u" && name != "p");
+    let (status, answer) = ask(&state, &caller, &form).await.map_err(ApiError::also_as_error)?;
+    let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
+    Ok((status, HEADERS, answer).into_response())
+}
+
+async fn ask(state: &RestState, caller: &Caller, form: &Form) -> Result<(u16, String), ApiError> {
+    let query = form.get("q").unwrap_or_default();
+    let words = query.trim_end().trim_end_matches(';').split_whitespace();
+    let lists_databases = words.map(str::to_lowercase).eq(["show", "databases"]);
     let whose = match form.get("db") {
         Some(MANAGERS) => Whose::Managers,
-        None | Some("cloudify") => Whose::Tenant(caller.tenant_named().unwrap_or("default_tenant")),
+        None | Some(OWN) => Whose::Tenant(own_tenant(caller)),
         Some(tenant) => Whose::Tenant(tenant),
     };
-    if let Whose::Tenant(tenant) = whose {
-        caller.principal.authorize("event_list", Some(tenant))?;
+    if let (Whose::Tenant(tenant), false) = (whose, lists_databases) {
+        caller.principal.authorize(PERMISSION, Some(tenant))?;
     }
     form.only(&["q", "db", "rp", "epoch", "pretty", "params", "chunked", "chunk_size"])?;
-    form.get("q")
-        .ok_or_else(|| ApiError::bad("q: a query in InfluxQL is expected"))?;
-    let (status, answer) = state.metrics.query(whose, &form.0).await?;
-    Ok((
-        StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY),
-        HEADERS,
-        answer,
-    )
-        .into_response())
+    if query.is_empty() {
+        return Err(ApiError::bad("q: a query in InfluxQL is expected"));
+    }
+    if lists_databases {
+        let rows: Vec<_> = databases(state, caller).await?.into_iter().map(|name| [name]).collect();
+        let series = json!({"name": "databases", "columns": ["name"], "values": rows});
+        return Ok((
+            200,
+            json!({"results": [{"statement_id": 0, "series": [series]}]}).to_string(),
+        ));
+    }
+    Ok(state.metrics.query(whose, &form.0).await?)
+}
+
+fn own_tenant(caller: &Caller) -> &str {
+    caller.tenant_named().unwrap_or("default_tenant")
+}
+
+/// Those that the caller may read. InfluxDB knows one for each of its accounts, and its shell uses none that is not listed.
+async fn databases(state: &RestState, caller: &Caller) -> Result<BTreeSet<String>, ApiError> {
+    let tenants = match caller.principal.sight(PERMISSION) {
+        TenantScope::Seen { tenants, .. } => tenants,
+        TenantScope::All => {
+            let all = state
+                .store
+                .list(Resource::TENANTS, &ListQuery::all(TenantScope::All))
+                .await?;
+            let names = all.items.iter().filter_map(|tenant| tenant["name"].as_str());
+            names.map(str::to_owned).collect()
+        }
+    };
+    let own = tenants.iter().any(|tenant| tenant == own_tenant(caller)).then_some(OWN);
+    Ok(own
+        .into_iter()
+        .chain([MANAGERS])
+        .map(str::to_owned)
+        .chain(tenants)
+        .collect())
 }

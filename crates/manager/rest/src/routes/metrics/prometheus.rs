@@ -47,12 +47,12 @@ pub(super) fn routes() -> Routes {
 type Answer = Result<Json<Object>, ApiError>;
 
 /// With what Prometheus' clients read of an error.
-fn failed(error: ApiError, kind: &'static str, why: String) -> ApiError {
-    error.with("status", "error").with("errorType", kind).with("error", why)
+fn failed(error: ApiError, kind: &'static str) -> ApiError {
+    error.with("status", "error").with("errorType", kind).also_as_error()
 }
 
 fn refused(why: impl ToString) -> ApiError {
-    failed(ApiError::bad(why.to_string()), "bad_data", why.to_string())
+    failed(ApiError::bad(why.to_string()), "bad_data")
 }
 
 fn success(data: impl Serialize) -> Answer {
@@ -85,10 +85,13 @@ async fn ask(state: &RestState, form: &Form, query: String) -> Result<Vec<Value>
     let timeout = form.seconds("timeout")?.map_or(Duration::MAX, Duration::from_secs_f64);
     let parameters = [("q".into(), query), ("epoch".into(), "s".into())];
     let asking = tokio::time::timeout(timeout, state.metrics.query(Whose::Managers, &parameters));
-    let (_, answer) = asking.await.map_err(|_| {
-        let why = "the query takes longer than its timeout".to_owned();
-        failed(ApiError::unavailable(&why), "timeout", why)
-    })??;
+    let late = |_| {
+        failed(
+            ApiError::unavailable("the query takes longer than its timeout"),
+            "timeout",
+        )
+    };
+    let (_, answer) = asking.await.map_err(late)??;
     let mut answer: Value = conclave_runtime::compute(move || serde_json::from_str(&answer))
         .await?
         .map_err(|error| ApiError::internal(error.to_string()))?;
