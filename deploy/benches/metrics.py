@@ -1,9 +1,11 @@
 """A day of 1,000 series into a node and out again, the same in a table of PostgreSQL, and searches in two million log lines."""
+import concurrent.futures
 import json
 import pathlib
 import random
 import re
 import ssl
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -16,6 +18,7 @@ from manager import HEAD, HELLO, latency, timed
 
 SERIES, STEP, DAY = 1000, 10, 85000
 SINGLY = 50000
+DASHBOARDS = 16
 LINES = 2000000
 HOST = HEAD + '  host: {type: cloudify.nodes.Compute, properties: {agent_config: {install_method: provided}}}\n'
 SILENCE = 10
@@ -87,6 +90,10 @@ class Host:
 
     def publish(self, name: str, each: int, count: int, step: int) -> None:
         """So many messages of `each` points, never more ahead of the node than its queue holds."""
+        # A broker that has just started has no queues yet.
+        while not self.stored('probe'):
+            self.channel.basic_publish('cloudify-monitoring', 'day', json.dumps({**self.point('probe', 0), 'time': time.time()}))
+            time.sleep(1)
         bodies = [json.dumps([self.point(name, number) for number in range(each)]) for _ in range(97)]
         before, began, first, window = usage(self.data), time.perf_counter(), int(time.time()) - DAY, min(10000, 200000 // each)
         for sent in range(1, count + 1):
@@ -139,11 +146,35 @@ def logs(manager: scripts.Manager) -> None:
         print(f'{search:52}{manager.call("GET", page)["metadata"]["pagination"]["total"]:8} found {latency(manager, page):6.0f} ms')
 
 
+def crowd(manager: scripts.Manager, facts: dict) -> None:
+    """Three nodes with more series than have rollups, and many dashboards: that is to cause no election."""
+    def term() -> float:
+        query = '/metrics/api/v1/query?query=conclave_raft_term'
+        return max((float(series['value'][1]) for series in scripts.Manager(facts).call('GET', query)['data']['result']), default=0)
+
+    def refresh(_: int) -> None:
+        scripts.Manager(facts).send('GET', path(query))
+
+    host = Host(manager, facts, 'day', HOST)
+    while not (before := term()):
+        time.sleep(1)
+    host.publish('load', 10 * SERIES, DAY // 500, 500)
+    query = 'SELECT mean(value) FROM /load_9...$/ WHERE time > now() - 1d GROUP BY time(2m)'
+    with concurrent.futures.ThreadPoolExecutor(DASHBOARDS) as pool:
+        first, *later = (timed(lambda: list(pool.map(refresh, range(DASHBOARDS)))) for _ in range(16))
+    print(f'{DASHBOARDS} dashboards at once, 1,000 of 10,000 series by 2m: {statistics.median(later):.2f} s for all, at first {first:.1f}')
+    # The managers are looked at every ten seconds.
+    time.sleep(11)
+    print(f'elections meanwhile: {term() - before:.0f}')
+
+
 def main() -> None:
     with tempfile.TemporaryDirectory(dir=scripts.PLACE) as folder, scripts.cluster(sys.argv[1], folder) as facts:
         metrics(scripts.Manager(facts), facts)
         healing(scripts.Manager(facts), facts)
         logs(scripts.Manager(facts))
+    with tempfile.TemporaryDirectory(dir=scripts.PLACE) as folder, scripts.cluster(sys.argv[1], folder, 3) as facts:
+        crowd(scripts.Manager(facts), facts)
     print('the same day in a table', flush=True)
     subprocess.run(['pg_virtualenv', '-t', 'psql', '-qAt'], input=TABLE, text=True, check=True, cwd='/')
 

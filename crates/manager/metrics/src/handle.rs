@@ -10,7 +10,7 @@ use conclave_net::NodeIdentity;
 use conclave_runtime::Tasks;
 use conclave_store::Store;
 use serde_json::{Value, json};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 
 use crate::influx::{Influx, MetricsError};
 use crate::pending::Pending;
@@ -63,7 +63,8 @@ pub struct Metrics {
     pub(crate) watches: Mutex<Watches>,
     /// Locked while thousands of series are gone through: no thread that serves may block on it.
     pub(crate) rollups: Arc<tokio::sync::Mutex<Rollups>>,
-    /// How many there are, for the cluster's own threads, which ask for the health.
+    pub(crate) awaited_are_read: Notify,
+    /// How many rollups there are, for the cluster's own threads, which ask for the health.
     pub(crate) held: AtomicU64,
     /// Queries that they have answered.
     pub(crate) recalled: AtomicU64,
@@ -90,6 +91,7 @@ impl Metrics {
             pending: Pending::default(),
             watches: Mutex::default(),
             rollups: Arc::default(),
+            awaited_are_read: Notify::new(),
             held: AtomicU64::new(0),
             recalled: AtomicU64::new(0),
             stored: AtomicU64::new(0),

@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_runtime::{TaskFailed, clock, compute};
@@ -13,11 +14,14 @@ use serde::de::DeserializeOwned;
 
 use crate::panel::{Panel, Unwritten};
 use crate::rollup::{MINUTE, MINUTES, Rollup};
+use crate::rollups::Lack;
 use crate::server::ROWS_MAX;
 use crate::{Metrics, MetricsError, lines};
 
 /// Series that are read between two writes: a third of a second, if each has a point every ten.
 const READ_AT_ONCE: usize = 100;
+/// So long a panel waits for its series to be read.
+const READING_MAX: Duration = Duration::from_secs(20);
 
 /// Why rollups are of no help.
 #[derive(Debug, thiserror::Error)]
@@ -126,7 +130,19 @@ impl Metrics {
         Ok(true)
     }
 
-    /// The answer to a query, if it is a panel's and all its series have a rollup.
+    /// For the writer, after it has read: whether panels still wait for it. If not, they go on.
+    pub(crate) async fn are_rollups_awaited(&self) -> bool {
+        let rollups = self.rollups.lock().await;
+        self.held.store(rollups.held() as u64, Relaxed);
+        let is_awaited = rollups.is_any_awaited();
+        if !is_awaited {
+            // Under the lock: who asks later is not told too early.
+            self.awaited_are_read.notify_waiters();
+        }
+        is_awaited
+    }
+
+    /// The answer to a query, if it is a panel's and all its series have a rollup, or get one now.
     pub(crate) async fn recall(
         &self,
         mark: &str,
@@ -143,16 +159,25 @@ impl Metrics {
         if names.len() * panel.rows().count() > ROWS_MAX {
             return Ok(None);
         }
-        let (rollups, mark) = (Arc::clone(&self.rollups), mark.to_owned());
-        let answering = compute(move || {
-            let means = rollups.blocking_lock().means(&mark, &names, &panel, now)?;
-            Some(panel.answer(&names.into_iter().zip(means).collect::<Vec<_>>()))
-        });
-        let answer = answering.await?.transpose()?;
-        self.recalled.fetch_add(answer.is_some().into(), Relaxed);
-        if answer.is_none() {
+        let asked = Arc::new((mark.to_owned(), names, panel));
+        let answer = || {
+            let (rollups, asked) = (Arc::clone(&self.rollups), Arc::clone(&asked));
+            compute(move || {
+                let (mark, names, panel) = &*asked;
+                let means = rollups.blocking_lock().means(mark, names, panel, now)?;
+                Ok(panel.answer(&names.iter().cloned().zip(means).collect::<Vec<_>>()))
+            })
+        };
+        let mut answered = answer().await?;
+        if matches!(answered, Err(Lack::Unread)) {
+            // One reading serves all who ask. Each asking InfluxDB by itself would also hold that reading up.
+            let read = self.awaited_are_read.notified();
             self.pending.wake();
+            let _seen_below = tokio::time::timeout(READING_MAX, read).await;
+            answered = answer().await?;
         }
+        let answer = answered.ok().transpose()?;
+        self.recalled.fetch_add(answer.is_some().into(), Relaxed);
         Ok(answer)
     }
 }

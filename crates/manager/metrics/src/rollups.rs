@@ -30,6 +30,24 @@ impl Series {
         asked: 0,
         written: 0,
     };
+
+    fn is_wanted(&self) -> bool {
+        matches!(self.state, State::Wanted)
+    }
+
+    /// A panel waits for it.
+    fn is_awaited(&self) -> bool {
+        self.is_wanted() && self.asked > 0
+    }
+}
+
+/// Why there are no means.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Lack {
+    /// There are, once what is awaited has been read.
+    Unread,
+    /// No room, or not that far back.
+    Lasting,
 }
 
 /// By the marks of tenants and the names of series.
@@ -89,12 +107,19 @@ impl Rollups {
         self.0.remove(mark);
     }
 
-    /// Some series of one tenant that are to be read. Each is named once.
+    pub(crate) fn is_any_awaited(&self) -> bool {
+        self.all().any(Series::is_awaited)
+    }
+
+    /// Some series of one tenant that are to be read, the awaited ones first. Each is named once.
     pub(crate) fn take_wanted(&mut self, most: usize) -> Option<(String, Vec<String>)> {
+        let is_next = if self.is_any_awaited() {
+            Series::is_awaited
+        } else {
+            Series::is_wanted
+        };
         self.0.iter_mut().find_map(|(mark, tenant)| {
-            let wanted = tenant
-                .iter_mut()
-                .filter(|(_, series)| matches!(series.state, State::Wanted));
+            let wanted = tenant.iter_mut().filter(|(_, series)| is_next(series));
             let taken = wanted.take(most).map(|(name, series)| {
                 series.state = State::Lapsed;
                 name.clone()
@@ -118,16 +143,27 @@ impl Rollups {
         names: &[String],
         panel: &Panel,
         now: i64,
-    ) -> Option<Vec<Vec<Option<f64>>>> {
+    ) -> Result<Vec<Vec<Option<f64>>>, Lack> {
         self.ask_for(mark, names, now);
-        let rollups = names.iter().map(|name| match &self.0.get(mark)?.get(name)?.state {
-            State::Held(rollup) if rollup.covers(&panel.minutes) => Some(rollup),
-            _ => None,
-        });
-        let rollups: Vec<_> = rollups.collect::<Option<_>>()?;
+        let mut rollups = Vec::new();
+        for name in names {
+            match self
+                .0
+                .get(mark)
+                .and_then(|tenant| tenant.get(name))
+                .map(|series| &series.state)
+            {
+                Some(State::Held(rollup)) if rollup.covers(&panel.minutes) => rollups.push(rollup),
+                Some(State::Wanted) => {}
+                _ => return Err(Lack::Lasting),
+            }
+        }
+        if rollups.len() < names.len() {
+            return Err(Lack::Unread);
+        }
         let rows: Vec<_> = panel.rows().collect();
         let means = |rollup: &Rollup| rows.iter().map(|(_, minutes)| rollup.mean(minutes)).collect();
-        Some(rollups.into_iter().map(means).collect())
+        Ok(rollups.into_iter().map(means).collect())
     }
 
     fn ask_for(&mut self, mark: &str, names: &[String], now: i64) {
@@ -182,7 +218,7 @@ mod tests {
         }
     }
 
-    fn ask(rollups: &mut Rollups, mark: &str, names: &[String], now: i64) -> Option<Vec<Vec<Option<f64>>>> {
+    fn ask(rollups: &mut Rollups, mark: &str, names: &[String], now: i64) -> Result<Vec<Vec<Option<f64>>>, Lack> {
         let panel = panel("SELECT mean(value) FROM /./ WHERE time > now() - 1h GROUP BY time(1h)").unwrap();
         rollups.means(mark, names, &panel, now)
     }
@@ -196,8 +232,21 @@ mod tests {
         assert_eq!(ask(&mut rollups, "ours", &names, NOW).unwrap(), [[None, Some(1.5)]]);
         rollups.follow("ours", [("a", 3.0, NOW)].into_iter(), NOW);
         assert_eq!(rollups.take_wanted(9), None);
-        assert_eq!(ask(&mut rollups, "ours", &names, NOW), None);
+        assert_eq!(ask(&mut rollups, "ours", &names, NOW), Err(Lack::Unread));
         assert_eq!(rollups.take_wanted(9), Some(("ours".into(), names.to_vec())));
+    }
+
+    #[test]
+    fn what_a_panel_waits_for_is_read_first() {
+        let (mut rollups, names) = (Rollups::default(), ["b".to_owned()]);
+        for mark in ["ours", "theirs"] {
+            rollups.follow(mark, [("a", 1.0, NOW), ("b", 1.0, NOW)].into_iter(), NOW);
+        }
+        assert!(!rollups.is_any_awaited());
+        assert_eq!(ask(&mut rollups, "theirs", &names, NOW), Err(Lack::Unread));
+        assert_eq!(rollups.take_wanted(9), Some(("theirs".into(), names.to_vec())));
+        assert!(!rollups.is_any_awaited());
+        assert_eq!(rollups.take_wanted(9).unwrap().1.len(), 2);
     }
 
     #[test]
@@ -206,10 +255,11 @@ mod tests {
         let names: Vec<String> = (0..SERIES_MAX + 9).map(|number| number.to_string()).collect();
         rollups.follow("ours", names.iter().map(|name| (name.as_str(), 1.0, NOW)), NOW);
         let mut is_answered = |mark, names, now| {
-            ask(&mut rollups, mark, names, now);
+            let is_promised = ask(&mut rollups, mark, names, now) != Err(Lack::Lasting);
             read_all(&mut rollups);
             assert_eq!(rollups.held(), SERIES_MAX);
-            ask(&mut rollups, mark, names, now).is_some()
+            assert_eq!(ask(&mut rollups, mark, names, now).is_ok(), is_promised);
+            is_promised
         };
         assert!(!is_answered("ours", &names, NOW));
         assert!(is_answered("ours", &names[9..], NOW));

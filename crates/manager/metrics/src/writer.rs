@@ -48,8 +48,9 @@ impl Metrics {
                 Ok(false) => {}
                 Err(error) => tracing::warn!(%error, "some series get no rollup until they are asked for again"),
             }
-            self.held.store(self.rollups.lock().await.held() as u64, Relaxed);
-            if !self.pending.is_full() {
+            if self.are_rollups_awaited().await {
+                self.pending.wake();
+            } else if !self.pending.is_full() {
                 pause.await;
             }
         }
