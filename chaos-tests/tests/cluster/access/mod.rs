@@ -203,7 +203,7 @@ async fn lists_show_what_is_seen(page: &Page, people: &[Person], differences: &m
 
 /// What is asked of a single thing so that nothing about it changes; `None` when the route is about nothing that has a visibility.
 fn harmless(route: &Route) -> Option<Value> {
-    const WITHOUT: [&str; 13] = [
+    const WITHOUT: [&str; 14] = [
         "users",
         "managers",
         "tenants",
@@ -215,6 +215,7 @@ fn harmless(route: &Route) -> Option<Value> {
         "labels",
         "permissions",
         "agents",
+        "metrics",
         // For administrators alone.
         "snapshots",
         "log-bundles",
