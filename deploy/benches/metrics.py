@@ -143,7 +143,9 @@ def logs(manager: scripts.Manager) -> None:
     recent = time.strftime('%FT%TZ', time.gmtime(time.time() - 2))
     for search in ('message=%25needle%25', 'message=%25needle%25&deployment_id=talk7', 'level=error', 'operation=%25.start', f'_range=reported_timestamp,{recent},'):
         page = f'/events?_size=100&{search}'
-        print(f'{search:52}{manager.call("GET", page)["metadata"]["pagination"]["total"]:8} found {latency(manager, page):6.0f} ms')
+        first = timed(lambda page=page: manager.send('GET', page)) * 1000
+        total = manager.call('GET', page)['metadata']['pagination']['total']
+        print(f'{search:52}{total:8} found {latency(manager, page):6.0f} ms, at first {first:.0f}')
 
 
 def crowd(manager: scripts.Manager, facts: dict) -> None:

@@ -123,8 +123,8 @@ impl Influx {
             .is_ok()
     }
 
-    /// The database and the account of a tenant. Their name cannot be guessed, so that no query can ask for another's.
-    async fn database(&self, mark: &str) -> Result<String, MetricsError> {
+    /// The database and the account of a tenant, made if need be and with the configured retention. Their name cannot be guessed, so that no query can ask for another's.
+    pub(crate) async fn database(&self, mark: &str) -> Result<String, MetricsError> {
         let state = self.state.borrow().clone();
         if state != State::Running {
             return Err(MetricsError::Unavailable(state.to_string()));

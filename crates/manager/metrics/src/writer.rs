@@ -35,7 +35,8 @@ impl Metrics {
                 let written = if has_room {
                     self.write_lines(&mark, lines.into()).await
                 } else {
-                    Err(MetricsError::DiskFull)
+                    // This applies a shorter retention, which is how room is made.
+                    self.influx.database(&mark).await.and(Err(MetricsError::DiskFull))
                 };
                 if let (Err(error), false) = (&written, is_failing) {
                     tracing::warn!(%error, "metrics are dropped");
