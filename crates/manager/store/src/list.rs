@@ -82,7 +82,9 @@ impl ListQuery {
     /// Whether its values do not matter to PostgreSQL. One id is as rare as another; the level `error` is rarer than `info`.
     fn has_one_best_plan(&self) -> bool {
         let is_id = |field: &str| field == "id" || field.ends_with("_id") && field != "workflow_id";
-        self.equal.iter().all(|(field, _)| is_id(field))
+        // Routes add these by themselves, and no index serves them.
+        let is_unindexed = |field: &str| matches!(field, "is_system_workflow" | "type");
+        self.equal.iter().all(|(field, _)| is_id(field) || is_unindexed(field))
             && self.like.is_empty()
             && self.range.is_empty()
             && self.rules.is_empty()

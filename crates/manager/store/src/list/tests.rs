@@ -233,6 +233,7 @@ async fn a_rare_level_is_planned_for_each_time(store: &Store) {
         assert_eq!(page.unwrap().total, 1);
         assert_eq!(store.client().await.unwrap().0.statement_cache.size(), kept, "{field}");
     }
+    assert!(ten_from(0).with("is_system_workflow", "false").has_one_best_plan());
 }
 
 async fn trigrams_serve_searches_alone(store: &Store) {
