@@ -218,7 +218,7 @@ impl Watcher {
                 return Ok(());
             };
             let blind = self.blind.is_some();
-            if self.lost.swap(false, Ordering::AcqRel) || self.deleted > self.limits.deleted {
+            if self.lost.swap(false, Ordering::AcqRel) {
                 self.begin_anew()?;
             } else if turn == self.turn {
                 match told {
@@ -226,6 +226,10 @@ impl Watcher {
                     Ok(event) => self.take(&event)?,
                     Err(error) => self.blind = Some(explain_watch(error)),
                 }
+            }
+            // Now, and not with the next event: that would be dropped, and its file wait for a scan.
+            if self.deleted > self.limits.deleted {
+                self.begin_anew()?;
             }
             if let Some(reason) = self.blind.clone().filter(|_| !blind) {
                 self.tell(Event::Blind(reason))?;
