@@ -80,11 +80,11 @@ async fn every_node_answers_and_the_leader_may_die() {
     let gap = write_until_done(survivor, "after").await;
     eprintln!("first write {gap:?} after the loss of the leader");
     assert!(gap < Duration::from_secs(5));
+    let renewed = Instant::now();
     assert_eq!(
         survivor.put(&format!("/v1/session/renew/{session}"), "").await.status,
         200
     );
-    let renewed = Instant::now();
     let woken = watching.await.unwrap();
     assert_eq!(
         woken.status, 404,

@@ -154,12 +154,13 @@ async fn a_check_that_is_not_renewed_lapses_and_ends_sessions() {
     assert_eq!(client.put("/v1/agent/check/register", check).await.status, 200);
     let session = client.session(r#"{"Checks": ["alive"], "Behavior": "delete"}"#).await;
     assert!(client.wrote(&format!("/v1/kv/k?acquire={session}"), "").await);
+    let mut renewed = Instant::now();
     for _ in 0..4 {
         tokio::time::sleep(Duration::from_secs(1)).await;
+        renewed = Instant::now();
         assert_eq!(client.put("/v1/agent/check/pass/alive", "").await.status, 200);
     }
     assert_eq!(client.get("/v1/kv/k").await.status, 200);
-    let renewed = Instant::now();
     let lapsed = until_answer(&client, "/v1/agent/checks", "the lapse", |answer| {
         answer.json()["alive"]["Status"] == json!("critical")
     })
