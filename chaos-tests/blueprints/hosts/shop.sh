@@ -13,7 +13,8 @@ case $step in
         ctx instance runtime-properties account "$(id -un)"
         echo serving ;;
     stop)
-        kill "$(cat pid)" || true ;;
+        # After a reboot the number is that of another process.
+        if grep -sqxE 'busybox|haproxy' "/proc/$(cat pid)/comm"; then kill "$(cat pid)"; fi ;;
     establish | unlink)
         server=$(ctx source instance id)
         rm -f "servers/$server"
