@@ -188,6 +188,7 @@ pub(super) async fn managers_measure_themselves(site: &Site) {
     let now = conclave_runtime::clock::now().as_second();
     let (start, end) = ((now - 900).to_string(), (now + 900).to_string());
     for query in queries("managers", "expr") {
+        let query = query.replace("$__rate_interval", "80s");
         let form = [
             ("query", query.as_str()),
             ("start", &start),
@@ -210,7 +211,7 @@ pub(super) async fn managers_measure_themselves(site: &Site) {
         .await
     };
     assert_eq!(
-        get("query?query=up").await.unwrap()["data"]["result"]
+        get("query?query=last_over_time(up%5B5m%5D)").await.unwrap()["data"]["result"]
             .as_array()
             .unwrap()
             .len(),
@@ -236,12 +237,22 @@ pub(super) async fn managers_measure_themselves(site: &Site) {
         assert_eq!(get(path).await.unwrap()["data"], data, "{path}");
     }
     assert!(get("query?query=up&timeout=60s").await.is_ok());
-    assert!(
-        get("query?query=sum(up)")
-            .await
-            .unwrap_err()
-            .contains("let a Prometheus scrape")
+    // What is thinned has the same peak and the same end as all samples have.
+    let (memory, earlier) = (
+        r#"process_resident_memory_bytes{instance=~"node[1-3]|/'"}"#,
+        (now - 30).to_string(),
     );
+    for query in [
+        format!("count(max_over_time({memory}[200h]) == quantile_over_time(1, {memory}[200h]))"),
+        format!("count(last_over_time({memory}[200h]) == last_over_time({memory}[1h]))"),
+    ] {
+        let form = [("query", query.as_str()), ("time", &earlier)];
+        let (_, answer) = curl(site, 1, &format!("{rest}/api/v3.1/metrics/api/v1/query"), &form);
+        assert_eq!(answer["data"]["result"][0]["value"][1], "3", "{query}: {answer}");
+        assert_eq!(answer["infos"], json!(["a long time is read as one sample in 360 s"]));
+    }
+    let refusal = get("query?query=hour()").await.unwrap_err();
+    assert!(refusal.contains("the function hour is not served"), "{refusal}");
 }
 
 pub(super) fn a_program_is_no_policy(site: &Site) {

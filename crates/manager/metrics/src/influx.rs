@@ -36,6 +36,18 @@ pub enum MetricsError {
         crate::writer::FREE_BYTES_MIN >> 20
     )]
     DiskFull,
+    /// It would answer with a part only.
+    #[error(
+        "the query reads {} samples or more: choose fewer series or a shorter time, or give its windows $__rate_interval",
+        crate::server::ROWS_MAX
+    )]
+    TooManyRows,
+    /// It answers with something else than rows.
+    #[error("InfluxDB's answer: {0}")]
+    Unreadable(#[from] serde_json::Error),
+    /// Reading its answer has failed.
+    #[error(transparent)]
+    Failed(#[from] conclave_runtime::TaskFailed),
     /// The record.
     #[error(transparent)]
     Store(#[from] StoreError),

@@ -13,14 +13,22 @@ pub(crate) const MARK: &str = "managers";
 const PERIOD: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(3);
 
+/// InfluxDB's field is called `value`, so no tag can be.
+pub(crate) fn tag_of(label: &str) -> &str {
+    if label == "value" { "text" } else { label }
+}
+
+pub(crate) fn label_of(tag: &str) -> &str {
+    if tag == "text" { "value" } else { tag }
+}
+
 /// Adds a line of Prometheus' text format, if it is a sample.
 fn convert(text: &mut String, line: &str, node: &str, milliseconds: i64) -> Option<()> {
     let (series, value) = line.rsplit_once(' ').filter(|_| !line.starts_with('#'))?;
     let (name, labels) = series.trim_end_matches("\"}").split_once('{').unwrap_or((series, ""));
     let labels = labels.split("\",").filter_map(|label| label.split_once("=\""));
-    // InfluxDB's field has that name.
     let tags: Vec<_> = labels
-        .map(|(name, text)| (if name == "value" { "text" } else { name }, text))
+        .map(|(name, text)| (tag_of(name), text))
         .chain([("instance", node)])
         .collect();
     lines::add(text, &[name], &tags, value.parse().ok()?, milliseconds).then_some(())

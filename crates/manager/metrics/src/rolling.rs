@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_runtime::{TaskFailed, clock, compute};
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::panel::{Panel, Unwritten};
@@ -28,58 +27,20 @@ const READING_MAX: Duration = Duration::from_secs(20);
 pub(crate) enum RollupError {
     #[error(transparent)]
     Influx(#[from] MetricsError),
-    #[error("InfluxDB's answer: {0}")]
-    Unreadable(#[from] serde_json::Error),
-    #[error("InfluxDB's answer is not whole: {0}")]
-    Partial(String),
     #[error(transparent)]
     Unwritten(#[from] Unwritten),
     #[error(transparent)]
     Failed(#[from] TaskFailed),
 }
 
-#[derive(Deserialize)]
-struct Answer<Row> {
-    results: [Statement<Row>; 1],
-}
-
-#[derive(Deserialize)]
-struct Statement<Row> {
-    #[serde(default = "Vec::new")]
-    series: Vec<Series<Row>>,
-    error: Option<String>,
-    #[serde(default)]
-    partial: bool,
-}
-
-#[derive(Deserialize)]
-struct Series<Row> {
-    name: String,
-    values: Vec<Row>,
-}
-
 impl Metrics {
-    /// The rows of each series.
-    async fn rows<Row>(&self, mark: &str, query: String) -> Result<HashMap<String, Vec<Row>>, RollupError>
+    /// The rows of each series, by its name.
+    async fn rows<Row>(&self, mark: &str, query: String) -> Result<HashMap<String, Vec<Row>>, MetricsError>
     where
         Row: DeserializeOwned + Send + 'static,
     {
-        let parameters = [("q".into(), query), ("epoch".into(), "ms".into())];
-        let (status, answer) = self.influx.query(mark, &parameters).await?;
-        if status != 200 {
-            return Err(MetricsError::Refused(answer).into());
-        }
-        let [statement] = compute(move || serde_json::from_str::<Answer<Row>>(&answer))
-            .await??
-            .results;
-        if statement.partial || statement.error.is_some() {
-            return Err(RollupError::Partial(statement.error.unwrap_or_default()));
-        }
-        Ok(statement
-            .series
-            .into_iter()
-            .map(|series| (series.name, series.values))
-            .collect())
+        let found = self.influx.rows(mark, query).await?;
+        Ok(found.into_iter().map(|series| (series.name, series.values)).collect())
     }
 
     /// For the writer, with lines that InfluxDB has stored.

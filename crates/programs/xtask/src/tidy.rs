@@ -58,7 +58,15 @@ const SOLE_USERS: &[(&str, &[&str])] = &[
     ("object_store", &["backup"]),
 ];
 /// Pure packages name no runtime, no sockets, no files.
-const PURE: &[&str] = &["catalog", "blueprint", "schedules", "workflow", "yaml"];
+const PURE: &[&str] = &[
+    "catalog",
+    "blueprint",
+    "policies",
+    "promql",
+    "schedules",
+    "workflow",
+    "yaml",
+];
 const IMPURE_LIBRARIES: &[&str] = &["tokio", "tonic", "hyper", "nix"];
 
 /// One TLS stack with one provider: two in one program make "which one is the default" a panic at run time.

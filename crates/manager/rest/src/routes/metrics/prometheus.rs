@@ -5,16 +5,18 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use conclave_metrics::{Whose, promql};
-use conclave_runtime::clock;
+use axum::http::StatusCode;
+use conclave_metrics::MetricsError;
+use conclave_promql::{Labels, PromqlError, Query, Selection, Steps};
+use conclave_runtime::{clock, compute};
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::value::{RawValue, to_raw_value};
 
 use super::Form;
 use crate::error::ApiError;
 use crate::shape::Content;
 use crate::shape::Kind::Text;
-use crate::state::{Object, RestState};
+use crate::state::RestState;
 use crate::table::Routes;
 
 const INSTANT: [&str; 3] = ["query", "time", "timeout"];
@@ -44,7 +46,16 @@ pub(super) fn routes() -> Routes {
         .get("/metrics/api/v1/label/{name}/values", "status_get", values)
 }
 
-type Answer = Result<Json<Object>, ApiError>;
+type Answer = Result<Json<Success>, ApiError>;
+
+#[derive(Serialize)]
+struct Success {
+    status: &'static str,
+    /// Written aside: it may have millions of values.
+    data: Box<RawValue>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    infos: Vec<String>,
+}
 
 /// With what Prometheus' clients read of an error.
 fn failed(error: ApiError, kind: &'static str) -> ApiError {
@@ -55,17 +66,49 @@ fn refused(why: impl ToString) -> ApiError {
     failed(ApiError::bad(why.to_string()), "bad_data")
 }
 
-fn success(data: impl Serialize) -> Answer {
-    Ok(Json(json!({"status": "success", "data": data})))
+impl From<PromqlError> for ApiError {
+    fn from(error: PromqlError) -> Self {
+        match error {
+            PromqlError::Invalid(_) | PromqlError::Unserved(_) => refused(error),
+            PromqlError::Ambiguous(_) | PromqlError::TooLarge(..) => not_executed(error),
+        }
+    }
 }
 
-fn now() -> f64 {
-    clock::now().as_duration().as_secs_f64()
+fn not_executed(why: impl ToString) -> ApiError {
+    failed(
+        ApiError::new(
+            StatusCode::UNPROCESSABLE_ENTITY,
+            "bad_parameters_error",
+            why.to_string(),
+        ),
+        "execution",
+    )
+}
+
+fn unread(error: MetricsError) -> ApiError {
+    match error {
+        MetricsError::Refused(_) | MetricsError::TooManyRows => not_executed(error),
+        _ => failed(error.into(), "unavailable"),
+    }
+}
+
+fn success(data: impl Serialize, infos: Vec<String>) -> Answer {
+    let data = to_raw_value(&data).map_err(|error| ApiError::internal(error.to_string()))?;
+    Ok(Json(Success {
+        status: "success",
+        data,
+        infos,
+    }))
+}
+
+fn now() -> i64 {
+    clock::now().as_millisecond()
 }
 
 impl Form {
-    /// A number of seconds, a time or a duration.
-    fn seconds(&self, name: &str) -> Result<Option<f64>, ApiError> {
+    /// Of a number of seconds, a time or a duration.
+    fn milliseconds(&self, name: &str) -> Result<Option<i64>, ApiError> {
         let Some(text) = self.get(name) else { return Ok(None) };
         let written = || {
             text.parse()
@@ -74,72 +117,74 @@ impl Form {
         };
         let seconds = text.parse().ok().or_else(|| written().map(|time| time.as_secs_f64()));
         match seconds.filter(|seconds| (0.0..9e9).contains(seconds)) {
+            Some(seconds) => Ok(Some((seconds * 1000.0).round() as i64)),
             None => Err(refused(format!("{name}: seconds are expected"))),
-            seconds => Ok(seconds),
         }
     }
 }
 
-/// The series that a query in InfluxQL finds.
-async fn ask(state: &RestState, form: &Form, query: String) -> Result<Vec<Value>, ApiError> {
-    let timeout = form.seconds("timeout")?.map_or(Duration::MAX, Duration::from_secs_f64);
-    let parameters = [("q".into(), query), ("epoch".into(), "s".into())];
-    let asking = tokio::time::timeout(timeout, state.metrics.query(Whose::Managers, &parameters));
+async fn evaluate(state: &RestState, form: &Form, steps: Steps) -> Answer {
+    let text = form.get("query").ok_or_else(|| refused("query is missing"))?.to_owned();
+    let evaluating = async {
+        let query = compute(move || Query::parse(&text, steps)).await??;
+        let read = state.metrics.samples(query.selections()).await.map_err(unread)?;
+        let interval = query
+            .selections()
+            .iter()
+            .filter_map(|selection| Some(selection.thinning?.interval))
+            .max();
+        let infos = interval.map(|interval| format!("a long time is read as one sample in {} s", interval / 1000));
+        compute(move || success(query.evaluate(&read)?, Vec::from_iter(infos))).await?
+    };
+    let timeout = form
+        .milliseconds("timeout")?
+        .map_or(Duration::MAX, |timeout| Duration::from_millis(timeout.unsigned_abs()));
     let late = |_| {
         failed(
             ApiError::unavailable("the query takes longer than its timeout"),
             "timeout",
         )
     };
-    let (_, answer) = asking.await.map_err(late)??;
-    let mut answer: Value = conclave_runtime::compute(move || serde_json::from_str(&answer))
-        .await?
-        .map_err(|error| ApiError::internal(error.to_string()))?;
-    if let Some(why) = answer["error"].as_str().or(answer["results"][0]["error"].as_str()) {
-        return Err(refused(why));
-    }
-    let series = answer.pointer_mut("/results/0/series").and_then(Value::as_array_mut);
-    Ok(series.map(std::mem::take).unwrap_or_default())
+    tokio::time::timeout(timeout, evaluating).await.map_err(late)?
 }
 
 async fn instant(State(state): State<RestState>, form: Form) -> Answer {
     form.only(&INSTANT)?;
-    let expression = form.get("query").unwrap_or_default();
-    let at = form.seconds("time")?.unwrap_or_else(now);
-    // Grafana tries a data source with a sum.
-    let terms = expression.split('+').map(|term| term.trim().parse::<f64>());
-    if let Ok(sum) = terms.sum::<Result<f64, _>>() {
-        return success(json!({"resultType": "scalar", "result": [at, sum.to_string()]}));
-    }
-    let query = promql::translate(expression, at - 60.0, at, 0.0).map_err(refused)?;
-    success(promql::data(&ask(&state, &form, query).await?, Some(at)))
+    evaluate(&state, &form, Steps::at(form.milliseconds("time")?.unwrap_or_else(now))).await
 }
 
 async fn range(State(state): State<RestState>, form: Form) -> Answer {
     form.only(&RANGE)?;
-    let needed = |name| form.seconds(name)?.ok_or_else(|| refused(format!("{name} is missing")));
-    let expression = form.get("query").unwrap_or_default();
-    let query = promql::translate(expression, needed("start")?, needed("end")?, needed("step")?);
-    success(promql::data(&ask(&state, &form, query.map_err(refused)?).await?, None))
+    let needed = |name| {
+        form.milliseconds(name)?
+            .ok_or_else(|| refused(format!("{name} is missing")))
+    };
+    evaluate(
+        &state,
+        &form,
+        Steps::between(needed("start")?, needed("end")?, needed("step")?)?,
+    )
+    .await
 }
 
 /// The series that any `match[]` names; without one, all.
-async fn matching(state: &RestState, form: &Form) -> Result<Vec<Value>, ApiError> {
+async fn matching(state: &RestState, form: &Form) -> Result<Vec<Labels>, ApiError> {
     form.only(&MATCHING)?;
     let (start, end) = (
-        form.seconds("start")?.unwrap_or(0.0),
-        form.seconds("end")?.unwrap_or_else(now),
+        form.milliseconds("start")?.unwrap_or(0),
+        form.milliseconds("end")?.unwrap_or_else(now),
     );
     let given = form.0.iter().filter(|(name, _)| name == "match[]");
-    let mut selectors: Vec<&str> = given.map(|(_, selector)| selector.as_str()).collect();
+    let mut selectors: Vec<String> = given.map(|(_, selector)| selector.clone()).collect();
     match selectors.len() {
-        0 => selectors.push(r#"{__name__!=""}"#),
+        0 => selectors.push(r#"{__name__!=""}"#.to_owned()),
         1..=SELECTORS_MAX => {}
         _ => return Err(refused(format!("match[]: {SELECTORS_MAX} at most are expected"))),
     }
     let mut found = Vec::new();
     for selector in selectors {
-        found.extend(ask(state, form, promql::find(selector, start, end).map_err(refused)?).await?);
+        let selection = compute(move || Selection::parse(&selector, start - 1, end)).await??;
+        found.extend(state.metrics.labels(&selection).await.map_err(unread)?);
     }
     Ok(found)
 }
@@ -151,27 +196,24 @@ fn listed(form: &Form, items: impl Iterator<Item = impl Ord + Serialize>) -> Ans
         Some(Ok(limit)) => limit,
         Some(Err(_)) => return Err(refused("limit: a number is expected")),
     };
-    success(Vec::from_iter(BTreeSet::from_iter(items).into_iter().take(limit)))
+    success(
+        Vec::from_iter(BTreeSet::from_iter(items).into_iter().take(limit)),
+        Vec::new(),
+    )
 }
 
 async fn series(State(state): State<RestState>, form: Form) -> Answer {
-    listed(&form, matching(&state, &form).await?.iter().map(promql::labels))
+    listed(&form, matching(&state, &form).await?.into_iter())
 }
 
 async fn labels(State(state): State<RestState>, form: Form) -> Answer {
-    let found = matching(&state, &form).await?;
     listed(
         &form,
-        found.iter().flat_map(|series| promql::labels(series).into_keys()),
+        matching(&state, &form).await?.into_iter().flat_map(Labels::into_keys),
     )
 }
 
 async fn values(State(state): State<RestState>, Path(name): Path<String>, form: Form) -> Answer {
     let found = matching(&state, &form).await?;
-    listed(
-        &form,
-        found
-            .iter()
-            .filter_map(|series| promql::labels(series).remove(name.as_str())),
-    )
+    listed(&form, found.into_iter().filter_map(|mut labels| labels.remove(&name)))
 }
