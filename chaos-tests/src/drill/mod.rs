@@ -24,8 +24,8 @@ pub use fault::{ALL, Fault, OF_FIVE, SELECTION};
 const WRITES: Duration = Duration::from_secs(40);
 /// How long a cluster may take to be as it was, once a fault is over.
 const HEALED: Duration = Duration::from_secs(120);
-/// Disks hold what PostgreSQL keeps for standbys, and a database.
-pub const DISK_MEBIBYTES: u32 = 1500;
+/// Disks hold what PostgreSQL keeps for standbys, a database, and the 512 MiB without which a node stores no metrics.
+pub const DISK_MEBIBYTES: u32 = 2048;
 /// More segments of its log than a PostgreSQL keeps for later use.
 const NOISE_UNTIL_FULL: u32 = 80;
 /// As many as make a standby need space, and leave the primary some.
