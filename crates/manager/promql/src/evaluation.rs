@@ -14,6 +14,8 @@ const LOOKBACK: i64 = 30_000;
 const DEPTH_MAX: usize = 64;
 /// Samples in all windows together: about a second of work.
 const LOOKED_AT_MAX: usize = 100_000_000;
+/// Series times steps, of all selectors together: one side of each operator is held while the other is evaluated.
+const WINDOWS_MAX: usize = 4_000_000;
 /// A century: times stay far from the end of their numbers.
 const DURATION_MAX: Duration = Duration::from_secs(100 * 366 * 86_400);
 
@@ -33,6 +35,7 @@ pub(crate) struct Evaluation<'read, 'series> {
     pub(crate) steps: Steps,
     read: &'read mut dyn FnMut(&Selection) -> &'series [Series],
     depth: usize,
+    windows: usize,
     looked_at: usize,
 }
 
@@ -77,6 +80,7 @@ impl<'read, 'series> Evaluation<'read, 'series> {
             steps,
             read,
             depth: 0,
+            windows: 0,
             looked_at: 0,
         }
     }
@@ -166,6 +170,10 @@ impl<'read, 'series> Evaluation<'read, 'series> {
             .iter()
             .filter(|series| selection.matches(&series.labels))
         {
+            self.windows += self.steps.count;
+            if self.windows > WINDOWS_MAX {
+                return Err(PromqlError::TooLarge(WINDOWS_MAX, "values of its selectors together"));
+            }
             let mut values = Vec::with_capacity(self.steps.count);
             for (step, time) in self.steps.times().enumerate() {
                 let (after, until) = (time - offset - length, time - offset);

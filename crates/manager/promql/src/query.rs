@@ -10,6 +10,8 @@ use crate::selection::{Selection, Series};
 
 /// The parser's tree is as deep as a text is long, and is walked on the stack.
 const BYTES_MAX: usize = 2048;
+/// The parser compiles each, and a dozen letters can make 10 MB.
+const PATTERNS_MAX: usize = 12;
 /// As in Prometheus.
 const STEPS_MAX: usize = 11_000;
 const SELECTIONS_MAX: usize = 20;
@@ -76,6 +78,9 @@ pub struct Query {
 pub(crate) fn parse(text: &str) -> Result<Expr> {
     if text.len() > BYTES_MAX {
         return invalid(format!("a query has {BYTES_MAX} bytes at most"));
+    }
+    if text.matches("=~").chain(text.matches("!~")).count() > PATTERNS_MAX {
+        return invalid(format!("a query has {PATTERNS_MAX} regular expressions at most"));
     }
     parser::parse(text).or_else(|why| invalid(format!("{why}, in `{text}`")))
 }

@@ -31,6 +31,10 @@ fn what_is_not_served_is_refused_by_name() {
         ("a + fill(0) b", "the modifier fill is not served"),
         ("a{b='c' or d='e'}", "`or` between matchers is not served"),
         ("a offset 200y", "100 years at most"),
+        (
+            &format!("a{{{}}}", "b!~'c',".repeat(13)),
+            "12 regular expressions at most",
+        ),
         ("a[1m]", "apply a function"),
         ("sum(", "in `sum(`"),
     ] {
@@ -77,6 +81,7 @@ fn too_much_is_refused() {
     };
     assert!(refusal("last_over_time(a[1y])", series(2001, 1)).contains("2000000 values"));
     assert!(refusal("last_over_time(a[1y])", series(9, 36_000)).contains("samples in its windows"));
+    assert!(refusal("a or (a or (a or (a or a)))", series(900, 1)).contains("selectors together"));
     let many = Vec::from_iter((0..21).map(|number| format!("a{number}"))).join("+");
     assert!(
         Query::parse(&many, hours(1))
