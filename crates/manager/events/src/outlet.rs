@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use conclave_executor::LogOutlet;
 use conclave_runtime::{Shutdown, Tasks};
 use conclave_store::Store;
 use conclave_types::EventRecord;
@@ -67,11 +66,9 @@ impl EventOutlet {
             recorded,
         }
     }
-}
 
-#[async_trait::async_trait]
-impl LogOutlet for EventOutlet {
-    async fn send(&self, line: EventRecord) {
+    /// Queues a line. Waits while the queue is full, which slows down the script that writes the lines.
+    pub async fn send(&self, line: EventRecord) {
         let Ok(place) = self.queue.reserve().await else {
             return tracing::warn!("a log line came after the outlet had stopped; it is lost");
         };
@@ -79,7 +76,9 @@ impl LogOutlet for EventOutlet {
         place.send(line);
     }
 
-    async fn flush(&self) {
+    /// Waits until all lines sent so far are stored. It gives up after a few seconds so that a workflow can finish; the
+    /// remaining lines are stored later.
+    pub async fn flush(&self) {
         let taken = self.counts.taken.load(Ordering::SeqCst);
         let mut recorded = self.counts.recorded.subscribe();
         let waiting = async {

@@ -5,7 +5,6 @@
 use std::time::{Duration, Instant};
 
 use conclave_events::{EventOutlet, EventPipeline, PipelineOptions, PipelineStatus};
-use conclave_executor::LogOutlet;
 use conclave_messaging::{Message, Publisher, topology};
 use conclave_runtime::{Tasks, clock};
 use conclave_store::{ListQuery, NewBlueprint, Resource, Store, TenantScope, Visibility};

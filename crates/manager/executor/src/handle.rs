@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use conclave_events::EventOutlet;
 use conclave_operations::Dispatcher;
 use conclave_secrets::Secrets;
 use conclave_store::Store;
@@ -11,7 +12,7 @@ use conclave_workflow::Settings;
 use tokio::sync::{Notify, watch};
 
 use crate::admission::Admission;
-use crate::outside::{LogOutlet, Resources};
+use crate::outside::Resources;
 use crate::workflow_record::WorkflowRecord;
 
 /// What the executor needs.
@@ -33,7 +34,7 @@ pub struct ExecutorOptions {
     /// Runs operations.
     pub runner: Dispatcher,
     /// Where log lines go.
-    pub logs: Arc<dyn LogOutlet>,
+    pub logs: EventOutlet,
     /// Where scripts come from.
     pub resources: Arc<dyn Resources>,
     /// Names of the managers that are alive, this one among them.

@@ -45,7 +45,7 @@ pub use groups::GroupOrder;
 pub use handle::{Executor, ExecutorOptions};
 pub use leftovers::clear_leftovers;
 pub use library::OperationUpdate;
-pub use outside::{LogOutlet, Resources};
+pub use outside::Resources;
 pub use ring::Ring;
 pub use rows::{RepeatedSuffix, new_dependencies, new_instances, new_node};
 pub use update::{Outlook, UpdateOrder};

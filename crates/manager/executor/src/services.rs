@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use conclave_events::EventOutlet;
 use conclave_operations::{End, OperationServices, Origin, ServiceError};
 use conclave_runtime::{Backoff, clock};
 use conclave_store::{ClaimedExecution, InstancePatch, Store, StoreError, StoredBlueprint};
@@ -15,11 +16,11 @@ use uuid::Uuid;
 
 use crate::data::{DataError, DeploymentData};
 use crate::handle::Executor;
-use crate::outside::{LogOutlet, Resources};
+use crate::outside::Resources;
 
 pub(crate) struct Services {
     store: Store,
-    logs: Arc<dyn LogOutlet>,
+    logs: EventOutlet,
     resources: Arc<dyn Resources>,
     /// Of the deployment; read by now where an operation's call was made from it.
     data: Arc<OnceCell<DeploymentData>>,
@@ -45,7 +46,7 @@ impl Services {
         let options = &executor.inner.options;
         Self {
             store: options.store.clone(),
-            logs: Arc::clone(&options.logs),
+            logs: options.logs.clone(),
             resources: Arc::clone(&options.resources),
             data,
             claim: claim.clone(),

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_events::EventOutlet;
 use conclave_runtime::Tasks;
 use conclave_store::{ClaimedExecution, InstanceChange, Progress, Store, StoreError, StoredOperation, Transition};
 use conclave_types::{ExecutionStatus, GraphId, OperationId, OperationState};
@@ -13,7 +14,6 @@ use uuid::Uuid;
 
 use crate::events::event;
 use crate::library::{self, OperationUpdate};
-use crate::outside::LogOutlet;
 
 /// Operations that are told to end get 5 s, and some more to say what came of them.
 const OPERATIONS_END: Duration = Duration::from_secs(10);
@@ -24,7 +24,7 @@ pub struct WorkflowRecord {
     store: Store,
     claim: ClaimedExecution,
     settings: Settings,
-    logs: Arc<dyn LogOutlet>,
+    logs: EventOutlet,
     /// This manager's name.
     manager: String,
     /// The operations that it has handed over.
@@ -50,7 +50,7 @@ impl WorkflowRecord {
         store: &Store,
         claim: &ClaimedExecution,
         settings: Settings,
-        logs: &Arc<dyn LogOutlet>,
+        logs: &EventOutlet,
         manager: &str,
         operations: &Tasks,
     ) -> Self {
@@ -58,7 +58,7 @@ impl WorkflowRecord {
             store: store.clone(),
             claim: claim.clone(),
             settings,
-            logs: Arc::clone(logs),
+            logs: logs.clone(),
             manager: manager.to_owned(),
             operations: operations.clone(),
         }

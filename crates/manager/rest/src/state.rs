@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use conclave_auth::{Authenticator, Ldap};
 use conclave_config::Workflows;
-use conclave_executor::{Executor, LogOutlet};
+use conclave_events::EventOutlet;
+use conclave_executor::Executor;
 use conclave_filesync::FileSync;
 use conclave_secrets::Secrets;
 use conclave_snapshots::Snapshots;
@@ -139,7 +140,7 @@ pub struct RestParts {
     /// What hosts and managers have measured.
     pub metrics: Arc<conclave_metrics::Metrics>,
     /// Where posted log lines go.
-    pub logs: Arc<dyn LogOutlet>,
+    pub logs: EventOutlet,
     /// Resource files.
     pub files: FileSync,
     /// Snapshots of the manager.

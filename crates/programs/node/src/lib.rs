@@ -411,7 +411,7 @@ async fn start_node(
         store: store.clone(),
         secrets,
         executor,
-        logs: Arc::new(messages.outlet.clone()),
+        logs: messages.outlet.clone(),
         files,
         snapshots,
         cluster: Arc::new(RaftView {
@@ -531,7 +531,7 @@ fn start_executor(
         store: store.clone(),
         secrets: secrets.clone(),
         runner: operations::dispatcher(config, identity, program, store, files, services)?,
-        logs: Arc::new(messages.outlet.clone()),
+        logs: messages.outlet.clone(),
         resources: Arc::new(FileResources(files.clone())),
         live: live.clone(),
     };
