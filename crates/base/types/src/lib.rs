@@ -6,8 +6,10 @@ mod event;
 mod execution;
 mod ids;
 mod operation;
+mod plugin;
 
 pub use event::{EventKind, EventRecord};
 pub use execution::{ExecutionStatus, UnknownExecutionStatus};
 pub use ids::{ExecutionId, GraphId, OperationId};
 pub use operation::{OperationState, UnknownOperationState};
+pub use plugin::{Package, Wagon};

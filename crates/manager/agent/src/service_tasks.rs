@@ -5,8 +5,8 @@ use std::time::Duration;
 use conclave_messaging::{Delivery, Message};
 use conclave_net::Authorities;
 use conclave_operations::ApiAccess;
-use conclave_plugins::Wagon;
 use conclave_runtime::clock;
+use conclave_types::Wagon;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_operations::{OperationCall, OperationError};
-use conclave_plugins::{Supplies, Wagon};
+use conclave_plugins::Supplies;
+use conclave_types::Wagon;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use uuid::Uuid;
 

@@ -161,8 +161,8 @@ impl Agent {
             me: settings.name.clone(),
         };
         let supplies = Arc::new(HostSupplies::new(managers.clone(), settings));
-        let environments = PluginEnvironments::with_supplies(options, supplies.clone(), &tasks)
-            .map_err(AgentError::file("prepare", &root))?;
+        let environments =
+            PluginEnvironments::start(options, supplies.clone(), &tasks).map_err(AgentError::file("prepare", &root))?;
         let mut environment = settings.extra_env.clone();
         for (name, value) in [
             ("HOME", user.dir.to_string_lossy()),

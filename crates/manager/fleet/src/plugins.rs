@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use conclave_plugins::Wagon;
 use conclave_store::{AgentRow, PluginHost, PluginRow, patiently};
+use conclave_types::Wagon;
 use futures::StreamExt;
 use serde_json::json;
 use tokio::sync::mpsc;

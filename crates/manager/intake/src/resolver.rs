@@ -266,10 +266,10 @@ mod tests {
             tenant: "ours".into(),
             visibility: conclave_store::Visibility::TENANT,
             title: "tools".into(),
-            package: conclave_store::Package {
+            package: conclave_types::Package {
                 name: "tools".into(),
                 version: "1.2".into(),
-                ..conclave_store::Package::default()
+                ..conclave_types::Package::default()
             },
             yaml_files: vec!["plugin.yaml".into()],
             labels: None,

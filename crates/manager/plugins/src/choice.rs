@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 
-use conclave_store::Package;
+use conclave_types::Package;
 
 /// What the base environment's library was made for; interpreters near it are preferred where a plugin leaves the choice.
 pub(crate) const USUAL: Version = Version(3, 11);

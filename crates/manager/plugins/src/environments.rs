@@ -6,11 +6,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use conclave_blueprint::compare_versions;
-use conclave_filesync::FileSync;
 use conclave_operations::{Environment, Environments, OperationError, OperationServices, PluginNeed};
 use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
-use conclave_store::Store;
+use conclave_types::Wagon;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use serde_json::{Map, Value, json};
@@ -22,7 +21,7 @@ use crate::interpreters;
 use crate::program::Place;
 use crate::recipes::{Base, Code, Made, Source, Workshop, describe, final_problem, interpreter_for, recoverable};
 use crate::stock::{Origin, Purpose, Stock};
-use crate::supplies::{ManagerSupplies, Supplies, Wagon};
+use crate::supplies::Supplies;
 
 /// How many environments are made at once: unpacking wheels keeps a processor and the disk busy, and both are the cluster's too.
 const AT_ONCE: usize = 2;
@@ -84,26 +83,6 @@ impl PluginEnvironments {
     /// When the folders can't be made.
     pub fn start(
         options: EnvironmentsOptions,
-        store: Store,
-        files: FileSync,
-        tasks: &Tasks,
-    ) -> Result<Self, std::io::Error> {
-        let me = options.me.clone();
-        let supplies = Arc::new(ManagerSupplies { store, files, me });
-        let this = Self::with_supplies(options, supplies.clone(), tasks)?;
-        let (environments, shutdown) = (this.clone(), tasks.shutdown());
-        tasks.spawn("plugins that users want installed", async move {
-            shutdown.run_until(supplies.install_wanted(&environments)).await;
-        });
-        Ok(this)
-    }
-
-    /// The same where the record and the resource files are out of reach.
-    ///
-    /// # Errors
-    /// When the folders can't be made.
-    pub fn with_supplies(
-        options: EnvironmentsOptions,
         supplies: Arc<dyn Supplies>,
         tasks: &Tasks,
     ) -> Result<Self, std::io::Error> {
@@ -145,7 +124,7 @@ impl PluginEnvironments {
     /// When it cannot be made here.
     pub async fn install(&self, plugin: Wagon) -> Result<(), OperationError> {
         let (making, _) = self.inner.make(
-            plugin.purpose(),
+            Purpose::of_upload(&plugin),
             Recipe::Upload {
                 plugin: Box::new(plugin),
                 arguments: Vec::new(),
@@ -159,7 +138,7 @@ impl PluginEnvironments {
     /// # Errors
     /// When the machine refuses.
     pub fn uninstall(&self, plugin: &Wagon) -> Result<(), OperationError> {
-        self.unlink(&plugin.purpose())
+        self.unlink(&Purpose::of_upload(plugin))
     }
 
     fn unlink(&self, purpose: &Purpose) -> Result<(), OperationError> {
@@ -231,7 +210,7 @@ impl Inner {
             uploads.sort_by(|one, other| compare_versions(&other.package.version, &one.package.version));
             if !uploads.is_empty() {
                 let plugin = self.pick(uploads).await?;
-                let purpose = plugin.purpose();
+                let purpose = Purpose::of_upload(&plugin);
                 let shown = json!({
                     "package_name": plugin.package.name, "package_version": plugin.package.version,
                     "visibility": plugin.visibility, "tenant_name": plugin.tenant,

@@ -20,5 +20,5 @@ mod supplies;
 mod upload;
 
 pub use environments::{EnvironmentsOptions, PluginEnvironments};
-pub use supplies::{Supplies, Wagon};
+pub use supplies::Supplies;
 pub use upload::{UploadError, UploadedPlugin, read_upload};

@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 use conclave_archive::{Limits, unpack};
 use conclave_operations::{ErrorKind, OperationError};
 use conclave_runtime::account::Account;
+use conclave_types::Wagon;
 use serde::Deserialize;
 
 use crate::choice::{Interpreter, Version, choose};
 use crate::ownership::take_over;
 use crate::program::{Place, ProgramError};
 use crate::stock::Draft;
-use crate::supplies::{Supplies, Wagon};
+use crate::supplies::Supplies;
 use crate::upload::wagon_root;
 
 /// Making an empty environment takes 0.1 s, and 4 s with a pip of its own.

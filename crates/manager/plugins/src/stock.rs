@@ -8,6 +8,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use conclave_types::Wagon;
 use uuid::Uuid;
 
 use crate::choice::Version;
@@ -51,6 +52,15 @@ pub(crate) enum Origin {
 }
 
 impl Purpose {
+    pub(crate) fn of_upload(wagon: &Wagon) -> Self {
+        Self::Uploaded {
+            id: wagon.id,
+            tenant: wagon.tenant.clone(),
+            package: wagon.package.name.clone(),
+            version: wagon.package.version.clone(),
+        }
+    }
+
     /// Before the random part of the folder's name.
     fn prefix(&self) -> String {
         match self {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use conclave_archive::{ArchiveError, Limits, single_folder, unpack};
-use conclave_store::Package;
+use conclave_types::Package;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 

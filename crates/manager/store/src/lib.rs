@@ -78,7 +78,7 @@ pub use maintenance::Door;
 pub use modifications::NewModification;
 pub use node_instances::InstancePatch;
 pub use plugin_graphs::{RecordedOperation, Unstored};
-pub use plugins::{NewPlugin, Package, PluginHost, PluginPatch, PluginRow};
+pub use plugins::{NewPlugin, PluginHost, PluginPatch, PluginRow};
 pub use plugins_updates::{NewPluginsUpdate, OpenPluginsUpdate, PartState};
 pub use policies::{Measured, Restraints, Watched};
 pub use pool::{Store, StoreOptions, patiently};

@@ -1,5 +1,6 @@
 //! Uploaded plugins, and where their environments are.
 
+use conclave_types::{Package, Wagon};
 use jiff::Timestamp;
 use serde_json::Value;
 use tokio_postgres::Row;
@@ -33,31 +34,15 @@ pub struct PluginRow {
     pub resource_tags: Option<Value>,
 }
 
-/// What a wagon says of itself.
-#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Package {
-    /// Its name.
-    pub name: String,
-    /// Its version.
-    pub version: String,
-    /// The wagon's file name.
-    pub archive_name: String,
-    /// What it was made from.
-    pub source: Option<String>,
-    /// `any`, or where its wheels run.
-    pub platform: Option<String>,
-    /// Versions of Python, such as `py311`.
-    pub python_versions: Vec<String>,
-    /// The distribution that it was made on, if it runs on that alone.
-    pub distribution: Option<String>,
-    /// That one's version.
-    pub distribution_version: Option<String>,
-    /// That one's release.
-    pub distribution_release: Option<String>,
-    /// File names of its wheels.
-    pub wheels: Vec<String>,
-    /// Wheels that it needs and does not bring.
-    pub excluded_wheels: Vec<String>,
+impl From<PluginRow> for Wagon {
+    fn from(row: PluginRow) -> Self {
+        Self {
+            id: row.id,
+            tenant: row.tenant,
+            visibility: row.visibility.as_str().to_owned(),
+            package: row.package,
+        }
+    }
 }
 
 /// A plugin whose files are in place.

@@ -15,6 +15,7 @@ mod log_bundles;
 mod loopback;
 mod messages;
 mod operations;
+mod plugin_supplies;
 mod report;
 mod requests;
 pub mod restart;

@@ -13,6 +13,8 @@ use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
 use conclave_store::Store;
 
+use crate::plugin_supplies::ManagerSupplies;
+
 /// Who installs plugins when the manager is root: somebody who owns nothing.
 const INSTALLER: &str = "nobody";
 
@@ -32,8 +34,17 @@ pub(crate) fn dispatcher(
         interpreters: config.operations.interpreters.clone(),
         me: config.node.name.clone(),
     };
-    let environments = PluginEnvironments::start(options, store.clone(), files.clone(), tasks)
+    let supplies = Arc::new(ManagerSupplies {
+        store: store.clone(),
+        files: files.clone(),
+        me: config.node.name.clone(),
+    });
+    let environments = PluginEnvironments::start(options, supplies.clone(), tasks)
         .with_context(|| format!("prepare {}", config.data_dir.join("environments").display()))?;
+    let (installer, shutdown) = (environments.clone(), tasks.shutdown());
+    tasks.spawn("requested plugin installations", async move {
+        shutdown.run_until(supplies.install_wanted(&installer)).await;
+    });
     let mut environment = config.operations.environment.clone();
     // Where Cloudify's library looks for the folder of a plugin.
     environment.insert(

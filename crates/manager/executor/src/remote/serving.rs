@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use conclave_agent::protocol::Ask;
 use conclave_operations::{OperationServices, Outcome, ServiceError};
-use conclave_plugins::Wagon;
 use conclave_store::{AgentRow, InstancePatch, RemoteTask, StoreError};
 use conclave_types::EventRecord;
+use conclave_types::Wagon;
 use serde_json::{Value, json};
 
 use crate::data::DataError;

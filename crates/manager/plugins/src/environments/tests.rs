@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use conclave_operations::{End, ErrorKind, Origin, ServiceError};
-use conclave_store::Package;
+use conclave_types::Package;
 
 use super::*;
 
@@ -170,7 +170,7 @@ impl Node {
             interpreters: Vec::new(),
             me: "node1".into(),
         };
-        PluginEnvironments::with_supplies(options, supplies, &self.tasks).unwrap()
+        PluginEnvironments::start(options, supplies, &self.tasks).unwrap()
     }
 }
 

@@ -1,10 +1,9 @@
 //! Whose plugins are, and where they are installed.
 
-use conclave_store::{
-    NewBlueprint, NewPlugin, Package, PluginHost, PluginPatch, PluginRow, Resource, StoreError, Visibility,
-};
+use conclave_store::{NewBlueprint, NewPlugin, PluginHost, PluginPatch, PluginRow, Resource, StoreError, Visibility};
 use conclave_testkit::TestPostgres;
 use conclave_types::ExecutionId;
+use conclave_types::Package;
 use serde_json::json;
 use uuid::Uuid;
 
