@@ -1,7 +1,5 @@
 //! Where the keys are: the settings that the cluster agrees on.
 
-use conclave_catalog::Command;
-use conclave_consensus::{Consensus, ConsensusError};
 use imbl::OrdMap;
 use serde_json::Value;
 
@@ -27,25 +25,4 @@ pub trait Agreement: Send + Sync {
     /// # Errors
     /// [`SecretError::Unavailable`] without a majority.
     async fn put(&self, name: String, value: Value) -> Result<(), SecretError>;
-}
-
-fn unavailable(error: ConsensusError) -> SecretError {
-    SecretError::Unavailable(error.to_string())
-}
-
-#[async_trait::async_trait]
-impl Agreement for Consensus {
-    fn known(&self) -> OrdMap<String, Value> {
-        self.state().borrow().settings().clone()
-    }
-
-    async fn latest(&self) -> Result<OrdMap<String, Value>, SecretError> {
-        let state = self.linearizable().await.map_err(unavailable)?;
-        Ok(state.settings().clone())
-    }
-
-    async fn put(&self, name: String, value: Value) -> Result<(), SecretError> {
-        let setting = Command::PutSetting { key: name, value };
-        self.propose(setting).await.map(drop).map_err(unavailable)
-    }
 }

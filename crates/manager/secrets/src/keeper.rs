@@ -3,10 +3,6 @@
 //! The leader does it, and goes on where another was stopped. Nothing is lost at any point: old keys stay in the ring, and a text is
 //! replaced only if it is still what was opened. For the same reasons it needs no epoch: a deposed leader that goes on does no harm.
 
-use std::time::Duration;
-
-use conclave_consensus::Consensus;
-use conclave_runtime::{Backoff, Shutdown};
 use conclave_store::{SealedKind, SealedPlace};
 use serde::Serialize;
 use serde_json::Value;
@@ -17,8 +13,6 @@ use crate::{SecretError, Secrets};
 
 /// The cluster setting that orders a new key: any new UUID.
 pub const ROTATION_SETTING: &str = "secrets.rotation";
-/// A node that had not heard of the new key yet may have sealed something with the old one after the others were done.
-const LOOK_AGAIN: Duration = Duration::from_secs(600);
 const BATCH: i64 = 200;
 
 /// How far the leader has come.
@@ -35,48 +29,6 @@ pub struct Rotation {
 }
 
 impl Secrets {
-    /// Carries out orders to replace the key while this node leads, until it is told to stop.
-    pub async fn keep(self, consensus: Consensus, shutdown: Shutdown) {
-        let (mut state, mut leadership) = (consensus.state(), consensus.leadership());
-        let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
-        let mut settled = None;
-        while !shutdown.is_requested() {
-            let leads = leadership.borrow_and_update().is_leader;
-            let settings = state.borrow_and_update().settings().clone();
-            let mut pause = LOOK_AGAIN;
-            if !leads {
-                settled = None;
-            } else if settled.as_ref().is_none_or(|seen| !settings.ptr_eq(seen)) {
-                match shutdown.run_until(self.settle()).await {
-                    None => return,
-                    Some(Ok(())) => {
-                        backoff.reset();
-                        settled = Some(settings);
-                    }
-                    Some(Err(error)) => {
-                        tracing::debug!(%error, "secrets are not sealed anew yet");
-                        pause = backoff.next_delay();
-                    }
-                }
-            }
-            // The state changes all the time, its settings hardly ever.
-            let changed = async {
-                loop {
-                    let known = state.borrow_and_update().settings().clone();
-                    if settled.as_ref().is_some_and(|seen| !known.ptr_eq(seen)) || state.changed().await.is_err() {
-                        return;
-                    }
-                }
-            };
-            tokio::select! {
-                () = shutdown.requested() => return,
-                () = changed => {}
-                changed = leadership.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(pause) => settled = None,
-            }
-        }
-    }
-
     /// Makes the key that was ordered, and seals with the latest key whatever another one seals.
     ///
     /// # Errors

@@ -1,7 +1,7 @@
 //! Secrets: sealed before they are stored, opened for who may have them.
 //!
 //! The keys are in the cluster's settings, themselves sealed with the cluster's key; the database has the sealed texts alone, so that a
-//! copy of it tells nobody anything. An operator replaces the key whenever it is wanted ([`Secrets::keep`]).
+//! copy of it tells nobody anything. An operator replaces the key whenever it is wanted ([`Secrets::settle`]).
 //!
 //! It knows nothing of HTTP, blueprints or who may do what.
 

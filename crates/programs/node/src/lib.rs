@@ -19,6 +19,7 @@ mod plugin_supplies;
 mod report;
 mod requests;
 pub mod restart;
+mod secrets;
 mod switches;
 mod view;
 
@@ -323,8 +324,12 @@ async fn start_node(
         );
     }
     let schema = bootstrap::start(store.clone(), consensus.clone(), database.own().cloned(), services);
-    let secrets = Secrets::new(store.clone(), Arc::new(consensus.clone()), identity.cluster_key.clone());
-    services.spawn("secrets", secrets.clone().keep(consensus.clone(), services.shutdown()));
+    let settings = Arc::new(secrets::RaftSettings(consensus.clone()));
+    let secrets = Secrets::new(store.clone(), settings, identity.cluster_key.clone());
+    services.spawn(
+        "secrets",
+        secrets::rotate_while_leader(secrets.clone(), consensus.clone(), services.shutdown()),
+    );
     let standing = switches::follow(consensus.clone(), store.clone(), schema.clone(), services);
     let messages = Messages::start(config, &identity, &store, &schema, stores, services);
     let live = live_managers(&consensus, services);
