@@ -11,7 +11,7 @@ use crate::{AgentError, daemon, setup, worker};
 
 /// Runs the operations of a host.
 #[derive(Parser)]
-#[command(name = crate::protocol::PROGRAM, version, arg_required_else_help = true)]
+#[command(name = conclave_agent_protocol::PROGRAM, version, arg_required_else_help = true)]
 pub struct AgentCommand {
     #[command(subcommand)]
     command: Command,
@@ -90,7 +90,7 @@ pub fn main() -> ExitCode {
         return ExitCode::from(u8::try_from(code).unwrap_or(1));
     }
     run(AgentCommand::parse()).unwrap_or_else(|error| {
-        eprintln!("{}: {error}", crate::protocol::PROGRAM);
+        eprintln!("{}: {error}", conclave_agent_protocol::PROGRAM);
         ExitCode::FAILURE
     })
 }

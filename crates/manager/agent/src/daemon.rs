@@ -4,11 +4,12 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use conclave_agent_protocol::ProcessManagement::{self, Detach, InitD, Systemd};
+use conclave_agent_protocol::quoted;
 use conclave_runtime::process::{Process, Signal, own_session};
 use nix::unistd::Uid;
 
 use crate::AgentError;
-use crate::protocol::ProcessManagement::{self, Detach, InitD, Systemd};
 use crate::record::{Record, account};
 
 /// The process that works.
@@ -17,12 +18,6 @@ pub(crate) const WORKER: &str = "worker";
 const KEEPER: &str = "keeper";
 const STOP_GRACE: Duration = Duration::from_secs(15);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// A text as one word of a shell.
-#[must_use]
-pub fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
-}
 
 fn word(path: &Path) -> String {
     quoted(&path.to_string_lossy())

@@ -11,7 +11,6 @@ mod error;
 mod log_file;
 mod managers;
 mod monitoring;
-pub mod protocol;
 mod record;
 mod service_tasks;
 mod services;
@@ -21,5 +20,4 @@ mod task;
 mod worker;
 
 pub use cli::{AgentCommand, main, run};
-pub use daemon::quoted;
 pub use error::AgentError;

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use conclave_agent_protocol::Ask;
 use conclave_net::HttpsClient;
 use conclave_operations::ApiAccess;
 use conclave_runtime::Backoff;
@@ -11,7 +12,6 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::AgentError;
-use crate::protocol::Ask;
 
 /// A manager that has not said anything for so long is left for the next.
 const SILENCE: Duration = Duration::from_secs(15);

@@ -4,12 +4,12 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use conclave_agent_protocol::{Cluster, PROGRAM, Settings};
 use nix::unistd::{Uid, User};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::AgentError;
-use crate::protocol::{Cluster, PROGRAM, Settings};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Record {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use conclave_agent_protocol::quoted;
 use conclave_messaging::{Delivery, Message};
 use conclave_net::Authorities;
 use conclave_operations::ApiAccess;
@@ -13,7 +14,7 @@ use serde_json::{Value, json};
 use crate::managers::{Managers, Request};
 use crate::record::{Record, put};
 use crate::worker::{Agent, Exit, lock};
-use crate::{AgentError, daemon, quoted};
+use crate::{AgentError, daemon};
 
 /// Nobody waits longer for a reply.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -130,7 +131,7 @@ impl Agent {
             .await?;
         let folder = tempfile::tempdir_in(&self.record.agent_dir)
             .map_err(AgentError::file("write in", &self.record.agent_dir))?;
-        let new = folder.path().join(crate::protocol::PROGRAM);
+        let new = folder.path().join(conclave_agent_protocol::PROGRAM);
         put(&new, &content, 0o755)?;
         daemon::shell(&["sh"], &format!("{} --version", quoted(&new.to_string_lossy()))).await?;
         std::fs::rename(&new, self.record.program()).map_err(AgentError::file("replace", &self.record.program()))

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use conclave_agent_protocol::{Ask, Line};
 use conclave_operations::{End, OperationCall, OperationServices, Origin, ServiceError};
 use conclave_runtime::clock;
 use serde::de::DeserializeOwned;
@@ -11,7 +12,6 @@ use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use crate::managers::Managers;
-use crate::protocol::{Ask, Line};
 use crate::worker::Agent;
 use crate::{AgentError, log_file};
 

@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use conclave_agent_protocol::{ProcessManagement, SETUP_TOKEN, Setup, quoted};
 use conclave_net::Authorities;
 use conclave_operations::ApiAccess;
 use serde_json::Value;
 
 use crate::managers::{Managers, Request};
-use crate::protocol::{ProcessManagement, SETUP_TOKEN, Setup};
 use crate::record::{Record, account, put, storage};
-use crate::{AgentError, daemon, quoted};
+use crate::{AgentError, daemon};
 
 /// A failover is over by then.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -85,7 +85,7 @@ pub(crate) async fn run(options: SetupOptions) -> Result<(), AgentError> {
     }
     let [folder, work, storage] =
         [&record.agent_dir, &record.work(), &storage].map(|path| quoted(&path.to_string_lossy()));
-    let mut script = format!("ln -sf {} {folder}/cfy-agent", crate::protocol::PROGRAM);
+    let mut script = format!("ln -sf {} {folder}/cfy-agent", conclave_agent_protocol::PROGRAM);
     if user.uid != nix::unistd::Uid::effective() {
         script += &format!("\nchown -hR {}:{} {folder} {work} {storage}", user.uid, user.gid);
     }

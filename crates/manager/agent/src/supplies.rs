@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
+use conclave_agent_protocol::{Ask, Settings};
 use conclave_operations::{OperationCall, OperationError};
 use conclave_plugins::Supplies;
 use conclave_types::Wagon;
@@ -14,7 +15,6 @@ use uuid::Uuid;
 
 use crate::AgentError;
 use crate::managers::{Managers, Request};
-use crate::protocol::{Ask, Settings};
 use crate::worker::lock;
 
 pub(crate) struct HostSupplies {

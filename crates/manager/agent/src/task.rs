@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use conclave_agent_protocol::{Ask, STOP};
 use conclave_messaging::Delivery;
 use conclave_operations::{Environments, OperationCall, OperationError, OperationServices, Outcome, PluginNeed};
 use conclave_runtime::{Shutdown, ShutdownTrigger};
@@ -10,7 +11,6 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use crate::AgentError;
-use crate::protocol::{Ask, STOP};
 use crate::record::{json_files, put};
 use crate::services::HostServices;
 use crate::worker::{Agent, Exit, lock};

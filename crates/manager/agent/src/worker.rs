@@ -5,6 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use conclave_agent_protocol::{Cluster, Heartbeat, Pulse};
 use conclave_messaging::{Access, AgentLink, BrokerAddress, Message, topology};
 use conclave_net::Authorities;
 use conclave_operations::{ApiAccess, Dispatcher, Limits, PythonOptions, Worker, WorkplaceOptions};
@@ -19,7 +20,6 @@ use uuid::Uuid;
 
 use crate::managers::{Managers, Request};
 use crate::monitoring::Monitoring;
-use crate::protocol::{Cluster, Heartbeat, Pulse};
 use crate::record::{Record, account};
 use crate::supplies::HostSupplies;
 use crate::task::Running;

@@ -1,6 +1,6 @@
 //! What a blueprint says of a host's agent (docs/agents.md#agent_config). Pure.
 
-use conclave_agent::protocol::Settings;
+use conclave_agent_protocol::Settings;
 use conclave_operations::End;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};

@@ -1,6 +1,6 @@
 //! Who an agent is, and how it proves that.
 
-use conclave_agent::protocol::{Heartbeat, Pulse, SETUP_TOKEN, Settings, Setup};
+use conclave_agent_protocol::{Heartbeat, Pulse, SETUP_TOKEN, Settings, Setup};
 use conclave_auth::{new_secret, secret_hash};
 use conclave_messaging::{AgentAccount, topology};
 use conclave_store::{AgentChange, AgentRow, SealedKind, SealedPlace, patiently};

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use conclave_agent::protocol::Cluster;
+use conclave_agent_protocol::Cluster;
 use conclave_messaging::{Access, AgentRoute, Broker, BrokerAddress, Publisher};
 use conclave_runtime::Tasks;
 use conclave_secrets::Secrets;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use conclave_agent::protocol::Settings;
+use conclave_agent_protocol::Settings;
 use conclave_operations::{Dispatcher, OperationCall, OperationServices, ServiceError, Subject};
 use conclave_runtime::{Backoff, clock};
 use conclave_store::{AgentChange, AgentRow, patiently};

@@ -1,7 +1,6 @@
 //! The scripts that are run on hosts.
 
-use conclave_agent::protocol::Settings;
-use conclave_agent::quoted;
+use conclave_agent_protocol::{Settings, quoted};
 
 use crate::Fleet;
 use crate::enrolment::setup_token;

@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use conclave_agent::protocol::{Ask, Heartbeat, PROGRAM, Pulse};
+use conclave_agent_protocol::{Ask, Heartbeat, PROGRAM, Pulse};
 use conclave_auth::secret_hash;
 use conclave_fleet::FleetError;
 use conclave_store::{AgentRow, RemoteTask, StoreError};

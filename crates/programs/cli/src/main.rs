@@ -76,7 +76,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    if std::env::current_exe().is_ok_and(|own| own.ends_with(conclave_agent::protocol::PROGRAM)) {
+    if std::env::current_exe().is_ok_and(|own| own.ends_with(conclave_agent_protocol::PROGRAM)) {
         return conclave_agent::main();
     }
     if let Some(code) = conclave_operations::run_as_command() {

@@ -335,7 +335,7 @@ async fn start_node(
     let live = live_managers(&consensus, services);
     let brokers = view::brokers(&consensus, services);
     // Without the static one, this program is the agent's too, for hosts with as new a C library.
-    let agent = Some(program.with_file_name(conclave_agent::protocol::PROGRAM)).filter(|agent| agent.exists());
+    let agent = Some(program.with_file_name(conclave_agent_protocol::PROGRAM)).filter(|agent| agent.exists());
     let fleet = FleetOptions {
         store: store.clone(),
         secrets: secrets.clone(),

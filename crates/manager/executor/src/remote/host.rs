@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use conclave_agent::protocol::STOP;
+use conclave_agent_protocol::STOP;
 use conclave_auth::{Principal, new_secret, secret_hash};
 use conclave_fleet::AgentConfig;
 use conclave_operations::{OperationCall, OperationError, Outcome};

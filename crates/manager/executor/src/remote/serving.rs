@@ -1,7 +1,7 @@
 //! What any manager does for a task that runs on a host.
 
 use bytes::Bytes;
-use conclave_agent::protocol::Ask;
+use conclave_agent_protocol::Ask;
 use conclave_operations::{OperationServices, Outcome, ServiceError};
 use conclave_store::{AgentRow, InstancePatch, RemoteTask, StoreError};
 use conclave_types::EventRecord;

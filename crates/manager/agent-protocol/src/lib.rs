@@ -1,4 +1,4 @@
-//! What agents and managers say to each other over HTTPS (docs/reference/messages.md#agents).
+//! The HTTPS protocol between agents and managers (docs/reference/messages.md#agents).
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -143,4 +143,10 @@ pub struct Line {
     pub level: Option<String>,
     /// What it says.
     pub text: String,
+}
+
+/// Quotes a string as one shell word. Both sides use it to write the agent's installation and service scripts.
+#[must_use]
+pub fn quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
