@@ -1,0 +1,6 @@
+//! Integration tests of TLS and HTTP serving, in one binary so that they are linked once.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+mod handshake;
+mod refusals;

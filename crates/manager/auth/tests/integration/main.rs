@@ -1,0 +1,6 @@
+//! Integration tests of authentication, in one binary so that they are linked once.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+mod passwords;
+mod tokens;

@@ -1,0 +1,796 @@
+//! Real scripts, run as real processes, with the real `ctx` command.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use conclave_operations::{
+    ApiAccess, Dispatcher, End, Environment, Environments, ErrorKind, InstanceView, Limits, NodeView, OperationCall,
+    OperationContext, OperationError, OperationServices, Origin, Outcome, PluginNeed, PythonOptions, ServiceError,
+    Subject, WorkplaceOptions,
+};
+use conclave_runtime::account::Account;
+use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
+use serde_json::{Map, Value, json};
+
+use crate::support::{data, ground, home, is_root, kill, lives, read, shared, wait_until, workplace};
+
+/// The surroundings of the tests' operations: files in memory, everything else written down.
+#[derive(Default)]
+struct Recorder {
+    files: BTreeMap<String, String>,
+    /// As the record has them, whatever operations have been told.
+    instances: Vec<End>,
+    lines: Mutex<Vec<String>>,
+    updates: Mutex<Vec<(String, i32, Value)>>,
+    conflict: bool,
+}
+
+#[async_trait::async_trait]
+impl OperationServices for Recorder {
+    async fn log(&self, level: &str, text: &str) {
+        self.lines.lock().unwrap().push(format!("{level} {text}"));
+    }
+
+    async fn event(&self, text: &str) {
+        self.lines.lock().unwrap().push(format!("event {text}"));
+    }
+
+    async fn resource(&self, path: &str, _: Origin) -> Result<Bytes, ServiceError> {
+        self.files
+            .get(path)
+            .map(|text| text.clone().into())
+            .ok_or_else(|| ServiceError::NotFound(path.into()))
+    }
+
+    async fn instances(&self, ids: &[String]) -> Result<Vec<End>, ServiceError> {
+        let all = self.instances.iter();
+        Ok(all.filter(|end| ids.contains(&end.instance.id)).cloned().collect())
+    }
+
+    async fn update_instance(
+        &self,
+        id: &str,
+        version: i32,
+        properties: &Map<String, Value>,
+    ) -> Result<i32, ServiceError> {
+        if self.conflict {
+            return Err(ServiceError::Conflict(id.into()));
+        }
+        self.updates
+            .lock()
+            .unwrap()
+            .push((id.into(), version, Value::Object(properties.clone())));
+        Ok(version + 1)
+    }
+}
+
+impl Recorder {
+    fn has_line(&self, line: &str) -> bool {
+        self.lines.lock().unwrap().iter().any(|have| have == line)
+    }
+}
+
+struct NoEnvironments;
+
+#[async_trait::async_trait]
+impl Environments for NoEnvironments {
+    async fn provide(&self, _: &PluginNeed, _: &dyn OperationServices) -> Result<Environment, OperationError> {
+        Err(OperationError::non_recoverable("these tests run scripts only"))
+    }
+}
+
+fn python(ground: &Path) -> PythonOptions {
+    PythonOptions {
+        environments: Arc::new(NoEnvironments),
+        api: ApiAccess::new(vec!["127.0.0.1".into()], 1, crate::support::authorities()),
+        worker: conclave_operations::Worker::Manager("node1".into()),
+        files: data(ground).join("python"),
+        tasks: Tasks::new("test"),
+    }
+}
+
+struct Bench {
+    runner: Dispatcher,
+    recorder: Arc<Recorder>,
+    ground: tempfile::TempDir,
+}
+
+impl Bench {
+    fn new(recorder: Recorder) -> Self {
+        Self::with(recorder, |_| {})
+    }
+
+    fn with(recorder: Recorder, change: impl FnOnce(&mut WorkplaceOptions)) -> Self {
+        let ground = ground();
+        let mut options = workplace(ground.path());
+        change(&mut options);
+        Self {
+            runner: Dispatcher::new(options, python(ground.path())).unwrap(),
+            recorder: Arc::new(recorder),
+            ground,
+        }
+    }
+
+    async fn run(&self, script: &str) -> Outcome {
+        self.run_call(call(json!({"script_source": script})), Shutdown::never())
+            .await
+    }
+
+    async fn run_call(&self, call: OperationCall, shutdown: Shutdown) -> Outcome {
+        let services: Arc<dyn OperationServices> = self.recorder.clone();
+        tokio::time::timeout(Duration::from_secs(60), self.runner.run(call, services, shutdown))
+            .await
+            .unwrap()
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        shared(self.ground.path()).join(name)
+    }
+}
+
+fn call(inputs: Value) -> OperationCall {
+    let context = json!({
+        "task_name": "script_runner.tasks.run", "task_id": "t1", "execution_id": "e1", "workflow_id": "install",
+        "deployment_id": "d1", "blueprint_id": "b1", "tenant": {"name": "default_tenant"},
+        "operation": {"name": "cloudify.interfaces.lifecycle.create", "retry_number": 0, "max_retries": 60},
+    });
+    let end = End {
+        node: NodeView {
+            id: "web".into(),
+            properties: json!({"port": 8080, "empty": ""}).as_object().unwrap().clone(),
+            ..NodeView::default()
+        },
+        instance: InstanceView {
+            id: "web_abc123".into(),
+            version: 7,
+            runtime_properties: json!({"before": 1}).as_object().unwrap().clone(),
+            relationships: vec![json!({"type": "connected_to", "target_id": "db_1", "target_name": "db"})],
+            ..InstanceView::default()
+        },
+    };
+    OperationCall {
+        context: OperationContext::parse(&context).unwrap(),
+        inputs: inputs.as_object().unwrap().clone(),
+        subject: Subject::NodeInstance(Box::new(end)),
+        plugin: PluginNeed::default(),
+        token: String::new(),
+    }
+}
+
+fn failure(outcome: Outcome) -> conclave_operations::OperationError {
+    match outcome {
+        Outcome::Failed(error) => error,
+        other => panic!("not a failure: {other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn a_script_reads_and_sets_its_context() {
+    let script = "#!/bin/bash -e
+        ctx logger info \"port is $(ctx node properties port)\"
+        ctx instance runtime-properties url http://localhost:$(ctx node properties port)/
+        ctx instance runtime-properties nested.count @3
+        test \"$(ctx instance runtime_properties before)\" = 1
+        test -z \"$(ctx node properties empty)\"
+        test \"$greeting\" = 'hello world'
+        test \"$list\" = '[1, \"two\"]'
+        test \"$(ctx -j node properties)\" = '{\"port\": 8080, \"empty\": \"\"}'
+        echo to stdout
+        echo to stderr >&2
+        ctx send-event 'half way'
+        ctx returns @'{\"done\": true}'
+    ";
+    let bench = Bench::new(Recorder {
+        files: [("scripts/a.sh".into(), script.into())].into(),
+        ..Recorder::default()
+    });
+    let inputs = json!({"script_path": "scripts/a.sh", "greeting": "hello world", "list": [1, "two"]});
+    let outcome = bench.run_call(call(inputs), Shutdown::never()).await;
+    assert_eq!(
+        outcome,
+        Outcome::Succeeded(json!({"done": true})),
+        "{:?}",
+        bench.recorder.lines.lock().unwrap()
+    );
+    for line in [
+        "info port is 8080",
+        "info <out> to stdout",
+        "info <err> to stderr",
+        "event half way",
+    ] {
+        assert!(
+            bench.recorder.has_line(line),
+            "{line} in {:?}",
+            bench.recorder.lines.lock().unwrap()
+        );
+    }
+    let stored = json!({"before": 1, "url": "http://localhost:8080/", "nested": {"count": 3}});
+    assert_eq!(
+        *bench.recorder.updates.lock().unwrap(),
+        [("web_abc123".to_owned(), 7, stored)]
+    );
+}
+
+#[tokio::test]
+async fn a_failing_script_is_recoverable_and_keeps_what_it_set() {
+    let bench = Bench::new(Recorder::default());
+    let error = failure(
+        bench
+            .run("echo out; echo err >&2; ctx instance runtime-properties a b; exit 3")
+            .await,
+    );
+    assert_eq!(
+        (error.kind, error.type_name.as_str()),
+        (ErrorKind::Recoverable, "ProcessException")
+    );
+    let (command, rest) = error.message.split_once(", exit_code: ").unwrap();
+    assert!(
+        command.starts_with("command: /") && command.ends_with("/script.sh"),
+        "{command}"
+    );
+    // Setting a property answers nothing, and `ctx` prints nothing.
+    assert_eq!(rest, "3, stdout: out\n, stderr: err\n");
+    assert_eq!(bench.recorder.updates.lock().unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn updates_in_between_are_written_at_once_with_growing_versions() {
+    let bench = Bench::new(Recorder::default());
+    let outcome = bench
+        .run("ctx instance runtime-properties a 1; ctx instance update; ctx instance runtime-properties a 2")
+        .await;
+    assert_eq!(outcome, Outcome::Succeeded(Value::Null));
+    let versions: Vec<_> = bench
+        .recorder
+        .updates
+        .lock()
+        .unwrap()
+        .iter()
+        .map(|(_, version, _)| *version)
+        .collect();
+    assert_eq!(versions, [7, 8]);
+}
+
+#[tokio::test]
+async fn a_script_begins_with_no_signal_blocked() {
+    let bench = Bench::new(Recorder::default());
+    bench.run("#!/bin/bash\nexec grep SigBlk /proc/self/status").await;
+    assert!(bench.recorder.has_line("info <out> SigBlk:\t0000000000000000"));
+}
+
+#[tokio::test]
+async fn a_conflict_fails_the_operation() {
+    let bench = Bench::new(Recorder {
+        conflict: true,
+        ..Recorder::default()
+    });
+    let error = failure(bench.run("ctx instance runtime-properties a 1").await);
+    assert_eq!(error.kind, ErrorKind::Recoverable);
+    assert!(
+        error.message.contains("web_abc123 was changed by somebody else"),
+        "{}",
+        error.message
+    );
+}
+
+#[tokio::test]
+async fn retry_and_abort_decide_the_outcome() {
+    let bench = Bench::new(Recorder::default());
+    let error = failure(bench.run("ctx operation retry 'not yet' 9").await);
+    assert_eq!(
+        (error.kind, error.retry_after, error.message.as_str()),
+        (ErrorKind::Retry, Some(9.0), "not yet")
+    );
+    let error = failure(bench.run("set -e; ctx abort-operation 'never'; echo not reached").await);
+    assert_eq!(
+        (error.kind, error.message.as_str()),
+        (ErrorKind::NonRecoverable, "never")
+    );
+    assert!(!bench.recorder.has_line("info <out> not reached"));
+    assert!(bench.recorder.has_line("info <err> never"));
+    let error = failure(bench.run("ctx returns 1; ctx returns 2").await);
+    assert_eq!(error.message, "ctx may only abort or return once");
+    assert_eq!(error.kind, ErrorKind::NonRecoverable);
+}
+
+#[tokio::test]
+async fn resources_are_downloaded() {
+    let files = BTreeMap::from([
+        ("files/index.html".to_owned(), "<p>hello</p>".to_owned()),
+        ("dos.sh".to_owned(), "#!/bin/bash\r\necho hello\r\n".to_owned()),
+    ]);
+    let bench = Bench::new(Recorder {
+        files,
+        ..Recorder::default()
+    });
+    let outcome = bench
+        .run(
+            "set -e
+             path=$(ctx download-resource files/index.html)
+             cp $path copy.html
+             ctx download-resource files/index.html $PWD/named.html
+             ctx returns \"$(ctx get-resource files/index.html) $(cat named.html)\"",
+        )
+        .await;
+    assert_eq!(outcome, Outcome::Succeeded(json!("<p>hello</p> <p>hello</p>")));
+    assert_eq!(read(&home(bench.ground.path(), "d1").join("copy.html")), "<p>hello</p>");
+    let error = failure(bench.run("ctx get-resource nothing").await);
+    assert!(error.message.contains("nothing was not found"), "{}", error.message);
+    let error = failure(
+        bench
+            .run_call(call(json!({"script_path": "nothing.sh"})), Shutdown::never())
+            .await,
+    );
+    assert!(
+        error.message.starts_with("the script nothing.sh was not found"),
+        "{}",
+        error.message
+    );
+    assert_eq!(error.kind, ErrorKind::NonRecoverable);
+    let dos = call(json!({"script_path": "dos.sh"}));
+    let error = failure(bench.run_call(dos, Shutdown::never()).await);
+    assert!(error.message.contains("line ends of Windows"), "{}", error.message);
+}
+
+fn instance(node: &str, id: &str, properties: Value) -> End {
+    End {
+        node: NodeView {
+            id: node.into(),
+            ..NodeView::default()
+        },
+        instance: InstanceView {
+            id: id.into(),
+            version: 20,
+            runtime_properties: properties.as_object().unwrap().clone(),
+            ..InstanceView::default()
+        },
+    }
+}
+
+#[tokio::test]
+async fn templates_are_filled_in_with_what_ctx_knows() {
+    let sign = "{{ ctx.node.name }} for {{ who | default('all') }}:\
+        {% for r in ctx.instance.relationships %} {{ r.target.instance.runtime_properties.ip }}{% endfor %}\n";
+    let bench = Bench::new(Recorder {
+        files: [
+            ("conf/sign.txt".into(), sign.into()),
+            ("plain".into(), "no template {\n".into()),
+            ("wrong".into(), "line\n{{ ctx.instance.host_ip }}".into()),
+            (
+                "endless".into(),
+                "{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}".into(),
+            ),
+        ]
+        .into(),
+        instances: vec![instance("db", "db_1", json!({"ip": "10.0.0.9"}))],
+        ..Recorder::default()
+    });
+    let script = r#"set -e
+        cat "$(ctx download-resource-and-render conf/sign.txt)"
+        ctx download-resource-and-render conf/sign.txt $PWD/sign '@{"template_variables": {"who": "you"}}'
+        cat $PWD/sign
+        test "$(ctx get-resource-and-render plain)" = 'no template {'
+        test "$(ctx capabilities get-all)" = "{'db_1': {'ip': '10.0.0.9'}}"
+        ctx get-resource-and-render wrong 2>&1 || true
+        ctx get-resource-and-render endless 2>&1 || true"#;
+    let outcome = bench.run(script).await;
+    let lines = bench.recorder.lines.lock().unwrap().join("\n");
+    assert_eq!(outcome, Outcome::Succeeded(Value::Null), "{lines}");
+    for part in [
+        "<out> web for all: 10.0.0.9",
+        "web for you: 10.0.0.9",
+        "wrong can't be filled in: ",
+        "web_abc123 has no host_ip: it is on no host (in wrong:2)",
+        "endless can't be filled in: it takes too long",
+    ] {
+        assert!(lines.contains(part), "{part} in {lines}");
+    }
+}
+
+#[tokio::test]
+async fn a_refreshed_instance_shows_what_others_have_stored() {
+    let bench = Bench::new(Recorder {
+        instances: vec![instance("web", "web_abc123", json!({"before": 2}))],
+        ..Recorder::default()
+    });
+    let script = "set -e
+        ctx instance refresh
+        ctx instance runtime-properties after $(ctx instance runtime-properties before)";
+    assert_eq!(bench.run(script).await, Outcome::Succeeded(Value::Null));
+    let stored = json!({"before": 2, "after": "2"});
+    assert_eq!(
+        *bench.recorder.updates.lock().unwrap(),
+        [("web_abc123".to_owned(), 20, stored)]
+    );
+}
+
+/// Serves scripts on a port of its own.
+async fn script_server(tasks: &Tasks) -> String {
+    use axum::http::{HeaderMap, StatusCode, header};
+    use axum::response::{IntoResponse, Redirect};
+    use axum::routing::get;
+    let private = async |headers: HeaderMap| match headers.get(header::AUTHORIZATION) {
+        Some(said) if said == "Basic bWU6c2VjcmV0" => "ctx returns private".into_response(),
+        _ => StatusCode::UNAUTHORIZED.into_response(),
+    };
+    let router = axum::Router::new()
+        .route(
+            "/x.sh",
+            get(async || "#!/bin/sh\nctx returns \"fetched by $(id -un) for $word\""),
+        )
+        .route(
+            "/x.py",
+            get(async || "import subprocess\nsubprocess.check_call(['ctx', 'returns', 'python'])"),
+        )
+        .route("/moved", get(async || Redirect::temporary("/x.sh")))
+        .route("/circle", get(async || Redirect::temporary("/circle")))
+        .route("/private.sh", get(private))
+        .route("/large", get(async || vec![b'x'; 65 << 20]))
+        .route("/broken", get(async || StatusCode::BAD_GATEWAY));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let shutdown = tasks.shutdown();
+    tasks.spawn("scripts", async move {
+        shutdown.run_until(axum::serve(listener, router).into_future()).await;
+    });
+    address
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scripts_at_addresses_are_fetched() {
+    let (bench, tasks) = (Bench::new(Recorder::default()), Tasks::new("server"));
+    let server = script_server(&tasks).await;
+    let run = async |path: &str| {
+        let inputs = json!({"script_path": format!("http://{path}"), "word": "you"});
+        bench.run_call(call(inputs), Shutdown::never()).await
+    };
+    let account = Account::for_children_or_new("conclave-operations").unwrap();
+    let fetched = Outcome::Succeeded(format!("fetched by {} for you", account.name()).into());
+    assert_eq!(run(&format!("{server}/x.sh")).await, fetched);
+    assert_eq!(run(&format!("{server}/moved")).await, fetched);
+    assert_eq!(
+        run(&format!("{server}/x.py")).await,
+        Outcome::Succeeded("python".into())
+    );
+    let private = run(&format!("me:secret@{server}/private.sh")).await;
+    assert_eq!(private, Outcome::Succeeded("private".into()));
+    for (path, kind, why) in [
+        ("nothing.sh", ErrorKind::NonRecoverable, "answers 404"),
+        ("private.sh", ErrorKind::NonRecoverable, "answers 401"),
+        ("circle", ErrorKind::NonRecoverable, "leads on more than 5 times"),
+        ("large", ErrorKind::NonRecoverable, "more than 67108864 bytes"),
+        ("broken", ErrorKind::Recoverable, "answers 502"),
+    ] {
+        let error = failure(run(&format!("{server}/{path}")).await);
+        assert_eq!(error.kind, kind, "{}", error.message);
+        assert!(error.message.contains(why), "{}", error.message);
+    }
+    tasks.stop(Duration::from_secs(5)).await;
+    let gone = failure(run(&format!("{server}/x.sh")).await);
+    assert_eq!(gone.kind, ErrorKind::Recoverable, "{}", gone.message);
+}
+
+#[tokio::test]
+async fn scripts_run_as_their_account() {
+    let bench = Bench::new(Recorder {
+        files: [("a".into(), "changed".into())].into(),
+        ..Recorder::default()
+    });
+    let secret = bench.path("key");
+    std::fs::write(&secret, "secret").unwrap();
+    std::fs::set_permissions(&secret, std::fs::Permissions::from_mode(0o600)).unwrap();
+    let script = format!(
+        "echo \"user $(id -un) groups $(id -Gn) home $HOME\"
+        echo by name > /dev/stdout
+        ctx download-resource a {0} 2>&1 || true
+        cat {0} 2>&1 || true
+        ls {1}/work/deployments 2>&1 || true",
+        secret.display(),
+        data(bench.ground.path()).display()
+    );
+    assert_eq!(bench.run(&script).await, Outcome::Succeeded(Value::Null));
+    assert!(bench.recorder.has_line("info <out> by name"));
+    if is_root() {
+        let home = home(bench.ground.path(), "d1");
+        let user = "user conclave-operations groups conclave-operations";
+        assert!(
+            bench
+                .recorder
+                .has_line(&format!("info <out> {user} home {}", home.display()))
+        );
+        let lines = bench.recorder.lines.lock().unwrap().join("\n");
+        assert_eq!(lines.matches("ermission denied").count(), 3, "{lines}");
+        assert_eq!(read(&secret), "secret");
+        let error = failure(
+            bench
+                .run_call(
+                    call(json!({"script_path": format!("file://{}", secret.display())})),
+                    Shutdown::never(),
+                )
+                .await,
+        );
+        assert!(error.message.contains("ermission denied"), "{}", error.message);
+    }
+}
+
+#[tokio::test]
+async fn deployments_are_kept_from_each_other_and_from_the_manager() {
+    if !is_root() {
+        eprintln!("skipped: operations have an account of their own only where the manager is root");
+        return;
+    }
+    let bench = Bench::new(Recorder {
+        files: [("a".into(), "changed".into())].into(),
+        ..Recorder::default()
+    });
+    let run = async |deployment: &str, inputs: Value| {
+        let mut call = call(inputs);
+        call.context.deployment_id = Some(deployment.into());
+        bench.run_call(call, Shutdown::never()).await
+    };
+    let (note, record) = (
+        home(bench.ground.path(), "other").join("note"),
+        data(bench.ground.path()).join("record"),
+    );
+    std::fs::write(&record, "secret").unwrap();
+    let pid_file = bench.path("pid");
+    let leave = format!("echo secret > note; sleep 300 & echo $! > {}", pid_file.display());
+    let left = run("other", json!({"script_source": leave})).await;
+    assert_eq!(left, Outcome::Succeeded(Value::Null));
+    let service = read(&pid_file);
+
+    let script = format!(
+        "exec 2>&1
+        cat {note}; echo x > {note}; ctx download-resource a {note}; rm -f {note}
+        cat {record}; cat /proc/{service}/environ; cat /proc/{service}/cwd/note
+        echo own > mine; cat mine; mkdir -p a b; mv mine a; mv a/mine b
+        file=$(mktemp) && echo and shared > $file && cat $file && rm $file
+        ls / > /dev/null && ctx download-resource a here > /dev/null && cat here",
+        note = note.display(),
+        record = record.display(),
+    );
+    assert_eq!(
+        run("d1", json!({"script_source": script})).await,
+        Outcome::Succeeded(Value::Null)
+    );
+    let lines = bench.recorder.lines.lock().unwrap().join("\n");
+    assert_eq!(lines.matches("ermission denied").count(), 7, "{lines}");
+    assert!(!lines.contains("secret"), "{lines}");
+    for line in ["own", "and shared", "changed"] {
+        assert!(
+            bench.recorder.has_line(&format!("info <out> {line}")),
+            "{line}: {lines}"
+        );
+    }
+    assert_eq!(read(&note), "secret");
+    let error = failure(run("d1", json!({"script_path": format!("file://{}", note.display())})).await);
+    assert!(error.message.contains("ermission denied"), "{}", error.message);
+
+    // Who has started something can end it later.
+    let end = json!({"script_source": format!("cat note && kill {service}")});
+    assert_eq!(run("other", end).await, Outcome::Succeeded(Value::Null));
+    wait_until("the end of the service", || !lives(&service)).await;
+}
+
+#[tokio::test]
+async fn a_deployment_finds_nothing_of_a_deleted_one_of_its_name() {
+    let bench = Bench::new(Recorder::default());
+    let run = async |number: i64, script: &str| {
+        let mut call = call(json!({"script_source": script}));
+        call.context.deployment_number = Some(number);
+        bench.run_call(call, Shutdown::never()).await
+    };
+    let done = Outcome::Succeeded(Value::Null);
+    assert_eq!(run(7, "echo secret > note").await, done);
+    assert_eq!(run(7, "cat note").await, done);
+    assert_eq!(run(8, "test -z \"$(ls -A)\" && echo other > note").await, done);
+    assert_eq!(run(8, "grep other note").await, done);
+}
+
+#[tokio::test]
+async fn operations_take_no_more_than_they_may() {
+    let bench = Bench::with(Recorder::default(), |options| {
+        options.limits = Limits {
+            memory: 256 << 20,
+            processes: 300,
+        };
+    });
+    let takes = |megabytes: u32| format!("python3 -c 'print(len(b\"x\" * ({megabytes} << 20)))'");
+    assert_eq!(bench.run(&takes(100)).await, Outcome::Succeeded(Value::Null));
+    let error = failure(bench.run(&takes(300)).await);
+    assert!(error.message.contains("MemoryError"), "{}", error.message);
+    if is_root() {
+        let error = failure(bench.run("for n in $(seq 400); do sleep 2 & done").await);
+        // Others of the account count as well: it may be refused before it starts.
+        let said = ["fork", "temporarily unavailable"];
+        assert!(
+            said.iter().any(|said| error.message.contains(said)),
+            "{}",
+            error.message
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_service_that_was_left_running_can_go_on_writing() {
+    let bench = Bench::new(Recorder::default());
+    let (pid_file, go) = (bench.path("pid"), bench.path("go"));
+    let script = format!(
+        "(while [ ! -e {go} ]; do sleep 0.02; done; echo still here; echo and here >&2; exec sleep 300) &
+        echo $! > {pid}; echo started",
+        go = go.display(),
+        pid = pid_file.display()
+    );
+    assert_eq!(bench.run(&script).await, Outcome::Succeeded(Value::Null));
+    assert!(bench.recorder.has_line("info <out> started"));
+    let Bench { runner, ground, .. } = bench;
+    // The manager has gone, and nobody of it holds the outputs.
+    drop(runner);
+    std::fs::write(&go, "").unwrap();
+    let log = home(ground.path(), "d1").join("services.log");
+    wait_until("the service's lines", || read(&log).lines().count() == 2).await;
+    let pid = read(&pid_file);
+    assert!(lives(&pid), "a started service lives on");
+    kill(&pid);
+}
+
+#[tokio::test]
+async fn a_timeout_kills_the_whole_group() {
+    let bench = Bench::new(Recorder::default());
+    let pid_file = bench.path("pid");
+    let script = format!("(trap '' TERM; sleep 300) & echo $! > {}; wait", pid_file.display());
+    let mut operation = call(json!({"script_source": script}));
+    operation.context.timeout = Some(0.5);
+    let error = failure(bench.run_call(operation, Shutdown::never()).await);
+    assert_eq!(error.kind, ErrorKind::NonRecoverable);
+    assert_eq!(error.message, "Process killed due to timeout of 0.5 seconds");
+    let pid = read(&pid_file);
+    wait_until("the end of the group", || !lives(&pid)).await;
+}
+
+#[tokio::test]
+async fn a_cancelled_script_may_clean_up_and_keeps_what_it_has_stored() {
+    let bench = Bench::new(Recorder::default());
+    let pid_file = bench.path("pid");
+    // What has left the script's group ends as well.
+    let script = format!(
+        "trap 'sleep 0.3; ctx instance runtime-properties cleaned yes; exit 1' TERM
+        ctx instance runtime-properties made disk-7
+        setsid sleep 300 & echo $! > {}
+        while :; do sleep 0.05; done",
+        pid_file.display()
+    );
+    let trigger = ShutdownTrigger::new();
+    let shutdown = trigger.signal();
+    let started = async {
+        wait_until("the start of the script", || !read(&pid_file).is_empty()).await;
+        trigger.fire();
+    };
+    let (outcome, ()) = tokio::join!(
+        bench.run_call(call(json!({"script_source": script})), shutdown),
+        started
+    );
+    assert_eq!(outcome, Outcome::Cancelled);
+    let stored = json!({"before": 1, "made": "disk-7", "cleaned": "yes"});
+    assert_eq!(
+        *bench.recorder.updates.lock().unwrap(),
+        [("web_abc123".to_owned(), 7, stored)]
+    );
+    assert!(!lives(&read(&pid_file)), "it has ended before the operation has");
+}
+
+#[tokio::test]
+async fn scripts_die_when_nobody_waits_for_them() {
+    let bench = Bench::new(Recorder::default());
+    let pid_file = bench.path("pid");
+    // The subshell stands for a program that the script runs: it must end as well.
+    let script = format!("(echo $BASHPID; exec sleep 300) > {} ; echo done", pid_file.display());
+    let inputs = json!({"script_source": script, "process": {"command_prefix": "bash"}});
+    {
+        let services: Arc<dyn OperationServices> = bench.recorder.clone();
+        let run = bench.runner.run(call(inputs), services, Shutdown::never());
+        tokio::pin!(run);
+        tokio::select! {
+            outcome = &mut run => panic!("ended early: {outcome:?}"),
+            () = wait_until("the start of the script", || !read(&pid_file).is_empty()) => {}
+        }
+        // Dropped here: the caller has lost interest.
+    }
+    let pid = read(&pid_file);
+    wait_until("the end of the script", || !lives(&pid)).await;
+}
+
+#[tokio::test]
+async fn python_scripts_run_as_processes() {
+    let files = BTreeMap::from([(
+        "a.py".to_owned(),
+        "import os, subprocess\nsubprocess.check_call(['ctx', 'returns', 'python ' + os.environ['x']])\n".to_owned(),
+    )]);
+    let bench = Bench::new(Recorder {
+        files,
+        ..Recorder::default()
+    });
+    let outcome = bench
+        .run_call(call(json!({"script_path": "a.py", "x": "works"})), Shutdown::never())
+        .await;
+    assert_eq!(outcome, Outcome::Succeeded(json!("python works")));
+}
+
+#[tokio::test]
+async fn process_options_are_followed() {
+    let bench = Bench::new(Recorder::default());
+    let inputs = json!({
+        "script_source": "pwd; echo \"$1-$2\" >&2; echo [$CTX_SOCKET_URL]",
+        "process": {"cwd": "/", "args": ["a", "'b c'"], "command_prefix": "bash", "stderr_to_stdout": true, "ctx_proxy_type": "none"},
+    });
+    assert_eq!(
+        bench.run_call(call(inputs), Shutdown::never()).await,
+        Outcome::Succeeded(Value::Null)
+    );
+    for line in ["info <out> /", "info <out> a-b c", "info <out> []"] {
+        assert!(
+            bench.recorder.has_line(line),
+            "{line} in {:?}",
+            bench.recorder.lines.lock().unwrap()
+        );
+    }
+    let mut other = call(json!({}));
+    other.context.task_name = "my_plugin.tasks.create".into();
+    let error = failure(bench.run_call(other, Shutdown::never()).await);
+    assert_eq!(error.message, "these tests run scripts only");
+}
+
+/// Names the folder that [`a_manager`] works in.
+const FOLDER: &str = "CONCLAVE_TEST_MANAGER";
+
+/// No test of its own, but the process that is killed below: it starts scripts without end, whose children leave their group.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_manager() {
+    let Ok(folder) = std::env::var(FOLDER) else { return };
+    let runner = Dispatcher::new(workplace(folder.as_ref()), python(folder.as_ref())).unwrap();
+    let operations = (0..8).map(|_| async {
+        loop {
+            let script = "setsid sleep 300 & (sleep 300 &); wait";
+            let inputs = json!({"script_source": script, "process": {"env": {"MARK": folder}}});
+            let mut operation = call(inputs);
+            operation.context.timeout = Some(0.05);
+            let services: Arc<dyn OperationServices> = Arc::new(Recorder::default());
+            runner.run(operation, services, Shutdown::never()).await;
+        }
+    });
+    futures::future::join_all(operations).await;
+}
+
+#[tokio::test]
+async fn a_killed_manager_takes_its_unfinished_operations_with_it() {
+    let count = |file: &str, mark: &str| {
+        let processes = std::fs::read_dir("/proc").unwrap().flatten();
+        let texts = processes.filter_map(|process| std::fs::read(process.path().join(file)).ok());
+        let has_mark = |text: &Vec<u8>| String::from_utf8_lossy(text).contains(mark);
+        texts.filter(has_mark).count()
+    };
+    for round in 0..40 {
+        let folder = ground();
+        let path = folder.path().to_str().unwrap();
+        let scripts = || count("environ", &format!("MARK={path}"));
+        // A minder that lives may still start what it was told to, and ends it then.
+        let minders = || count("cmdline", path);
+        let mut manager = std::process::Command::new(std::env::current_exe().unwrap())
+            .args(["--exact", "scripts::a_manager"])
+            .env(FOLDER, path)
+            .stdout(std::process::Stdio::null())
+            .spawn()
+            .unwrap();
+        wait_until("the first script", || scripts() > 0 && minders() > 0).await;
+        // Another moment each time: it is what the test is about.
+        tokio::time::sleep(Duration::from_millis(round * 7)).await;
+        manager.kill().unwrap();
+        manager.wait().unwrap();
+        // A process shows neither for a moment when it becomes another program. A script that was left would outlast the wait.
+        wait_until("the end of all minders and scripts", || minders() + scripts() == 0).await;
+    }
+}

@@ -1,0 +1,112 @@
+//! Rules of filters, and filters with a name, against a real PostgreSQL.
+
+use conclave_store::{
+    LabelOperator, ListQuery, NewBlueprint, NewFilter, Operator, Reader, Resource, Rule, StoreError, TenantScope,
+    Visibility,
+};
+use conclave_testkit::TestPostgres;
+use conclave_types::ExecutionId;
+use serde_json::json;
+use uuid::Uuid;
+
+const TENANT: &str = "default_tenant";
+
+fn admin() -> Reader {
+    Reader {
+        tenant: TENANT.into(),
+        user: "admin".into(),
+    }
+}
+
+#[tokio::test]
+async fn rules_choose_by_labels_and_fields() {
+    let server = TestPostgres::start().await;
+    let store = server.store().await;
+    let label = |key: &str, value: &str| json!({"key": key, "value": value});
+    for (id, labels) in [
+        ("a_b", json!([label("team", "roses"), label("team", "tulips")])),
+        ("axb", json!([label("team", "roses")])),
+        ("c", json!([label("tier", "roses")])),
+    ] {
+        let blueprint = NewBlueprint {
+            tenant: TENANT.into(),
+            id: id.into(),
+            visibility: Visibility::TENANT,
+            creator: 0,
+            main_file_name: "blueprint.yaml".into(),
+            description: None,
+            plan: json!({}),
+            labels,
+            upload_execution: ExecutionId(Uuid::now_v7()),
+        };
+        store.blueprint_create(&blueprint).await.unwrap();
+    }
+    let by_label = |operator, values: &[&str]| Rule::Label {
+        key: "team".into(),
+        operator,
+        values: values.iter().map(|value| (*value).to_owned()).collect(),
+    };
+    let by_field = |operator, value: &str| Rule::Field {
+        field: "id".into(),
+        operator,
+        values: vec![value.into()],
+    };
+    for (rule, expected) in [
+        (by_label(LabelOperator::AnyOf, &["tulips", "none"]), vec!["a_b"]),
+        (by_label(LabelOperator::NotAnyOf, &["roses"]), vec!["a_b"]),
+        (by_label(LabelOperator::IsNot, &["tulips"]), vec!["axb", "c"]),
+        (by_label(LabelOperator::IsNull, &[]), vec!["c"]),
+        (by_label(LabelOperator::IsNotNull, &[]), vec!["a_b", "axb"]),
+        (by_label(LabelOperator::AnyOf, &["' OR true --"]), vec![]),
+        (by_field(Operator::Contains, "_"), vec!["a_b"]),
+        (by_field(Operator::StartsWith, "A"), vec!["a_b", "axb"]),
+        (by_field(Operator::NotAnyOf, "c"), vec!["a_b", "axb"]),
+        (Rule::any_of("id", vec!["c' OR 'a' = 'a".into()]), vec![]),
+    ] {
+        let query = ListQuery {
+            rules: vec![rule],
+            ..ListQuery::all(TenantScope::from(&admin()))
+        };
+        let page = store.list(Resource::BLUEPRINTS, &query).await.unwrap();
+        let ids: Vec<&str> = page.items.iter().filter_map(|item| item["id"].as_str()).collect();
+        assert_eq!(ids, expected, "{:?}", query.rules);
+        assert_eq!(page.filtered, Some(3 - expected.len() as i64));
+    }
+}
+
+#[tokio::test]
+async fn filters_are_changed_by_the_types_of_their_rules() {
+    let server = TestPostgres::start().await;
+    let store = server.store().await;
+    let rule = |kind: &str, key: &str| json!({"key": key, "values": ["x"], "operator": "any_of", "type": kind});
+    let new = NewFilter {
+        tenant: TENANT.into(),
+        id: "mine".into(),
+        visibility: Visibility::PRIVATE,
+        rules: json!([rule("label", "a"), rule("attribute", "id")]),
+        creator: 0,
+    };
+    let kind = Resource::DEPLOYMENTS_FILTERS;
+    store.filter_create(kind, &new).await.unwrap();
+    assert!(matches!(
+        store.filter_create(kind, &new).await,
+        Err(StoreError::Conflict(_))
+    ));
+    store.filter_create(Resource::BLUEPRINTS_FILTERS, &new).await.unwrap();
+    let mine = store.own(&admin(), kind, "mine").await.unwrap();
+    let labels = json!([rule("label", "b"), rule("label", "c")]);
+    store.filter_update(&mine, Some(&labels), None).await.unwrap();
+    store
+        .filter_update(&mine, None, Some(Visibility::TENANT))
+        .await
+        .unwrap();
+    let now = store.one(kind, &TenantScope::from(&admin()), "mine").await.unwrap();
+    assert_eq!(
+        (&now["labels_filter_rules"], &now["visibility"]),
+        (&labels, &json!("tenant"))
+    );
+    assert_eq!(now["attrs_filter_rules"], json!([rule("attribute", "id")]));
+    assert_eq!(now["value"].as_array().unwrap().len(), 3);
+    store.filter_delete(&mine).await.unwrap();
+    assert!(matches!(store.filter_delete(&mine).await, Err(StoreError::NotFound(_))));
+}

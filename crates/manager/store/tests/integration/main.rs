@@ -1,0 +1,10 @@
+//! Integration tests of the store, in one binary so that they are linked once.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+mod filters;
+mod hold;
+mod record;
+mod snapshots;
+mod visibility;
+mod waiting;

@@ -1,0 +1,720 @@
+//! The record against a real PostgreSQL.
+
+mod plugins;
+
+use std::time::Duration;
+
+use conclave_store::{
+    ClaimedExecution, Finding, Foreseen, FreeExecution, InstancePatch, ListQuery, NewBlueprint, NewDependency,
+    NewDeployment, NewExecution, NewInstance, NewNode, NewToken, NewUpdate, Own, Progress, Reader, Resource, Store,
+    StoreError, StoredOperation, TenantScope, Transition, UpdateEnd, UpdateStart, Visibility,
+};
+use conclave_testkit::TestPostgres;
+use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus, GraphId, OperationId, OperationState};
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+const TENANT: &str = "default_tenant";
+
+fn admin_in(tenant: &str) -> Reader {
+    Reader {
+        tenant: tenant.into(),
+        user: "admin".into(),
+    }
+}
+
+fn scope() -> TenantScope {
+    (&admin_in(TENANT)).into()
+}
+
+fn ours() -> ListQuery {
+    ListQuery::all(scope())
+}
+
+async fn own(store: &Store, resource: Resource, id: &str) -> Own {
+    store.own(&admin_in(TENANT), resource, id).await.unwrap()
+}
+
+async fn store(server: &TestPostgres) -> Store {
+    let store = server.store().await;
+    // The next manager finds the schema there.
+    store.migrate().await.unwrap();
+    store
+}
+
+async fn deployed(store: &Store) {
+    let blueprint = NewBlueprint {
+        tenant: TENANT.into(),
+        id: "bp".into(),
+        visibility: Visibility::TENANT,
+        creator: 0,
+        main_file_name: "blueprint.yaml".into(),
+        description: None,
+        plan: json!({"nodes": []}),
+        labels: json!([]),
+        upload_execution: ExecutionId(Uuid::now_v7()),
+    };
+    store.blueprint_create(&blueprint).await.unwrap();
+    let again = NewBlueprint {
+        upload_execution: ExecutionId(Uuid::now_v7()),
+        ..blueprint
+    };
+    assert!(matches!(
+        store.blueprint_create(&again).await,
+        Err(StoreError::Conflict(_))
+    ));
+    let node = |id: &str| NewNode {
+        id: id.into(),
+        type_name: "t".into(),
+        type_hierarchy: json!(["t"]),
+        host_id: None,
+        properties: json!({}),
+        operations: json!({}),
+        relationships: json!([]),
+        plugins: json!([]),
+        plugins_to_install: json!([]),
+        numbers: [1, 1, 1, 0, -1],
+    };
+    let instance = |node: &str| NewInstance {
+        id: format!("{node}_abc123"),
+        node_id: node.into(),
+        index: 1,
+        host_id: None,
+        relationships: json!([]),
+        scaling_groups: json!([]),
+    };
+    let deployment = NewDeployment {
+        tenant: TENANT.into(),
+        id: "dep".into(),
+        display_name: "dep".into(),
+        blueprint: "bp".into(),
+        visibility: Visibility::TENANT,
+        creator: 0,
+        description: None,
+        inputs: json!({}),
+        outputs: json!({}),
+        capabilities: json!({}),
+        workflows: json!({}),
+        groups: json!({}),
+        scaling_groups: json!({}),
+        site: None,
+        labels: json!([]),
+        resource_tags: json!({}),
+        runtime_only_evaluation: false,
+        create_execution: ExecutionId(Uuid::now_v7()),
+        nodes: vec![node("a"), node("b")],
+        instances: vec![instance("a"), instance("b")],
+        dependencies: Vec::new(),
+        schedules: Vec::new(),
+        default_groups: Vec::new(),
+    };
+    store.deployment_create(&deployment).await.unwrap();
+}
+
+fn new_execution(id: ExecutionId) -> NewExecution {
+    NewExecution {
+        id,
+        tenant: TENANT.into(),
+        deployment: "dep".into(),
+        workflow: "install".into(),
+        parameters: json!({}),
+        creator: 0,
+        is_dry_run: false,
+        allow_custom_parameters: false,
+        force: false,
+        ignore_users: false,
+        queue: false,
+        scheduled_for: None,
+        group: None,
+        wait_after_fail: 600,
+        token_hash: "h".into(),
+    }
+}
+
+fn event(execution_id: ExecutionId, text: &str) -> EventRecord {
+    let kind = EventKind::Event {
+        event_type: "workflow_started".into(),
+    };
+    let at = "2026-01-02T03:04:05.678Z".parse().unwrap();
+    EventRecord {
+        message: text.into(),
+        ..EventRecord::new(Uuid::now_v7(), execution_id, kind, at)
+    }
+}
+
+#[tokio::test]
+async fn lists_filter_sort_and_page() {
+    let server = TestPostgres::start().await;
+    let store = store(&server).await;
+    deployed(&store).await;
+    let nodes = store
+        .list(Resource::NODES, &ours().with("deployment_id", "dep"))
+        .await
+        .unwrap();
+    assert_eq!((nodes.total, nodes.items[0]["id"].as_str()), (2, Some("a")));
+    let query = ListQuery {
+        sort: vec![("id".into(), true)],
+        size: Some(1),
+        ..ours()
+    };
+    let last = store.list(Resource::NODE_INSTANCES, &query).await.unwrap();
+    assert_eq!((last.total, last.items[0]["id"].as_str()), (2, Some("b_abc123")));
+    let other = ListQuery::all((&admin_in("other")).into());
+    assert_eq!(store.list(Resource::DEPLOYMENTS, &other).await.unwrap().total, 0);
+    let wrong = store
+        .list(Resource::NODES, &ours().with("id; DROP TABLE nodes", "x"))
+        .await;
+    assert!(matches!(wrong, Err(StoreError::BadQuery(_))));
+    let blueprint = store.one(Resource::BLUEPRINTS, &scope(), "bp").await.unwrap();
+    assert_eq!(
+        (
+            blueprint["state"].as_str(),
+            blueprint["upload_execution"]["status"].as_str()
+        ),
+        (Some("uploaded"), Some("terminated"))
+    );
+    assert!(matches!(
+        store
+            .blueprint_delete(&own(&store, Resource::BLUEPRINTS, "bp").await, false)
+            .await,
+        Err(StoreError::InUse(text)) if text.ends_with("ids: dep")
+    ));
+}
+
+#[tokio::test]
+async fn a_deposed_owner_writes_nothing() {
+    let server = TestPostgres::start().await;
+    let store = store(&server).await;
+    deployed(&store).await;
+    let id = ExecutionId(Uuid::now_v7());
+    store.execution_create(&new_execution(id)).await.unwrap();
+    let second = new_execution(ExecutionId(Uuid::now_v7()));
+    assert!(
+        matches!(store.execution_create(&second).await, Err(StoreError::Conflict(_))),
+        "one at a time"
+    );
+    let free_of = async |name: &str| store.executions_free(&[name.to_owned()]).await.unwrap();
+    let free = |owner_epoch, owner: Option<&str>| FreeExecution {
+        id,
+        owner_epoch,
+        owner: owner.map(str::to_owned),
+    };
+    assert_eq!(free_of("node1").await, [free(0, None)]);
+    let first = store.execution_claim(id, 0, "node1", "a").await.unwrap().unwrap();
+    assert_eq!(
+        store.execution_claim(id, 0, "node2", "b").await.unwrap(),
+        None,
+        "a claim is a compare-and-set"
+    );
+    let task = StoredOperation {
+        id: OperationId(Uuid::now_v7()),
+        name: "create".into(),
+        type_name: "RemoteWorkflowTask".into(),
+        state: OperationState::Pending,
+        dependencies: vec![OperationId(Uuid::now_v7())],
+        parameters: json!({"x": 1}),
+        failure: None,
+    };
+    store.execution_begin(&first, &[event(id, "start")]).await.unwrap();
+    let graph = GraphId(Uuid::now_v7());
+    for _repetition in 0..2 {
+        let tasks = std::slice::from_ref(&task);
+        store
+            .graph_create(&first, graph, "install", tasks.iter().cloned().map(Ok), None)
+            .await
+            .unwrap();
+    }
+    assert_eq!(free_of("node1").await, []);
+    assert_eq!(free_of("node2").await, [free(1, Some("node1"))]);
+    let next = store.execution_claim(id, 1, "node2", "c").await.unwrap().unwrap();
+    assert_eq!(next.status, ExecutionStatus::Started);
+    let done = Transition {
+        operation: task.id,
+        state: OperationState::Succeeded,
+        result: None,
+        error: None,
+    };
+    let found = |value: Value| Finding {
+        instance: "a_abc123".into(),
+        path: vec!["status".into()],
+        value,
+    };
+    let step = |text: &str| Progress {
+        transitions: vec![done.clone()],
+        findings: vec![found(json!({"ok": false})), found(json!({"ok": true}))],
+        events: vec![event(id, text)],
+        ..Progress::default()
+    };
+    let late = store.progress_commit(&first, graph, &step("late")).await;
+    assert!(matches!(late, Err(StoreError::Fenced(_))));
+    assert_eq!(
+        store.graph_get(id, "install").await.unwrap().unwrap().operations,
+        vec![task.clone()],
+        "nothing of it was written"
+    );
+    let progress = step("done");
+    for _repetition in 0..2 {
+        store.progress_commit(&next, graph, &progress).await.unwrap();
+    }
+    let instance = store.one(Resource::NODE_INSTANCES, &scope(), "a_abc123").await.unwrap();
+    assert_eq!(instance["system_properties"]["status"]["ok"], true);
+    assert!(instance["system_properties"]["previous_status"].is_object());
+    store
+        .execution_finish(&next, ExecutionStatus::Terminated, None, &[event(id, "end")])
+        .await
+        .unwrap();
+    assert_eq!(
+        store.execution_claim(id, next.owner_epoch, "node1", "d").await.unwrap(),
+        None,
+        "whoever had found it free before its end is late"
+    );
+    let events = store
+        .list(Resource::EVENTS, &ours().with("execution_id", &id.to_string()))
+        .await
+        .unwrap();
+    let texts: Vec<_> = events
+        .items
+        .iter()
+        .map(|event| event["message"].as_str().unwrap())
+        .collect();
+    assert_eq!(texts, ["start", "done", "end"]);
+    assert_eq!(events.items[0]["reported_timestamp"], "2026-01-02T03:04:05.678Z");
+    let execution = store
+        .one(Resource::EXECUTIONS, &scope(), &id.to_string())
+        .await
+        .unwrap();
+    assert_eq!(
+        (
+            execution["status_display"].as_str(),
+            execution["finished_operations"].as_i64()
+        ),
+        (Some("completed"), Some(1))
+    );
+
+    let all = ListQuery::all(TenantScope::All);
+    let left = async || {
+        let events = all.clone().with("execution_id", &id.to_string());
+        let operations = all.clone().with("graph_id", &graph.to_string());
+        let events = store.list(Resource::EVENTS, &events).await.unwrap().total;
+        (
+            events,
+            store.list(Resource::OPERATIONS, &operations).await.unwrap().total,
+        )
+    };
+    assert_eq!(left().await, (3, 1));
+    let deployment = own(&store, Resource::DEPLOYMENTS, "dep").await;
+    store.deployment_delete(&deployment, true).await.unwrap();
+    assert_eq!(left().await, (0, 0), "they go with the execution");
+}
+
+/// Everything of a deployment that an update changes.
+async fn shown(store: &Store) -> Value {
+    let mut all = Vec::new();
+    for (resource, fields) in [
+        (
+            Resource::DEPLOYMENTS,
+            &["blueprint_id", "inputs", "outputs", "labels"][..],
+        ),
+        (
+            Resource::NODES,
+            &[
+                "id",
+                "type",
+                "relationships",
+                "plugins_to_install",
+                "number_of_instances",
+            ],
+        ),
+        (Resource::NODE_INSTANCES, &["id", "state", "relationships"]),
+        (Resource::DEPENDENCIES, &["dependency_creator", "target_deployment_id"]),
+    ] {
+        let items = store.list(resource, &ours()).await.unwrap().items;
+        let fields = |item: &Value| fields.iter().map(|field| item[field].clone()).collect::<Value>();
+        all.push(items.iter().map(fields).collect::<Value>());
+    }
+    Value::Array(all)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_update_is_finished_or_taken_back() {
+    let server = TestPostgres::start().await;
+    let store = store(&server).await;
+    deployed(&store).await;
+    let link = |target: &str| json!([{"type": "r", "target_id": target}]);
+    let relate = |target: &str| json!([{"type": "r", "target_name": target, "target_id": format!("{target}_abc123")}]);
+    let node = |id: &str, relationships: Value| NewNode {
+        id: id.into(),
+        type_name: "new".into(),
+        type_hierarchy: json!(["new"]),
+        host_id: None,
+        properties: json!({"p": 1}),
+        operations: json!({}),
+        relationships,
+        plugins: json!([]),
+        plugins_to_install: Value::Null,
+        numbers: [1, 1, 1, 0, -1],
+    };
+    // `a` stays and gets a relationship to `c`, which comes; `b` goes.
+    let start = UpdateStart {
+        foreseen: Foreseen {
+            plan: json!({"nodes": []}),
+            steps: json!([]),
+            node_instances: json!({}),
+        },
+        difference: json!({"added": ["c_abc123"]}),
+        sections: json!({
+            "description": null, "inputs": {"i": 1}, "outputs": {"o": {"value": 1}}, "capabilities": {}, "workflows": {},
+            "groups": {}, "scaling_groups": {}, "resource_tags": {"t": 1}, "runtime_only_evaluation": false,
+        }),
+        nodes: vec![node("a", link("c")), node("c", json!([]))],
+        added: vec![NewInstance {
+            id: "c_abc123".into(),
+            node_id: "c".into(),
+            index: 1,
+            host_id: None,
+            relationships: json!([]),
+            scaling_groups: json!([]),
+        }],
+        relationships: vec![("a_abc123".into(), relate("c"))],
+        dependencies: vec![NewDependency {
+            creator: "outputs.o.value.get_capability".into(),
+            target: Some("other".into()),
+            ..NewDependency::default()
+        }],
+        end: UpdateEnd {
+            removed_nodes: vec!["b".into()],
+            removed_instances: vec!["b_abc123".into()],
+            ..UpdateEnd::default()
+        },
+    };
+    let before = shown(&store).await;
+    let begin = async |name: &str| {
+        let id = ExecutionId(Uuid::now_v7());
+        let execution = NewExecution {
+            workflow: "update".into(),
+            ..new_execution(id)
+        };
+        let new = NewUpdate {
+            id: name.into(),
+            tenant: TENANT.into(),
+            deployment: "dep".into(),
+            creator: 0,
+            old_blueprint: "bp".into(),
+            new_blueprint: "bp".into(),
+            old_inputs: json!({}),
+            new_inputs: json!({"i": 1}),
+            runtime_only_evaluation: false,
+            side_effects: conclave_store::SideEffects {
+                labels: vec![json!({"key": "k", "value": "v"})],
+                ..Default::default()
+            },
+            plugins_update: None,
+            foreseen: start.foreseen.clone(),
+        };
+        store.update_create(&new, Some(&execution)).await.unwrap();
+        let claim = store.execution_claim(id, 0, "node1", "hash").await.unwrap().unwrap();
+        assert_eq!(store.update_of(&claim).await.unwrap().unwrap().difference, None);
+        for _repeated in 0..2 {
+            store.update_start(&claim, &start).await.unwrap();
+        }
+        let meanwhile = shown(&store).await;
+        assert_eq!(
+            meanwhile[2].as_array().unwrap().len(),
+            3,
+            "what goes is still there: {meanwhile:#}"
+        );
+        assert_eq!(
+            store.blueprints_owned(&claim).await.unwrap(),
+            ("bp".into(), Some("bp".into()))
+        );
+        claim
+    };
+    let end = async |claim: &ClaimedExecution, status| store.execution_finish(claim, status, None, &[]).await.unwrap();
+    let state = async |name: &str| store.one(Resource::UPDATES, &scope(), name).await.unwrap()["state"].clone();
+
+    let claim = begin("first").await;
+    end(&claim, ExecutionStatus::Cancelled).await;
+    let refused = store
+        .execution_create(&new_execution(ExecutionId(Uuid::now_v7())))
+        .await;
+    assert!(
+        matches!(refused, Err(StoreError::Conflict(why)) if why.contains("update first has left deployment dep half-way"))
+    );
+    assert!(store.execution_resume(claim.id, "hash", false).await.unwrap());
+    let claim = store
+        .execution_claim(claim.id, claim.owner_epoch + 1, "node2", "hash")
+        .await
+        .unwrap()
+        .unwrap();
+    for _repeated in 0..2 {
+        store.update_end(&claim, false).await.unwrap();
+    }
+    assert_eq!(shown(&store).await, before);
+    assert_eq!(state("first").await, "failed");
+    end(&claim, ExecutionStatus::Failed).await;
+    // It has nothing to go on with: it begins from the beginning.
+    assert!(store.execution_resume(claim.id, "hash", false).await.unwrap());
+    assert_eq!(store.update_of(&claim).await.unwrap().unwrap().difference, None);
+    store
+        .execution_status_change(claim.id, &[ExecutionStatus::Pending], ExecutionStatus::Cancelled)
+        .await
+        .unwrap();
+
+    let claim = begin("second").await;
+    for _repeated in 0..2 {
+        store.update_end(&claim, true).await.unwrap();
+    }
+    end(&claim, ExecutionStatus::Terminated).await;
+    let after = shown(&store).await;
+    assert_eq!(
+        after[1],
+        json!([["a", "new", link("c"), null, 1], ["c", "new", [], null, 1]])
+    );
+    let instances = json!([
+        ["a_abc123", "uninitialized", relate("c")],
+        ["c_abc123", "uninitialized", []]
+    ]);
+    assert_eq!(after[2], instances);
+    assert_eq!(
+        (&after[0][0][3][0]["key"], &after[3][0][1]),
+        (&json!("k"), &json!("other"))
+    );
+    assert_eq!(state("second").await, "successful");
+}
+
+#[tokio::test]
+async fn what_waits_begins_when_its_time_has_come() {
+    let server = TestPostgres::start().await;
+    let store = store(&server).await;
+    deployed(&store).await;
+    let ids: Vec<ExecutionId> = (0..4).map(|_| ExecutionId(Uuid::now_v7())).collect();
+    let at = |time: &str| Some(time.parse().unwrap());
+    let queued = |id: ExecutionId| NewExecution {
+        queue: true,
+        ..new_execution(id)
+    };
+    let scheduled = |id: ExecutionId, time: &str| NewExecution {
+        scheduled_for: at(time),
+        ..new_execution(id)
+    };
+    store.execution_create(&new_execution(ids[0])).await.unwrap();
+    store.execution_create(&queued(ids[1])).await.unwrap();
+    store
+        .execution_create(&scheduled(ids[2], "2099-01-01T00:00:00Z"))
+        .await
+        .unwrap();
+    store
+        .execution_create(&scheduled(ids[3], "2001-01-01T00:00:00Z"))
+        .await
+        .unwrap();
+    let statuses = async || {
+        store.executions_promote().await.unwrap();
+        let mut found = Vec::new();
+        for id in &ids {
+            found.push(store.execution_get(TENANT, *id).await.unwrap().status.to_string());
+        }
+        found
+    };
+    assert_eq!(statuses().await, ["pending", "queued", "scheduled", "scheduled"]);
+    let end = async |id: ExecutionId| {
+        let from = [ExecutionStatus::Pending];
+        let ended = store
+            .execution_status_change(id, &from, ExecutionStatus::Terminated)
+            .await;
+        assert!(ended.unwrap());
+    };
+    end(ids[0]).await;
+    assert_eq!(statuses().await, ["terminated", "queued", "scheduled", "pending"]);
+    end(ids[3]).await;
+    assert_eq!(statuses().await, ["terminated", "pending", "scheduled", "terminated"]);
+}
+
+#[tokio::test]
+async fn events_are_stored_once_and_listeners_are_woken() {
+    use futures::StreamExt;
+    let server = TestPostgres::start().await;
+    let store = store(&server).await;
+    deployed(&store).await;
+    let mut announced = store.listen().await.unwrap();
+    let id = ExecutionId(Uuid::now_v7());
+    store.execution_create(&new_execution(id)).await.unwrap();
+    let heard = tokio::time::timeout(Duration::from_secs(10), announced.next())
+        .await
+        .unwrap();
+    assert_eq!(heard, Some(conclave_store::Announcement::Execution(id)));
+    let record = event(id, "nul \0 byte");
+    let unknown = event(ExecutionId(Uuid::now_v7()), "nobody's");
+    assert_eq!(store.events_insert(&[record.clone(), unknown]).await.unwrap(), 1);
+    assert_eq!(
+        store.events_insert(&[record]).await.unwrap(),
+        0,
+        "a redelivered message is stored once"
+    );
+
+    let address = format!(
+        "postgres://{}:{}@127.0.0.1:{}/postgres",
+        TestPostgres::USER,
+        TestPostgres::PASSWORD,
+        server.port
+    );
+    let (client, connection) = tokio_postgres::connect(&address, tokio_postgres::NoTls).await.unwrap();
+    let aging = async move {
+        for (set, days, gone) in [
+            ("events SET reported_timestamp", 2, 0),
+            ("executions SET ended_at", 4, 0),
+            ("executions SET ended_at", 2, 1),
+        ] {
+            let which = if set.starts_with("events") {
+                "execution_id"
+            } else {
+                "id"
+            };
+            client
+                .batch_execute(&format!(
+                    "UPDATE {set} = now() - interval '3 days' WHERE {which} = '{id}'"
+                ))
+                .await
+                .unwrap();
+            assert_eq!(store.events_expire(days).await.unwrap(), gone, "{set}");
+        }
+    };
+    tokio::join!(aging, connection).1.unwrap();
+}
+
+#[tokio::test]
+async fn instance_versions_protect_against_lost_updates() {
+    let server = TestPostgres::start().await;
+    let store = store(&server).await;
+    deployed(&store).await;
+    let patch = |version: i32| InstancePatch {
+        version,
+        runtime_properties: Some(json!({"v": version})),
+        ..InstancePatch::default()
+    };
+    assert_eq!(
+        store.node_instance_update(TENANT, "a_abc123", &patch(1)).await.unwrap(),
+        2
+    );
+    assert!(matches!(
+        store.node_instance_update(TENANT, "a_abc123", &patch(1)).await,
+        Err(StoreError::Conflict(_))
+    ));
+    assert_eq!(
+        store.node_instance_update(TENANT, "a_abc123", &patch(2)).await.unwrap(),
+        3
+    );
+    let forced = InstancePatch {
+        force: true,
+        ..patch(0)
+    };
+    assert_eq!(
+        store.node_instance_update(TENANT, "a_abc123", &forced).await.unwrap(),
+        4
+    );
+    assert!(matches!(
+        store.node_instance_update(TENANT, "nope", &patch(1)).await,
+        Err(StoreError::NotFound(_))
+    ));
+    assert!(matches!(
+        store.own(&admin_in(TENANT), Resource::DEPLOYMENTS, "nope").await,
+        Err(StoreError::NotFound(_))
+    ));
+    let dep = own(&store, Resource::DEPLOYMENTS, "dep").await;
+    store.deployment_delete(&dep, false).await.unwrap();
+}
+
+#[tokio::test]
+async fn tokens_are_their_users_and_end() {
+    let server = TestPostgres::start().await;
+    let store = store(&server).await;
+    store.user_create("guest", "hash", "default").await.unwrap();
+    let guest = store.user_find("guest").await.unwrap().unwrap().id;
+    let token = |id: &str, user: i32, expires_at: &str| NewToken {
+        id: id.into(),
+        user,
+        secret_hash: format!("hash of {id}"),
+        description: Some(format!("for {id}")),
+        expires_at: Some(expires_at.parse().unwrap()),
+    };
+    let (past, future) = ("2001-02-03T04:05:06Z", "2121-02-03T04:05:06Z");
+    let made = store.token_create(&token("long", guest, future)).await.unwrap();
+    let expected = json!({
+        "id": "long", "username": "guest", "value": "ctok-long-********", "role": "default",
+        "expiration_date": "2121-02-03T04:05:06.000Z", "last_used": null, "description": "for long",
+    });
+    assert_eq!(made, expected);
+    let found = async |id: &str| store.token_find(id).await.unwrap();
+    let long = found("long").await.unwrap();
+    assert_eq!(
+        (long.user.id, long.secret_hash.as_str(), long.expired),
+        (guest, "hash of long", false)
+    );
+    for (id, user) in [("over", guest), ("admins", 0)] {
+        store.token_create(&token(id, user, past)).await.unwrap();
+        assert!(found(id).await.unwrap().expired);
+    }
+    let endless = NewToken {
+        expires_at: None,
+        ..token("endless", guest, past)
+    };
+    store.token_create(&endless).await.unwrap();
+    assert!(!found("endless").await.unwrap().expired);
+    assert_eq!(
+        (found("over").await, found("admins").await.is_some()),
+        (None, true),
+        "a user's new token takes the place of those of the same user that are over"
+    );
+    let again = store.token_create(&token("long", 0, future)).await;
+    assert!(matches!(again, Err(StoreError::Conflict(_))));
+    let odd = NewToken {
+        description: Some("nul \0 byte".into()),
+        ..token("odd", guest, future)
+    };
+    assert!(matches!(store.token_create(&odd).await, Err(StoreError::BadQuery(_))));
+
+    let missing = |outcome: Result<(), StoreError>| assert!(matches!(outcome, Err(StoreError::NotFound(_))));
+    missing(store.token_delete("admins", Some(guest)).await);
+    missing(store.token_delete("nope", None).await);
+    store.token_delete("long", Some(guest)).await.unwrap();
+    missing(store.token_delete("long", Some(guest)).await);
+    store.token_delete("endless", None).await.unwrap();
+    assert_eq!((found("long").await, found("endless").await), (None, None));
+}
+
+#[tokio::test]
+async fn a_change_whose_answer_was_lost_is_no_conflict_with_itself() {
+    let server = TestPostgres::start().await;
+    let store = store(&server).await;
+    deployed(&store).await;
+    let way = server.store_options();
+    let address = format!(
+        "host={} port={} user={} password={} dbname={}",
+        way.host, way.port, way.user, way.password, way.database
+    );
+    let (other, connection) = tokio_postgres::connect(&address, tokio_postgres::NoTls).await.unwrap();
+    let tasks = conclave_runtime::Tasks::new("test");
+    tasks.spawn("connection", connection);
+    // The store's connection is lost while it writes, and then it finds what it has written, or what another one has.
+    for (version, found, is_own) in [(10, "mine", true), (20, "theirs", false)] {
+        let write = format!("BEGIN; UPDATE node_instances SET version = {version} + 1, state = '{found}'");
+        other.batch_execute(&write).await.unwrap();
+        let cut = async {
+            let waiting = "SELECT pg_terminate_backend(pid, 10000) FROM pg_locks WHERE NOT granted";
+            while other.query(waiting, &[]).await.unwrap().is_empty() {}
+            other.batch_execute("COMMIT").await.unwrap();
+        };
+        let patch = InstancePatch {
+            version,
+            state: Some("mine".into()),
+            ..InstancePatch::default()
+        };
+        let (done, ()) = tokio::join!(store.node_instance_update(TENANT, "a_abc123", &patch), cut);
+        assert!(
+            matches!((&done, is_own), (Ok(12), true) | (Err(StoreError::Conflict(_)), false)),
+            "{done:?}"
+        );
+        // Two who count from the same number write the same, and one of them has to hear of it.
+        let again = store.node_instance_update(TENANT, "a_abc123", &patch).await;
+        assert!(matches!(again, Err(StoreError::Conflict(_))), "{again:?}");
+    }
+}

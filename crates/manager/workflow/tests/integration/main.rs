@@ -1,0 +1,10 @@
+//! Integration tests of the workflow engine, in one binary so that they are linked once.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+mod again;
+mod golden;
+mod simulation;
+mod support;
+mod updates;
+mod workflows;
