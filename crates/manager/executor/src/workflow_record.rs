@@ -2,7 +2,6 @@
 //!
 //! Everything is written under the claim of the manager that runs the workflow. What a process sends whose manager has been deposed is refused.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_events::EventOutlet;

@@ -21,11 +21,11 @@ impl Narrowing {
     /// What a parameter of a list names.
     pub(crate) fn read(resource: Resource, parameter: &str, id: &str) -> Option<Self> {
         let id = id.to_owned();
-        match (parameter, resource) {
-            ("_filter_id", Resource::BLUEPRINTS) => Some(Self::Filter(&rules::BLUEPRINTS, id)),
-            ("_filter_id", Resource::DEPLOYMENTS) => Some(Self::Filter(&rules::DEPLOYMENTS, id)),
-            ("_group_id" | "deployment_group_id", Resource::DEPLOYMENTS) => Some(Self::Group(id)),
-            ("_dependencies_of", Resource::DEPLOYMENTS) => Some(Self::UsedBy(id)),
+        match parameter {
+            "_filter_id" if resource == Resource::BLUEPRINTS => Some(Self::Filter(&rules::BLUEPRINTS, id)),
+            "_filter_id" if resource == Resource::DEPLOYMENTS => Some(Self::Filter(&rules::DEPLOYMENTS, id)),
+            "_group_id" | "deployment_group_id" if resource == Resource::DEPLOYMENTS => Some(Self::Group(id)),
+            "_dependencies_of" if resource == Resource::DEPLOYMENTS => Some(Self::UsedBy(id)),
             _ => None,
         }
     }

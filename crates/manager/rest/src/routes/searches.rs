@@ -125,12 +125,12 @@ async fn search(
     let (mut asked, wanted) = read(subject, &caller, query, Some(&body))?;
     asked.query.rules.extend(wanted.rules);
     match resource {
-        Resource::DEPLOYMENTS => asked.answer_as(&state.store, resource, with_workflow_list).await,
-        Resource::NODES => {
+        _ if resource == Resource::DEPLOYMENTS => asked.answer_as(&state.store, resource, with_workflow_list).await,
+        _ if resource == Resource::NODES => {
             let answer = asked.answer(&state.store, resource).await?;
             with_values(&state, &caller, "properties", query, answer).await
         }
-        Resource::NODE_INSTANCES => {
+        _ if resource == Resource::NODE_INSTANCES => {
             let answer = asked.answer(&state.store, resource).await?;
             with_values(&state, &caller, "runtime_properties", query, answer).await
         }

@@ -4,7 +4,7 @@ use crate::StoreError;
 use crate::access::Guard;
 
 /// A kind of object that is listed. Names of views and columns come from here alone, never from a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Eq)]
 pub struct Resource {
     name: &'static str,
     /// Called after its table, where it has one of its own.
@@ -16,6 +16,14 @@ pub struct Resource {
     guard: Guard,
     /// For what there is much of: the columns that are UUIDs, by which an index finds it. See `V16__lists.sql`.
     large: Option<&'static [&'static str]>,
+}
+
+// Not derived, so that the constants cannot be used as patterns. The compiler expands such a pattern to a comparison of every
+// column name, and one `match` over all resources took over a minute to borrow-check.
+impl PartialEq for Resource {
+    fn eq(&self, other: &Self) -> bool {
+        (self.name, self.view) == (other.name, other.view)
+    }
 }
 
 macro_rules! resource {
@@ -290,13 +298,13 @@ impl Resource {
 
     /// The SQL of what a rule compares: a column, or what no column gives.
     pub(super) fn attribute(self, field: &str) -> Result<&'static str, StoreError> {
-        match (self, field) {
-            (Self::DEPLOYMENTS, "installation_status") => Ok(
+        match field {
+            "installation_status" if self == Self::DEPLOYMENTS => Ok(
                 "(SELECT CASE WHEN bool_and(i.state = 'started') THEN 'active' ELSE 'inactive' END
                     FROM deployments t JOIN node_instances i ON i.deployment_row_id = t.row_id WHERE t.ctid = api_deployments.place)",
             ),
-            (Self::DEPLOYMENTS, "deployment_status") => Ok("(object ->> 'deployment_status')"),
-            (Self::DEPLOYMENTS, "schedules") => Ok("(SELECT min(s.id) FROM deployments t
+            "deployment_status" if self == Self::DEPLOYMENTS => Ok("(object ->> 'deployment_status')"),
+            "schedules" if self == Self::DEPLOYMENTS => Ok("(SELECT min(s.id) FROM deployments t
                     JOIN execution_schedules s ON s.deployment_row_id = t.row_id WHERE t.ctid = api_deployments.place)"),
             _ => self.column(field),
         }

@@ -4,7 +4,7 @@ use conclave_store::{
     GroupChange, GroupMembers, ListQuery, Member, NewBlueprint, NewDeployment, NewExecution, NewInstance, NewNode,
     NewProvider, NewSecret, NewSite, Part, Reader, Resource, SiteChange, Store, StoreError, TenantScope, Visibility,
 };
-use conclave_testkit::TestPostgres;
+use conclave_testkit::TestDatabase;
 use conclave_types::{EventKind, EventRecord, ExecutionId};
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -24,7 +24,7 @@ fn reader(tenant: &str, user: &str) -> Reader {
     }
 }
 
-async fn store(server: &TestPostgres) -> Store {
+async fn store(server: &TestDatabase) -> Store {
     let store = server.store().await;
     for tenant in [NORTH, SOUTH] {
         store.tenant_create(tenant).await.unwrap();
@@ -196,10 +196,10 @@ async fn make(store: &Store, anna: i32, visibility: Visibility) {
 /// What somebody sees of Anna's things, by their visibility.
 async fn seen(store: &Store, resource: Resource, scope: &TenantScope) -> Vec<String> {
     let field = match resource {
-        Resource::SECRETS => "key",
-        Resource::SECRETS_PROVIDERS | Resource::SITES => "name",
-        Resource::NODES | Resource::NODE_INSTANCES | Resource::EXECUTIONS => "deployment_id",
-        Resource::EVENTS => "message",
+        _ if resource == Resource::SECRETS => "key",
+        _ if [Resource::SECRETS_PROVIDERS, Resource::SITES].contains(&resource) => "name",
+        _ if [Resource::NODES, Resource::NODE_INSTANCES, Resource::EXECUTIONS].contains(&resource) => "deployment_id",
+        _ if resource == Resource::EVENTS => "message",
         _ => "id",
     };
     let mut query = ListQuery::all(scope.clone());
@@ -221,7 +221,7 @@ async fn labels(store: &Store, part: Part, query: &ListQuery) -> (Vec<String>, i
 
 #[tokio::test(flavor = "multi_thread")]
 async fn everybody_sees_what_he_may_and_no_more() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = store(&server).await;
     let anna = store.user_id("anna").await.unwrap();
     for visibility in [Visibility::PRIVATE, Visibility::TENANT, global()] {
@@ -311,7 +311,7 @@ async fn everybody_sees_what_he_may_and_no_more() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nobody_takes_the_id_of_what_all_tenants_see() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = store(&server).await;
     let refused = |outcome: Result<(), StoreError>, word: &str| match outcome {
         Err(StoreError::Conflict(text) | StoreError::Illegal(text)) => assert!(text.contains(word), "{text}"),
@@ -360,7 +360,7 @@ async fn nobody_takes_the_id_of_what_all_tenants_see() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deployment_is_seen_with_its_site_and_goes_along_with_it() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = store(&server).await;
     let (anna, ben) = (
         store.user_id("anna").await.unwrap(),
