@@ -9,5 +9,5 @@ mod node;
 pub use load::{ConfigError, DEFAULT_FILE, from_text, load};
 pub use node::{
     Accounts, AgentsSection, BackupSection, ConsulSection, DatabaseSection, Election, ExternalDatabaseSection,
-    NodeConfig, NodeSection, Operations, Ports, Retention, S3Section, StatusContract, Uploads, Workflows,
+    NodeConfig, NodeSection, Operations, Ports, Retention, S3Section, StatusContract, Testing, Uploads, Workflows,
 };

@@ -38,6 +38,9 @@ pub struct NodeConfig {
     /// How agents come to hosts.
     #[serde(default)]
     pub agents: AgentsSection,
+    /// Settings for test clusters.
+    #[serde(default)]
+    pub testing: Testing,
     /// Uploads by address.
     #[serde(default)]
     pub uploads: Uploads,
@@ -369,6 +372,14 @@ impl Default for Operations {
 pub struct AgentsSection {
     /// Whether SSH goes only to hosts whose key the blueprint names. Otherwise a host's first key is believed, and no other after it.
     pub require_host_keys: bool,
+}
+
+/// Settings for test clusters. They are not meant for production.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Testing {
+    /// Starts neither RabbitMQ nor InfluxDB, which need most of a node's startup time. Agents, metrics and policies do not work.
+    pub database_only: bool,
 }
 
 /// Uploads by address.

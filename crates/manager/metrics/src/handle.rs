@@ -83,9 +83,9 @@ pub(crate) fn lock<T>(what: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Metrics {
-    /// Starts InfluxDB and the tasks.
-    pub fn start(options: MetricsOptions, tasks: &Tasks) -> Arc<Self> {
-        let metrics = Arc::new(Self {
+    /// Returns a handle without starting InfluxDB. Queries fail as they do while InfluxDB is down.
+    pub fn unstarted(options: MetricsOptions) -> Arc<Self> {
+        Arc::new(Self {
             influx: Influx::new(&options),
             options,
             pending: Pending::default(),
@@ -99,7 +99,12 @@ impl Metrics {
             is_disk_full: AtomicBool::new(false),
             rejected: AtomicU64::new(0),
             watched: AtomicU64::new(0),
-        });
+        })
+    }
+
+    /// Starts InfluxDB and the tasks.
+    pub fn start(options: MetricsOptions, tasks: &Tasks) -> Arc<Self> {
+        let metrics = Self::unstarted(options);
         let (this, owner) = (Arc::clone(&metrics), tasks.clone());
         tasks.spawn("metrics", async move {
             let working = async {

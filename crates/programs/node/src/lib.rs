@@ -99,13 +99,39 @@ pub enum Ended {
 /// When the node has no identity, a port is in use, or a part cannot start.
 pub fn run(config: NodeConfig, program: &Path) -> Result<Ended> {
     let (substrate, services) = (Lane::Substrate.runtime()?, Lane::Services.runtime()?);
-    substrate.block_on(run_until_told(config, program, services.handle()))
+    substrate.block_on(async {
+        // The handlers are installed first, so that a signal during startup does not leave PostgreSQL running.
+        let mut signals = Signals::listen()?;
+        let signalled = async || signals.next().await;
+        run_until(config, program, services.handle(), signalled).await
+    })
 }
 
-async fn run_until_told(config: NodeConfig, program: &Path, lane: &Handle) -> Result<Ended> {
+/// Runs a node inside the calling process until `stop` is requested, and blocks the calling thread. The API tests use this.
+///
+/// # Errors
+/// The same as [`run`].
+pub fn run_embedded(config: NodeConfig, program: &Path, stop: &Shutdown) -> Result<Ended> {
+    let (substrate, services) = (Lane::Substrate.runtime()?, Lane::Services.runtime()?);
+    // Only the first call resolves, because a second stop request would abort the orderly shutdown.
+    let mut stop = Some(stop);
+    let requested = async || match stop {
+        Some(signal) => {
+            signal.requested().await;
+            stop = None;
+        }
+        None => std::future::pending().await,
+    };
+    substrate.block_on(run_until(config, program, services.handle(), requested))
+}
+
+async fn run_until(
+    config: NodeConfig,
+    program: &Path,
+    lane: &Handle,
+    mut stop_request: impl AsyncFnMut(),
+) -> Result<Ended> {
     conclave_net::install_crypto_provider();
-    // From here on: who ends a node that is starting is not to leave its database behind.
-    let mut signals = Signals::listen()?;
     let listeners = Listeners::bind(&config).await?;
     let identity = NodeIdentity::load(&identity_dir(&config.data_dir)).with_context(|| {
         format!(
@@ -132,7 +158,7 @@ async fn run_until_told(config: NodeConfig, program: &Path, lane: &Handle) -> Re
     let mut node = start_node(&config, program, identity, listeners, lane, &owners).await?;
     let mut ended = Ended::Stopped;
     tokio::select! {
-        () = signals.next() => {}
+        () = stop_request() => {}
         Ok(_) = node.restart.wait_for(|restart| *restart) => ended = Ended::Restart,
         () = removed(&node.consensus) => tracing::warn!(
             "this node has been removed from its cluster: it stops, and its data directory is to be wiped before it joins one again"
@@ -157,7 +183,7 @@ async fn run_until_told(config: NodeConfig, program: &Path, lane: &Handle) -> Re
         reports = orderly => if reports != (StopReport::Clean, StopReport::Clean) {
             tracing::warn!("some tasks were left behind");
         },
-        () = signals.next() => {
+        () = stop_request() => {
             tracing::warn!("told twice: stopping at once");
             ended = Ended::Stopped;
         }
@@ -363,7 +389,11 @@ async fn start_node(
         status_port: config.ports.status,
         live: live.clone(),
     };
-    let metrics = Metrics::start(metrics, services);
+    let metrics = if config.testing.database_only {
+        Metrics::unstarted(metrics)
+    } else {
+        Metrics::start(metrics, services)
+    };
     let reporting = Reporter::start(
         config, &identity, &consensus, &database, archive, &files, &gossip, &messages, &secrets, &executor, &metrics,
         schema, &store, services,

@@ -40,7 +40,11 @@ impl Messages {
             distribution: SocketAddr::new(config.loopback(), config.ports.broker_distribution),
             after: Some(ready.clone()),
         };
-        let broker = Broker::start(options, stores);
+        let broker = if config.testing.database_only {
+            Broker::unstarted(options)
+        } else {
+            Broker::start(options, stores)
+        };
         let access = Access::of_managers(identity);
         let outlet = EventOutlet::start(store.clone(), services);
         services.spawn(

@@ -42,6 +42,8 @@ pub(crate) struct Reporter {
     gossip: Gossip,
     messages: Messages,
     secrets: Secrets,
+    /// Whether RabbitMQ and InfluxDB are disabled.
+    database_only: bool,
     executor: Executor,
     metrics: Arc<Metrics>,
     schema: watch::Receiver<bool>,
@@ -97,6 +99,7 @@ impl Reporter {
             gossip: gossip.clone(),
             messages: messages.clone(),
             secrets: secrets.clone(),
+            database_only: config.testing.database_only,
             executor: executor.clone(),
             metrics: Arc::clone(metrics),
             schema,
@@ -265,16 +268,22 @@ impl Reporter {
     }
 
     fn metrics(&self) -> Part {
+        if self.database_only {
+            return self.part("metrics", None, json!({"disabled": true}));
+        }
         let (cause, details) = self.metrics.health();
         self.part("metrics", cause, details)
     }
 
     /// Whether logs and events come from the broker into the record.
     pub(crate) fn lines_get_through(&self) -> bool {
-        self.broker().healthy && self.store().healthy
+        !self.database_only && self.broker().healthy && self.store().healthy
     }
 
     fn broker(&self) -> Part {
+        if self.database_only {
+            return self.part("broker", None, json!({"disabled": true}));
+        }
         let (cause, details) = self.messages.health();
         self.part("broker", cause, details)
     }

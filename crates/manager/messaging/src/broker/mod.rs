@@ -114,6 +114,17 @@ pub struct Broker {
 impl Broker {
     /// Starts the task; returns at once.
     pub fn start(options: BrokerOptions, tasks: &Tasks) -> Self {
+        let (broker, task) = Self::with_task(options);
+        tasks.spawn("broker", task.run(tasks.shutdown()));
+        broker
+    }
+
+    /// Returns a handle for a node that runs no RabbitMQ. Its state stays [`BrokerState::Starting`].
+    pub fn unstarted(options: BrokerOptions) -> Self {
+        Self::with_task(options).0
+    }
+
+    fn with_task(options: BrokerOptions) -> (Self, Task) {
         let address = BrokerAddress {
             name: options.identity.name.clone(),
             host: options.address.to_string(),
@@ -138,13 +149,13 @@ impl Broker {
             options: options.clone(),
             status: publish,
         };
-        tasks.spawn("broker", task.run(tasks.shutdown()));
-        Self {
+        let broker = Self {
             options: Arc::new(options),
             status,
             address,
             kept,
-        }
+        };
+        (broker, task)
     }
 
     /// Leaves the server running when the tasks stop: the next manager, which is about to start, adopts it unless its settings or
