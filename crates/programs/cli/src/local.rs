@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
@@ -12,9 +12,6 @@ use conclave_localcluster::{
 use serde_json::{Map, Value, json};
 
 use crate::out::say;
-
-const SERVING_DEADLINE: Duration = Duration::from_secs(60);
-const HEALTHY_DEADLINE: Duration = Duration::from_secs(120);
 
 #[derive(Subcommand)]
 pub(crate) enum LocalCommand {
@@ -107,14 +104,14 @@ pub(crate) async fn run(command: LocalCommand) -> Result<()> {
                 program: program_path(program)?,
                 config: configuration(config.as_deref())?,
             };
-            let cluster = up(&spec, first_address, &printer).await?;
+            let cluster = LocalCluster::up_at(&spec, first_address, &printer).await?;
+            cluster.wait_ready(&printer).await?;
+            let mut outputs = None;
             if !no_demo {
                 let example = Example::choose(example, &spec.dir)?;
-                let demo = run_demo(&cluster.client(1)?, &example.folder, example.inputs, &printer).await?;
-                printer.step(&format!("install: {}", demo.status));
-                printer.step(&format!("outputs: {}", demo.outputs));
+                outputs = Some(run_demo(&cluster.client(1)?, &example.folder, example.inputs, &printer).await?);
             }
-            describe(&cluster, &spec, &printer);
+            eprintln!("\n{}", summary(&cluster, &spec, outputs.as_ref()));
             if json {
                 let (nodes, admin, ca) = (cluster.nodes(), cluster.admin(), cluster.ca_file());
                 say(json!({"nodes": nodes, "admin": admin, "ca_cert": ca}));
@@ -154,34 +151,44 @@ fn program_path(given: Option<PathBuf>) -> Result<PathBuf> {
         .with_context(|| format!("{}: the conclave program is not there", path.display()))
 }
 
-async fn up(spec: &Spec, first_address: Ipv4Addr, printer: &Printer) -> Result<LocalCluster> {
-    let cluster = LocalCluster::up_at(spec, first_address, printer).await?;
-    cluster.wait_serving(1, SERVING_DEADLINE).await?;
-    printer.step("the API reads and writes");
-    cluster.wait_healthy(1, HEALTHY_DEADLINE).await?;
-    printer.step("every node is healthy in every part");
-    Ok(cluster)
+/// Describes how to reach the cluster and which commands to try next.
+fn summary(cluster: &LocalCluster, spec: &Spec, example_outputs: Option<&Value>) -> String {
+    let (first, admin) = (cluster.node(1), cluster.admin());
+    let addresses: Vec<String> = cluster.nodes().into_iter().map(|node| node.address).collect();
+    let example = example_outputs.map(|outputs| format!("  Example  hello-world, outputs {outputs}\n"));
+    let dir_option = (spec.dir != default_dir()).then(|| format!(" --dir {}", shell_word(&spec.dir)));
+    format!(
+        "Conclave is running on {addresses}.\n\
+         \n  Console  {console}\
+         \n  Login    {username} / {password}\
+         \n  CA       {ca}\
+         \n  Status   {status}/v1/cluster/status\
+         \n{example}\
+         \nNext:\
+         \n  export PATH={program_dir}:$PATH CONCLAVE_CONFIG={config}\
+         \n  conclave cluster status{padding}  # show the nodes and their roles\
+         \n  conclave drill{dir_option}           # kill nodes and measure the failover\
+         \n  conclave local down{dir_option}      # stop the cluster",
+        addresses = addresses.join(", "),
+        console = first.rest.trim_end_matches(":443"),
+        username = admin.username,
+        password = admin.password,
+        ca = cluster.ca_file().display(),
+        status = first.status,
+        example = example.unwrap_or_default(),
+        program_dir = shell_word(spec.program.parent().unwrap_or(Path::new("/"))),
+        config = shell_word(&cluster.layout().node(1).config_file()),
+        padding = " ".repeat(dir_option.as_ref().map_or(0, String::len)),
+        dir_option = dir_option.unwrap_or_default(),
+    )
 }
 
-/// Where everything is, and how to get at it.
-fn describe(cluster: &LocalCluster, spec: &Spec, printer: &Printer) {
-    for node in cluster.nodes() {
-        printer.step(&format!(
-            "{}: API {}, status {}/v1/cluster/status",
-            node.name, node.rest, node.status
-        ));
+/// Quotes a path for the shell, unless it needs no quotes.
+fn shell_word(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    if text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c)) {
+        text.into_owned()
+    } else {
+        conclave_agent_protocol::quoted(&text)
     }
-    printer.step(&format!("look at it in a browser: {}", cluster.node(1).rest));
-    let admin = cluster.admin();
-    printer.step(&format!(
-        "user {}, password {}, CA {}",
-        admin.username,
-        admin.password,
-        cluster.ca_file().display()
-    ));
-    printer.step(&format!(
-        "see how it is: {} cluster status --config {}",
-        spec.program.display(),
-        cluster.layout().node(1).config_file().display()
-    ));
 }

@@ -16,11 +16,7 @@ use crate::ports::{holder_of, try_bind};
 use crate::rest::{RestClient, RestError};
 
 /// gRPC between nodes.
-const PEER_PORT: u16 = 8300;
-/// Opening the log and binding the ports takes milliseconds; a machine under load gets time.
-const LISTEN_DEADLINE: Duration = Duration::from_secs(30);
-/// How much of a log an error quotes.
-const TAIL_LINES: usize = 12;
+pub(crate) const PEER_PORT: u16 = 8300;
 /// How long a manager may take to stop its servers before it is ended.
 const STOP_GRACE: Duration = Duration::from_secs(30);
 
@@ -128,17 +124,15 @@ pub enum UpError {
         output: String,
     },
     /// An operation of the example failed.
-    #[error(
-        "the example was not installed, and is not tried again: {0}. Remove its deployment, or go on with --no-demo"
-    )]
+    #[error("failed to install the example: {0}. Delete its deployment to try again, or use --no-demo")]
     Example(String),
-    /// It did not happen in time.
-    #[error("{what} did not happen within {} s; see {}", deadline.as_secs(), log.display())]
-    Deadline {
-        /// What was waited for, with the last thing seen.
+    /// A step made no progress for too long.
+    #[error("gave up waiting for {what} after {} s without progress; see {}", limit.as_secs(), log.display())]
+    Stalled {
+        /// The step, with its last known state.
         what: String,
-        /// How long.
-        deadline: Duration,
+        /// The time without progress.
+        limit: Duration,
         /// Where to look.
         log: PathBuf,
     },
@@ -191,7 +185,6 @@ impl LocalCluster {
         namespaces: &[PathBuf],
         progress: &dyn Progress,
     ) -> Result<Self, UpError> {
-        let layout = Layout::at(&spec.dir, first_address);
         let cluster = match Self::load(&spec.dir) {
             Ok(found) if found.facts.nodes != spec.nodes => {
                 let (dir, found) = (spec.dir.clone(), found.facts.nodes);
@@ -205,7 +198,7 @@ impl LocalCluster {
                 found.facts.program = spec.program.clone();
                 found
             }
-            Err(UpError::NoCluster(_)) => Self::found(spec, layout, namespaces, progress).await?,
+            Err(UpError::NoCluster(_)) => Self::init(spec, first_address, namespaces, progress).await?,
             Err(error) => return Err(error),
         };
         for number in 1..=spec.nodes {
@@ -240,12 +233,17 @@ impl LocalCluster {
         Ok(Self { layout, facts })
     }
 
-    async fn found(
+    /// Bootstraps the cluster on `node1` without starting a manager.
+    ///
+    /// # Errors
+    /// When a port is in use or `conclave cluster init` fails.
+    pub async fn init(
         spec: &Spec,
-        layout: Layout,
+        first_address: Ipv4Addr,
         namespaces: &[PathBuf],
         progress: &dyn Progress,
     ) -> Result<Self, UpError> {
+        let layout = Layout::at(&spec.dir, first_address);
         std::fs::create_dir_all(&spec.dir).map_err(system(format!("create {}", spec.dir.display())))?;
         // Nobody else is in the nodes' own networks, and this program cannot listen there.
         let rest_port = if namespaces.is_empty() {
@@ -275,11 +273,15 @@ impl LocalCluster {
         };
         let text = serde_json::to_vec_pretty(&facts).map_err(|error| system("write facts")(error.into()))?;
         write_private(&layout.facts_file(), &text)?;
-        progress.step("cluster founded: node1 has its certificate authority");
+        progress.step("created the cluster and its CA on node1");
         Ok(Self { layout, facts })
     }
 
-    async fn join(&self, number: u8, config: &Map<String, Value>, progress: &dyn Progress) -> Result<(), UpError> {
+    /// Adds a node to the cluster without starting its manager. `node1` must be running.
+    ///
+    /// # Errors
+    /// When `conclave cluster join` fails.
+    pub async fn join(&self, number: u8, config: &Map<String, Value>, progress: &dyn Progress) -> Result<(), UpError> {
         let (first, node) = (self.layout.node(1), self.layout.node(number));
         write_config(&node, self.facts.rest_port, config)?;
         let outcome = async {
@@ -303,7 +305,7 @@ impl LocalCluster {
             std::fs::remove_file(node.config_file()).map_err(system("undo a failed join"))?;
             return Err(error);
         }
-        progress.step(&format!("{} joined with a one-time token", node.name));
+        progress.step(&format!("{} joined", node.name));
         Ok(())
     }
 
@@ -379,87 +381,6 @@ impl LocalCluster {
         }
     }
 
-    /// Waits until `number`'s REST API reads and writes.
-    ///
-    /// # Errors
-    /// [`UpError::Deadline`] with the last thing seen.
-    pub async fn wait_serving(&self, number: u8, deadline: Duration) -> Result<(), UpError> {
-        let client = self.client(number)?;
-        let probe = || async {
-            match client.get("/api/v3.1/status").await {
-                Ok(answer) if answer.status == 200 => Ok(()),
-                Ok(answer) => Err(format!("answers {}", answer.status)),
-                Err(error) => Err(error.to_string()),
-            }
-        };
-        self.wait(number, "the REST API to serve", deadline, probe).await
-    }
-
-    /// Waits until every part of every node is healthy, as node `number` sees it.
-    ///
-    /// # Errors
-    /// [`UpError::Deadline`] with what is wrong still.
-    pub async fn wait_healthy(&self, number: u8, deadline: Duration) -> Result<(), UpError> {
-        let client = self.client(number)?;
-        let wanted = usize::from(self.facts.nodes);
-        let probe = || async {
-            let answer = client
-                .get_status("/v1/cluster/status")
-                .await
-                .map_err(|error| error.to_string())?;
-            let nodes = answer["nodes"].as_array().map_or(0, Vec::len);
-            if answer["status"] == "healthy" && nodes == wanted {
-                return Ok(());
-            }
-            Err(format!("{nodes} of {wanted} nodes; {}", causes(&answer)))
-        };
-        self.wait(number, "every node to be healthy", deadline, probe).await
-    }
-
-    /// Waits until a node that was just started listens for its peers: its own programs can talk to it from then on.
-    async fn wait_listening(&self, number: u8) -> Result<(), UpError> {
-        let address = SocketAddr::new(self.layout.node(number).address, PEER_PORT);
-        let probe = || async move {
-            match tokio::net::TcpStream::connect(address).await {
-                Ok(_) => Ok(()),
-                Err(error) => Err(format!("{address}: {error}")),
-            }
-        };
-        let what = format!("node{number} to listen for its peers");
-        self.wait(number, &what, LISTEN_DEADLINE, probe).await
-    }
-
-    async fn wait<F, Fut>(&self, number: u8, what: &str, deadline: Duration, probe: F) -> Result<(), UpError>
-    where
-        F: Fn() -> Fut,
-        Fut: Future<Output = Result<(), String>>,
-    {
-        let end = tokio::time::Instant::now() + deadline;
-        loop {
-            let Err(seen) = probe().await else { return Ok(()) };
-            let log = self.layout.node(number).log_file();
-            if self.manager(number).is_none() {
-                let output = format!(
-                    "the manager of node{number} has ended; {} ends with\n{}",
-                    log.display(),
-                    tail(&log)
-                );
-                return Err(UpError::Program {
-                    command: "manager".into(),
-                    output,
-                });
-            }
-            if tokio::time::Instant::now() >= end {
-                return Err(UpError::Deadline {
-                    what: format!("{what} (last seen: {seen})"),
-                    deadline,
-                    log,
-                });
-            }
-            tokio::time::sleep(Duration::from_millis(25)).await;
-        }
-    }
-
     /// Stops every node and all that it supervises; with `wipe`, removes the folder as well.
     ///
     /// # Errors
@@ -520,6 +441,11 @@ impl LocalCluster {
         }
     }
 
+    /// The number of nodes.
+    pub fn size(&self) -> u8 {
+        self.facts.nodes
+    }
+
     /// Every node.
     pub fn nodes(&self) -> Vec<NodeFacts> {
         (1..=self.facts.nodes).map(|number| self.node(number)).collect()
@@ -543,29 +469,6 @@ impl LocalCluster {
     /// The port of the REST API on every node.
     pub fn rest_port(&self) -> u16 {
         self.facts.rest_port
-    }
-}
-
-/// The last lines of a log, for an error that would send its reader there.
-fn tail(log: &Path) -> String {
-    let text = std::fs::read_to_string(log).unwrap_or_default();
-    let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
-}
-
-fn causes(status: &serde_json::Value) -> String {
-    let list = status["causes"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let text = |cause: &serde_json::Value| {
-        format!(
-            "{}: {}",
-            cause["what"].as_str().unwrap_or("?"),
-            cause["why"].as_str().unwrap_or("?")
-        )
-    };
-    if list.is_empty() {
-        "no cause given".into()
-    } else {
-        list.iter().map(text).collect::<Vec<_>>().join("; ")
     }
 }
 

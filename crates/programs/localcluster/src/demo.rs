@@ -1,4 +1,4 @@
-//! The first thing that a user sees: a blueprint that is uploaded, deployed and installed.
+//! Uploads, deploys and installs the example blueprint.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,111 +6,99 @@ use std::time::Duration;
 use bytes::Bytes;
 use conclave_archive::pack_tar_gz;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use crate::cluster::{Progress, UpError};
 use crate::rest::{RestClient, RestError};
+use crate::wait::STALL_LIMIT;
 
 const NAME: &str = "hello-world";
-const DEADLINE: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(100);
 
-/// What became of it.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Demo {
-    /// The deployment's outputs.
-    pub outputs: Value,
-    /// The status of the last install.
-    pub status: String,
-}
-
-/// Uploads the blueprint in `folder`, deploys it with these inputs and installs it, and shows the events as they happen. What is there
-/// already is left as it is.
+/// Installs the blueprint in `dir` as the deployment `hello-world` and returns its outputs. An existing blueprint or
+/// deployment of that name is left unchanged.
 ///
 /// # Errors
-/// When a call fails, an operation does, or the install does not end in time.
+/// When a request or an operation fails, or the installation stalls.
 pub async fn run_demo(
     client: &RestClient,
-    folder: &Path,
+    dir: &Path,
     inputs: Value,
     progress: &dyn Progress,
-) -> Result<Demo, UpError> {
-    let system = |source| UpError::System {
-        what: format!("pack {}", folder.display()),
+) -> Result<Value, UpError> {
+    let archive = pack_tar_gz(dir, NAME).map_err(|source| UpError::System {
+        what: format!("pack {}", dir.display()),
         source,
-    };
-    let archive = pack_tar_gz(folder, NAME).map_err(system)?;
-    let known = |outcome: Result<Value, RestError>| match outcome {
+    })?;
+    create(client, "blueprints", archive.into()).await?;
+    let deployment = body(&json!({"blueprint_id": NAME, "inputs": inputs}));
+    if create(client, "deployments", deployment).await? {
+        progress.step("installing the example");
+        install(client).await?;
+        progress.step("installed the example");
+    } else {
+        progress.step("the example deployment already exists");
+    }
+    let mut response = get(client, &format!("deployments/{NAME}/outputs")).await?;
+    Ok(response["outputs"].take())
+}
+
+/// Creates the example's resource in a collection. Returns `false` if it already exists.
+async fn create(client: &RestClient, collection: &str, body: Bytes) -> Result<bool, RestError> {
+    match client
+        .expect("PUT", &format!("/api/v3.1/{collection}/{NAME}"), body)
+        .await
+    {
+        Ok(_) => Ok(true),
         Err(RestError::Refused { status: 409, .. }) => Ok(false),
         Err(error) => Err(error),
-        Ok(_) => Ok(true),
-    };
-    let upload = client
-        .expect("PUT", &format!("/api/v3.1/blueprints/{NAME}"), archive.into())
-        .await;
-    progress.step(if known(upload)? {
-        "blueprint uploaded"
-    } else {
-        "the blueprint is there already"
-    });
-    let body = body(&json!({"blueprint_id": NAME, "inputs": inputs}));
-    let created = client
-        .expect("PUT", &format!("/api/v3.1/deployments/{NAME}"), body)
-        .await;
-    let fresh = known(created)?;
-    progress.step(if fresh {
-        "deployment created"
-    } else {
-        "the deployment is there already"
-    });
-    let status = if fresh {
-        install(client, progress).await?
-    } else {
-        "there already".to_owned()
-    };
-    let outputs = client
-        .expect("GET", &format!("/api/v3.1/deployments/{NAME}/outputs"), Bytes::new())
-        .await?;
-    Ok(Demo {
-        outputs: outputs["outputs"].clone(),
-        status,
-    })
+    }
+}
+
+async fn get(client: &RestClient, path: &str) -> Result<Value, RestError> {
+    client.expect("GET", &format!("/api/v3.1/{path}"), Bytes::new()).await
 }
 
 fn body(value: &Value) -> Bytes {
     value.to_string().into()
 }
 
-async fn install(client: &RestClient, progress: &dyn Progress) -> Result<String, UpError> {
-    let started = body(&json!({"deployment_id": NAME, "workflow_id": "install"}));
-    let execution = client.expect("POST", "/api/v3.1/executions", started).await?;
-    let id = execution["id"].as_str().unwrap_or_default().to_owned();
-    progress.step("install started");
-    let end = tokio::time::Instant::now() + DEADLINE;
-    let mut seen = 0;
+async fn install(client: &RestClient) -> Result<(), UpError> {
+    let start = body(&json!({"deployment_id": NAME, "workflow_id": "install"}));
+    let execution = client.expect("POST", "/api/v3.1/executions", start).await?;
+    let id = execution["id"].as_str().unwrap_or_default();
+    let (mut events_seen, mut last_event) = (0, Instant::now());
     loop {
-        let execution = client
-            .expect("GET", &format!("/api/v3.1/executions/{id}"), Bytes::new())
-            .await?;
-        let status = execution["status"].as_str().unwrap_or_default().to_owned();
-        // Read after the status: the last events are stored before it ends.
-        let events = show_events(client, &id, seen, progress).await?;
-        seen += events.len();
+        let execution = get(client, &format!("executions/{id}")).await?;
+        let status = execution["status"].as_str().unwrap_or_default();
+        match status {
+            "terminated" => return Ok(()),
+            "failed" | "cancelled" => {
+                let error = execution["error"].as_str().unwrap_or_default();
+                return Err(UpError::Example(format!("execution {id} {status} {error}")));
+            }
+            _ => {}
+        }
+        let page = get(
+            client,
+            &format!("events?execution_id={id}&_offset={events_seen}&_sort=_storage_id"),
+        )
+        .await?;
+        let events = page["items"].as_array().map(Vec::as_slice).unwrap_or_default();
         if let Some(failure) = events.iter().find_map(failure) {
-            // It would be tried again for a quarter of an hour.
+            // The workflow would retry the operation for 15 minutes.
             let cancel = body(&json!({"action": "force-cancel"}));
             client
                 .expect("POST", &format!("/api/v3.1/executions/{id}"), cancel)
                 .await?;
             return Err(UpError::Example(failure));
         }
-        if matches!(status.as_str(), "terminated" | "failed" | "cancelled") {
-            return Ok(status);
-        }
-        if tokio::time::Instant::now() >= end {
-            let what = format!("the end of install {id} (last seen: {status})");
-            return Err(UpError::Deadline {
-                what,
-                deadline: DEADLINE,
+        if !events.is_empty() {
+            (events_seen, last_event) = (events_seen + events.len(), Instant::now());
+        } else if last_event.elapsed() >= STALL_LIMIT {
+            return Err(UpError::Stalled {
+                what: format!("execution {id} (status: {status})"),
+                limit: STALL_LIMIT,
                 log: "manager.log".into(),
             });
         }
@@ -118,34 +106,7 @@ async fn install(client: &RestClient, progress: &dyn Progress) -> Result<String,
     }
 }
 
-async fn show_events(
-    client: &RestClient,
-    id: &str,
-    seen: usize,
-    progress: &dyn Progress,
-) -> Result<Vec<Value>, UpError> {
-    let path = format!("/api/v3.1/events?execution_id={id}&_offset={seen}&_sort=_storage_id");
-    let page = client.expect("GET", &path, Bytes::new()).await?;
-    let items = page["items"].as_array().cloned().unwrap_or_default();
-    for event in &items {
-        let text = |key: &str| event[key].as_str().unwrap_or_default().to_owned();
-        let place = [text("node_instance_id"), text("operation")];
-        let place = place
-            .iter()
-            .filter(|part| !part.is_empty())
-            .cloned()
-            .collect::<Vec<_>>()
-            .join(".");
-        progress.step(&format!(
-            "  {} [{place}] {}",
-            text("reported_timestamp"),
-            text("message")
-        ));
-    }
-    Ok(items)
-}
-
-/// What an operation says that has failed.
+/// Returns the error message if the event reports a failed operation.
 fn failure(event: &Value) -> Option<String> {
     let kind = event["event_type"].as_str()?;
     matches!(kind, "task_failed" | "task_rescheduled")

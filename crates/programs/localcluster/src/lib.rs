@@ -14,11 +14,13 @@ mod example;
 mod layout;
 mod ports;
 mod rest;
+mod stall;
+mod wait;
 
 pub use conclave_runtime::process::{Process, Signal};
 
 pub use cluster::{Admin, LocalCluster, NodeFacts, Progress, Spec, UpError};
-pub use demo::{Demo, run_demo};
+pub use demo::run_demo;
 pub use drill::{DrillError, Finding, Step};
 pub use example::write_example;
 pub use layout::{FIRST_ADDRESS, Layout, NodeLayout, default_dir};
