@@ -24,9 +24,11 @@ use clap::{CommandFactory, Parser, Subcommand};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("CONCLAVE_COMMIT"), ")");
+
 /// The high-availability clustered manager.
 #[derive(Parser)]
-#[command(name = "conclave", version, arg_required_else_help = true)]
+#[command(name = "conclave", version = VERSION, arg_required_else_help = true)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
