@@ -8,7 +8,7 @@ use conclave_events::{EventOutlet, EventPipeline, PipelineOptions, PipelineStatu
 use conclave_messaging::{Message, Publisher, topology};
 use conclave_runtime::{Tasks, clock};
 use conclave_store::{ListQuery, NewBlueprint, Resource, Store, TenantScope, Visibility};
-use conclave_testkit::{TestBroker, TestPostgres};
+use conclave_testkit::{TestBroker, TestDatabase};
 use conclave_types::{EventKind, EventRecord, ExecutionId};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -18,14 +18,14 @@ const TENANT: &str = "default_tenant";
 const DEADLINE: Duration = Duration::from_secs(60);
 
 struct Place {
-    postgres: TestPostgres,
+    postgres: TestDatabase,
     broker: TestBroker,
     store: Store,
 }
 
 impl Place {
     async fn new() -> Self {
-        let postgres = TestPostgres::start().await;
+        let postgres = TestDatabase::create().await;
         let broker = TestBroker::start().await;
         let store = postgres.store().await;
         Self {

@@ -12,7 +12,7 @@ use conclave_store::{
     ClaimedExecution, GroupChange, GroupMembers, InstancePatch, NewBlueprint, NewDeployment, NewInstance, NewNode,
     Reader, Store, StoreError, Visibility,
 };
-use conclave_testkit::TestPostgres;
+use conclave_testkit::TestDatabase;
 use conclave_types::{ExecutionId, ExecutionStatus, OperationId};
 use imbl::OrdMap;
 use serde_json::{Value, json};
@@ -45,7 +45,7 @@ fn global() -> Visibility {
     Visibility::global()
 }
 
-async fn store(server: &TestPostgres) -> Store {
+async fn store(server: &TestDatabase) -> Store {
     let store = server.store().await;
     store.tenant_create("far").await.unwrap();
     let blueprint = NewBlueprint {
@@ -137,7 +137,7 @@ fn reader(tenant: &str, user: &str) -> Reader {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn functions_read_their_deployment_and_others() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = store(&server).await;
     let soil = json!({
         "soil": {"value": {"kinds": ["clay", {"get_attribute": ["host", "ip"]}]}},

@@ -8,7 +8,7 @@ use std::time::Duration;
 use conclave_net::ClusterKey;
 use conclave_secrets::{Agreement, ROTATION_SETTING, SecretError, Secrets};
 use conclave_store::{NewSecret, SealedKind, SealedPlace, Store};
-use conclave_testkit::TestPostgres;
+use conclave_testkit::TestDatabase;
 use imbl::OrdMap;
 use serde_json::Value;
 use uuid::Uuid;
@@ -49,7 +49,7 @@ impl Agreement for Node {
 }
 
 struct World {
-    server: TestPostgres,
+    server: TestDatabase,
     store: Store,
     cluster: Arc<Cluster>,
     key: ClusterKey,
@@ -57,7 +57,7 @@ struct World {
 
 impl World {
     async fn new() -> Self {
-        let server = TestPostgres::start().await;
+        let server = TestDatabase::create().await;
         let world = Self {
             store: open(&server),
             server,
@@ -89,7 +89,7 @@ impl World {
     }
 }
 
-fn open(server: &TestPostgres) -> Store {
+fn open(server: &TestDatabase) -> Store {
     Store::open(&server.store_options()).unwrap()
 }
 

@@ -1,15 +1,20 @@
-//! Real servers for tests: started on free ports in folders of their own, ended by process id when the guard is dropped.
+//! Real servers for tests. Each one listens on a free port, keeps its files in a temporary directory, and is stopped when
+//! its guard is dropped.
 //!
-//! For tests only: what fails here fails the test, so it panics with what went wrong.
+//! A failure here fails the test, so these functions panic instead of returning errors.
 
 #[cfg(feature = "broker")]
 mod broker;
-mod postgres;
 #[cfg(feature = "store")]
-mod store;
+mod database;
+mod postgres;
+mod shared;
 mod wait;
 
 #[cfg(feature = "broker")]
 pub use broker::TestBroker;
+#[cfg(feature = "store")]
+pub use database::TestDatabase;
 pub use postgres::TestPostgres;
+pub use shared::{SharedFixture, lock_file};
 pub use wait::{free_port, wait_until};

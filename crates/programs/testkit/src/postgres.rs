@@ -39,36 +39,7 @@ impl TestPostgres {
             .expect("a temporary folder");
         let open = std::fs::Permissions::from_mode(0o755);
         std::fs::set_permissions(dir.path(), open).expect("the server's account passes through");
-        let account = Account::for_children("postgres").expect("the account of Debian's package");
-        let (base, bin, port) = (dir.path().join("pg"), bin_dir(), free_port());
-        std::fs::create_dir(&base).expect("a folder for the server");
-        account.own(&base).expect("the folder can be given away");
-        let data = base.join("data");
-        let password_file = base.join("password");
-        std::fs::write(&password_file, Self::PASSWORD).expect("the password can be written");
-        account.own(&password_file).expect("the file can be given away");
-        let mut initdb = Command::new(bin.join("initdb"));
-        initdb
-            .arg("--pgdata")
-            .arg(&data)
-            .arg("--pwfile")
-            .arg(&password_file)
-            .args([
-                "--username=conclave",
-                "--auth=scram-sha-256",
-                "--no-sync",
-                "--data-checksums",
-                "--encoding=UTF8",
-                "--locale=C.UTF-8",
-            ]);
-        account.apply(&mut initdb);
-        let made = initdb
-            .current_dir(&base)
-            .stdout(Stdio::null())
-            .status()
-            .await
-            .expect("initdb runs");
-        assert!(made.success(), "initdb failed: {made}");
+        let (base, port) = (initialize(dir.path()).await, free_port());
         let child = launch(&base, port);
         Self { dir, child, port }
     }
@@ -114,15 +85,54 @@ impl Drop for TestPostgres {
     }
 }
 
-/// Starts the server in `base`.
-fn launch(base: &Path, port: u16) -> Child {
+/// Runs `initdb` below `dir` and returns the server's base directory.
+pub(crate) async fn initialize(dir: &Path) -> PathBuf {
+    let account = Account::for_children("postgres").expect("the account of Debian's package");
+    let (base, bin) = (dir.join("pg"), bin_dir());
+    std::fs::create_dir(&base).expect("a folder for the server");
+    account.own(&base).expect("the folder can be given away");
+    let data = base.join("data");
+    let password_file = base.join("password");
+    std::fs::write(&password_file, TestPostgres::PASSWORD).expect("the password can be written");
+    account.own(&password_file).expect("the file can be given away");
+    let mut initdb = Command::new(bin.join("initdb"));
+    initdb
+        .arg("--pgdata")
+        .arg(&data)
+        .arg("--pwfile")
+        .arg(&password_file)
+        .args([
+            "--username=conclave",
+            "--auth=scram-sha-256",
+            "--no-sync",
+            "--data-checksums",
+            "--encoding=UTF8",
+            "--locale=C.UTF-8",
+        ]);
+    account.apply(&mut initdb);
+    let made = initdb
+        .current_dir(&base)
+        .stdout(Stdio::null())
+        .status()
+        .await
+        .expect("initdb runs");
+    assert!(made.success(), "initdb failed: {made}");
+    base
+}
+
+/// Starts the server in `base` and waits until it accepts connections.
+pub(crate) fn launch(base: &Path, port: u16) -> Child {
     let account = Account::for_children("postgres").expect("the account of Debian's package");
     let data = base.join("data");
     let mut server = Command::new(bin_dir().join("postgres"));
-    server
-        .arg("-D")
-        .arg(&data)
-        .args(["-c", "listen_addresses=127.0.0.1", "-c", "fsync=off"]);
+    server.arg("-D").arg(&data).args([
+        "-c",
+        "listen_addresses=127.0.0.1",
+        "-c",
+        "fsync=off",
+        "-c",
+        "max_connections=400",
+    ]);
     server.args([
         "-c",
         &format!("port={port}"),
@@ -134,7 +144,7 @@ fn launch(base: &Path, port: u16) -> Child {
         .current_dir(base)
         .stdout(Stdio::null())
         .stderr(Stdio::null())
-        .kill_on_drop(true)
+        .stdin(Stdio::null())
         .spawn()
         .expect("postgres starts");
     let (status, pid) = (data.join("postmaster.pid"), child.id().unwrap_or_default().to_string());

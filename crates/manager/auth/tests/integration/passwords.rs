@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use base64::Engine;
 use conclave_auth::{AuthError, Authenticator, hash_password};
 use conclave_runtime::Tasks;
-use conclave_testkit::TestPostgres;
+use conclave_testkit::TestDatabase;
 use http::HeaderMap;
 
 const HOME: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
@@ -20,7 +20,7 @@ fn shown(username: &str, password: &str) -> HeaderMap {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_passwords_lock_out_only_where_they_come_from() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = server.store().await;
     store
         .user_create("anna", &hash_password("right"), "default")

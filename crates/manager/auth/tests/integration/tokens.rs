@@ -6,7 +6,7 @@ use std::time::Duration;
 use conclave_auth::{ApiToken, AuthError, Authenticator};
 use conclave_runtime::{StopReport, Tasks};
 use conclave_store::{NewToken, Resource, Store, TenantScope};
-use conclave_testkit::TestPostgres;
+use conclave_testkit::TestDatabase;
 use http::HeaderMap;
 
 const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -33,7 +33,7 @@ fn shown(value: &str) -> HeaderMap {
 
 #[tokio::test]
 async fn a_token_lets_in_until_it_is_deleted_or_over() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = server.store().await;
     let tasks = Tasks::new("test");
     let authenticator = Authenticator::new(store.clone(), &tasks, Vec::new());
@@ -60,7 +60,7 @@ async fn a_token_lets_in_until_it_is_deleted_or_over() {
 
 #[tokio::test]
 async fn the_use_of_a_token_is_noted_once_in_a_while() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = server.store().await;
     let tasks = Tasks::new("test");
     let authenticator = Authenticator::new(store.clone(), &tasks, Vec::new());

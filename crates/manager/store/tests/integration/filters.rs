@@ -4,7 +4,7 @@ use conclave_store::{
     LabelOperator, ListQuery, NewBlueprint, NewFilter, Operator, Reader, Resource, Rule, StoreError, TenantScope,
     Visibility,
 };
-use conclave_testkit::TestPostgres;
+use conclave_testkit::TestDatabase;
 use conclave_types::ExecutionId;
 use serde_json::json;
 use uuid::Uuid;
@@ -20,7 +20,7 @@ fn admin() -> Reader {
 
 #[tokio::test]
 async fn rules_choose_by_labels_and_fields() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = server.store().await;
     let label = |key: &str, value: &str| json!({"key": key, "value": value});
     for (id, labels) in [
@@ -76,7 +76,7 @@ async fn rules_choose_by_labels_and_fields() {
 
 #[tokio::test]
 async fn filters_are_changed_by_the_types_of_their_rules() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = server.store().await;
     let rule = |kind: &str, key: &str| json!({"key": key, "values": ["x"], "operator": "any_of", "type": kind});
     let new = NewFilter {

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use conclave_store::{Store, StoreOptions};
-use conclave_testkit::TestPostgres;
+use conclave_testkit::TestDatabase;
 use tokio::sync::watch;
 
 #[tokio::test]
 async fn a_hold_stops_who_was_still_logging_in() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let (holder, hold) = watch::channel(false);
     let store = Store::open(&StoreOptions {
         hold,

@@ -4,7 +4,7 @@ use conclave_store::{
     ListQuery, NewBlueprint, NewDeployment, NewExecution, NewSnapshot, NewSnapshotJob, Reader, Resource, SnapshotJob,
     SnapshotTask, Store, StoreError, TableRows, TenantScope, Visibility,
 };
-use conclave_testkit::TestPostgres;
+use conclave_testkit::TestDatabase;
 use conclave_types::{ExecutionId, ExecutionStatus};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
@@ -142,7 +142,7 @@ async fn ids(store: &Store) -> Vec<String> {
 
 #[tokio::test]
 async fn the_record_is_replaced_whole_or_not_at_all() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = server.store().await;
     blueprint(&store, "first").await;
     deployment(&store).await;
@@ -222,7 +222,7 @@ async fn the_record_is_replaced_whole_or_not_at_all() {
 
 #[tokio::test]
 async fn a_snapshot_is_made_by_one_manager() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = server.store().await;
     let new = NewSnapshot {
         id: "s".into(),

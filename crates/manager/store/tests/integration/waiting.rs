@@ -5,7 +5,7 @@ use conclave_store::{
     ExecutionGroupChange, GroupChange, GroupPart, ListQuery, NewExecution, NewExecutionGroup, Occurrence, Reader,
     Resource, ScheduleTerms, Store, StoreOptions, TenantScope,
 };
-use conclave_testkit::TestPostgres;
+use conclave_testkit::TestDatabase;
 use conclave_types::{ExecutionId, ExecutionStatus};
 use futures::future::join_all;
 use jiff::Timestamp;
@@ -16,22 +16,15 @@ const TENANT: &str = "default_tenant";
 const MANAGERS: usize = 6;
 
 /// A record with the deployments `d0`, `d1` and so on.
-async fn record(deployments: i32) -> (TestPostgres, Store) {
-    let server = TestPostgres::start().await;
+async fn record(deployments: i32) -> (TestDatabase, Store) {
+    let server = TestDatabase::create().await;
     let options = StoreOptions {
         connections: 16,
         ..server.store_options()
     };
     let store = Store::open(&options).unwrap();
-    store.migrate().await.unwrap();
     store.admin_bootstrap("hash").await.unwrap();
-    let options = format!(
-        "host=127.0.0.1 port={} user={} password={} dbname={}",
-        server.port,
-        TestPostgres::USER,
-        TestPostgres::PASSWORD,
-        TestPostgres::DATABASE
-    );
+    let options = server.connection_string();
     let (client, connection) = tokio_postgres::connect(&options, tokio_postgres::NoTls).await.unwrap();
     let tasks = Tasks::new("test");
     tasks.spawn("connection", connection);

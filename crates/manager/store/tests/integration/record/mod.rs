@@ -9,7 +9,7 @@ use conclave_store::{
     NewDeployment, NewExecution, NewInstance, NewNode, NewToken, NewUpdate, Own, Progress, Reader, Resource, Store,
     StoreError, StoredOperation, TenantScope, Transition, UpdateEnd, UpdateStart, Visibility,
 };
-use conclave_testkit::TestPostgres;
+use conclave_testkit::TestDatabase;
 use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus, GraphId, OperationId, OperationState};
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -35,7 +35,7 @@ async fn own(store: &Store, resource: Resource, id: &str) -> Own {
     store.own(&admin_in(TENANT), resource, id).await.unwrap()
 }
 
-async fn store(server: &TestPostgres) -> Store {
+async fn store(server: &TestDatabase) -> Store {
     let store = server.store().await;
     // The next manager finds the schema there.
     store.migrate().await.unwrap();
@@ -144,7 +144,7 @@ fn event(execution_id: ExecutionId, text: &str) -> EventRecord {
 
 #[tokio::test]
 async fn lists_filter_sort_and_page() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = store(&server).await;
     deployed(&store).await;
     let nodes = store
@@ -183,7 +183,7 @@ async fn lists_filter_sort_and_page() {
 
 #[tokio::test]
 async fn a_deposed_owner_writes_nothing() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = store(&server).await;
     deployed(&store).await;
     let id = ExecutionId(Uuid::now_v7());
@@ -337,7 +337,7 @@ async fn shown(store: &Store) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_update_is_finished_or_taken_back() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = store(&server).await;
     deployed(&store).await;
     let link = |target: &str| json!([{"type": "r", "target_id": target}]);
@@ -484,7 +484,7 @@ async fn an_update_is_finished_or_taken_back() {
 
 #[tokio::test]
 async fn what_waits_begins_when_its_time_has_come() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = store(&server).await;
     deployed(&store).await;
     let ids: Vec<ExecutionId> = (0..4).map(|_| ExecutionId(Uuid::now_v7())).collect();
@@ -532,7 +532,7 @@ async fn what_waits_begins_when_its_time_has_come() {
 #[tokio::test]
 async fn events_are_stored_once_and_listeners_are_woken() {
     use futures::StreamExt;
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = store(&server).await;
     deployed(&store).await;
     let mut announced = store.listen().await.unwrap();
@@ -551,12 +551,7 @@ async fn events_are_stored_once_and_listeners_are_woken() {
         "a redelivered message is stored once"
     );
 
-    let address = format!(
-        "postgres://{}:{}@127.0.0.1:{}/postgres",
-        TestPostgres::USER,
-        TestPostgres::PASSWORD,
-        server.port
-    );
+    let address = server.connection_string();
     let (client, connection) = tokio_postgres::connect(&address, tokio_postgres::NoTls).await.unwrap();
     let aging = async move {
         for (set, days, gone) in [
@@ -583,7 +578,7 @@ async fn events_are_stored_once_and_listeners_are_woken() {
 
 #[tokio::test]
 async fn instance_versions_protect_against_lost_updates() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = store(&server).await;
     deployed(&store).await;
     let patch = |version: i32| InstancePatch {
@@ -625,7 +620,7 @@ async fn instance_versions_protect_against_lost_updates() {
 
 #[tokio::test]
 async fn tokens_are_their_users_and_end() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = store(&server).await;
     store.user_create("guest", "hash", "default").await.unwrap();
     let guest = store.user_find("guest").await.unwrap().unwrap().id;
@@ -683,14 +678,10 @@ async fn tokens_are_their_users_and_end() {
 
 #[tokio::test]
 async fn a_change_whose_answer_was_lost_is_no_conflict_with_itself() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = store(&server).await;
     deployed(&store).await;
-    let way = server.store_options();
-    let address = format!(
-        "host={} port={} user={} password={} dbname={}",
-        way.host, way.port, way.user, way.password, way.database
-    );
+    let address = server.connection_string();
     let (other, connection) = tokio_postgres::connect(&address, tokio_postgres::NoTls).await.unwrap();
     let tasks = conclave_runtime::Tasks::new("test");
     tasks.spawn("connection", connection);

@@ -1,13 +1,13 @@
 //! Whose plugins are, and where they are installed.
 
 use conclave_store::{NewBlueprint, NewPlugin, PluginHost, PluginPatch, PluginRow, Resource, StoreError, Visibility};
-use conclave_testkit::TestPostgres;
+use conclave_testkit::TestDatabase;
 use conclave_types::ExecutionId;
 use conclave_types::Package;
 use serde_json::json;
 use uuid::Uuid;
 
-use crate::{TENANT, admin_in, ours, own, store};
+use super::{TENANT, admin_in, ours, own, store};
 
 fn plugin(tenant: &str, version: &str) -> NewPlugin {
     let package = Package {
@@ -38,7 +38,7 @@ fn plugin(tenant: &str, version: &str) -> NewPlugin {
 
 #[tokio::test]
 async fn plugins_belong_to_tenants_and_to_hosts() {
-    let server = TestPostgres::start().await;
+    let server = TestDatabase::create().await;
     let store = store(&server).await;
     store.tenant_create("other").await.unwrap();
     let (one, foreign) = (plugin(TENANT, "1.0"), plugin("other", "2.0"));
