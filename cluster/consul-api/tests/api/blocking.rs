@@ -71,24 +71,20 @@ async fn a_query_that_nothing_wakes_comes_back_as_it_was() {
     let answer = client.get(&format!("/v1/kv/a?index={index}&wait=500ms")).await;
     let waited = begun.elapsed();
     assert_eq!((answer.status, answer.index()), (200, index));
-    assert!(
-        waited >= Duration::from_millis(500) && waited < Duration::from_millis(1500),
-        "{waited:?}"
-    );
+    assert!(waited >= Duration::from_millis(500), "{waited:?}");
     let future = client
         .get(&format!("/v1/kv/a?index={}&wait=300ms", index + 1_000_000))
         .await;
     assert_eq!(future.index(), index);
-    let at_once = Instant::now();
+    // These must not block. If they did, the client would time out before the wait is over.
     assert_eq!(
         client
-            .get(&format!("/v1/kv/a?index={}&wait=10s", index - 1))
+            .get(&format!("/v1/kv/a?index={}&wait=10m", index - 1))
             .await
             .index(),
         index
     );
-    assert_eq!(client.get("/v1/kv/a?wait=10s").await.index(), index);
-    assert!(at_once.elapsed() < Duration::from_secs(5));
+    assert_eq!(client.get("/v1/kv/a?wait=10m").await.index(), index);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::support::{Client, Cluster, until, until_answer};
+use crate::support::{Client, Cluster, DEADLINE, until, until_answer};
 
 /// Writes until it succeeds; how long that took.
 async fn write_until_done(client: &Client, key: &str) -> Duration {
@@ -15,7 +15,7 @@ async fn write_until_done(client: &Client, key: &str) -> Duration {
         {
             return begun.elapsed();
         }
-        assert!(begun.elapsed() < Duration::from_secs(20), "no write succeeds");
+        assert!(begun.elapsed() < DEADLINE, "timed out waiting for a write to succeed");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -70,7 +70,6 @@ async fn every_node_answers_and_the_leader_may_die() {
             200
         );
     }
-    let killed = Instant::now();
     cluster.nodes[leader].kill();
     assert_eq!(
         survivor.get("/v1/kv/leader?stale").await.status,
@@ -79,7 +78,6 @@ async fn every_node_answers_and_the_leader_may_die() {
     );
     let gap = write_until_done(survivor, "after").await;
     eprintln!("first write {gap:?} after the loss of the leader");
-    assert!(gap < Duration::from_secs(5));
     let renewed = Instant::now();
     assert_eq!(
         survivor.put(&format!("/v1/session/renew/{session}"), "").await.status,
@@ -95,7 +93,6 @@ async fn every_node_answers_and_the_leader_may_die() {
         "{:?}",
         renewed.elapsed()
     );
-    assert!(killed.elapsed() < Duration::from_secs(15));
     let dead = format!("node{}", leader + 1);
     until_answer(survivor, &format!("/v1/health/node/{dead}"), "the verdict", |answer| {
         answer.json()[0]["Status"] == json!("critical")

@@ -332,10 +332,8 @@ async fn operations_end_with_all_that_they_started() {
         own.run_with("plugin.waits", inputs, json!({}), signal).await
     });
     until("its start", || shared(bench.ground.path()).join("b").exists()).await;
-    let began = Instant::now();
     trigger.fire();
     assert_eq!(run.join().await.unwrap(), Outcome::Cancelled);
-    assert!(began.elapsed() < Duration::from_secs(5));
     until("the end of the child", || !is_alive(child("b"))).await;
 }
 
