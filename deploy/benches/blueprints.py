@@ -175,7 +175,7 @@ def main():
     arguments = argparse.ArgumentParser()
     arguments.add_argument('--ours', required=True)
     arguments.add_argument('--original', required=True)
-    arguments.add_argument('--corpus', type=pathlib.Path, default=REPOSITORY.parent / 'shared/corpus')
+    arguments.add_argument('--corpus', type=pathlib.Path, default=os.environ.get('CONCLAVE_CORPUS'), required='CONCLAVE_CORPUS' not in os.environ)
     arguments.add_argument('--quick', action='store_true', help='one run of each, nothing larger than 1,000 templates')
     options = arguments.parse_args()
     resources = options.corpus.resolve() / 'resources'

@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use conclave_corpus::{Corpus, run};
@@ -36,17 +35,10 @@ fn own_cases_give_what_is_expected() {
     check(&package_dir().join("cases"));
 }
 
-/// They belong to others, so they are no part of this repository.
+/// The public blueprints belong to other projects, so they are not in this repository.
 #[test]
+#[ignore = "needs CONCLAVE_CORPUS; deploy/test runs it when that is set"]
 fn public_blueprints_give_what_is_expected() {
-    let asked = std::env::var_os("CONCLAVE_CORPUS").map(PathBuf::from);
-    let folder = asked
-        .clone()
-        .unwrap_or_else(|| package_dir().join("../../../../shared/corpus"));
-    if asked.is_some() || folder.is_dir() {
-        return check(&folder);
-    }
-    // Not by a macro: what those print of a test that passes is never shown.
-    let note = "NOT TESTED: public blueprints, for there is no ../shared/corpus, and CONCLAVE_CORPUS names no folder";
-    writeln!(std::io::stderr(), "{note}").unwrap();
+    let corpus = std::env::var_os("CONCLAVE_CORPUS").expect("set CONCLAVE_CORPUS to the public corpus");
+    check(&PathBuf::from(corpus));
 }

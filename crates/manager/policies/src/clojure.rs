@@ -243,3 +243,18 @@ impl Translator<'_> {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::parse;
+
+    #[test]
+    fn fingerprint_ignores_layout_comments_and_logging_but_not_logic() {
+        let fingerprint = |text| parse(text).unwrap().fingerprint(0);
+        let original = fingerprint("(let [total (apply + values)] (> total 3))");
+        let reformatted = "; Sum.\n(let [total (apply  +  values)]\n  (info \"total\" total)\n  (> total 3))";
+        assert_eq!(fingerprint(reformatted), original);
+        assert_ne!(fingerprint("(let [total (apply max values)] (> total 3))"), original);
+        assert_ne!(fingerprint("(let [total (apply +) values] (> total 3))"), original);
+    }
+}

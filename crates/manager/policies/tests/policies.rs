@@ -118,26 +118,31 @@ fn means_smooth_what_is_sent() {
         (ewma(true, &[8, 20]), ewma(true, &[19, 1]), ewma(false, &[16, 16, 2])),
         (vec![1], vec![], vec![2])
     );
-    let mut sources = vec!["conclave:moving_average".to_owned()];
-    match std::fs::read_to_string("../../../../shared/cases/policies/scale.clj") {
-        Ok(public) => {
-            assert!(policy(&public.replace("(apply +", "(apply max"), &json!({})).is_err());
-            sources.push(public);
-        }
-        Err(_) => eprintln!("NOT TESTED: the policy for scaling of public blueprints, which is not beside this clone"),
-    }
-    for source in sources {
-        let average = |sign, limit| {
-            let properties = json!({"service_selector": "cpu", "scale_threshold": 10, "moving_window_size": 3, "scale_direction": sign, "scale_limit": limit});
-            fired(&source, &properties, &["a", "b"], &[18, 0, 18, 0, 18, 8, 18])
-                .first()
-                .copied()
-        };
-        assert_eq!(
-            [average("<", 3), average("<", 2), average(">", 1), average(">", 2)],
-            [Some(5), None, Some(3), None]
-        );
-    }
+    assert_scales_by_moving_average("conclave:moving_average");
+}
+
+/// The file is `policies/scale.clj` of Cloudify's auto-scaling example blueprints, so it is not in this repository.
+#[test]
+#[ignore = "needs CONCLAVE_CORPUS; deploy/test runs it when the corpus has the file"]
+fn public_scaling_policy_becomes_moving_average() {
+    let corpus = std::env::var("CONCLAVE_CORPUS").expect("set CONCLAVE_CORPUS to the public corpus");
+    let file = format!("{corpus}/resources/policies/scale.clj");
+    let public = std::fs::read_to_string(&file).unwrap_or_else(|error| panic!("failed to read {file}: {error}"));
+    assert_scales_by_moving_average(&public);
+    assert!(policy(&public.replace("(apply +", "(apply max"), &json!({})).is_err());
+}
+
+fn assert_scales_by_moving_average(source: &str) {
+    let average = |sign, limit| {
+        let properties = json!({"service_selector": "cpu", "scale_threshold": 10, "moving_window_size": 3, "scale_direction": sign, "scale_limit": limit});
+        fired(source, &properties, &["a", "b"], &[18, 0, 18, 0, 18, 8, 18])
+            .first()
+            .copied()
+    };
+    assert_eq!(
+        [average("<", 3), average("<", 2), average(">", 1), average(">", 2)],
+        [Some(5), None, Some(3), None]
+    );
 }
 
 #[test]
