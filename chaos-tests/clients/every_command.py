@@ -16,7 +16,7 @@ import traceback
 import zipfile
 
 import click
-import dsl_parser.parser  # noqa: F401 (once for all commands)
+from cfy_launcher import preload
 from cloudify_nodes import Nodes
 from cloudify_rest_client.exceptions import CloudifyClientError
 
@@ -27,6 +27,7 @@ NOT_RUN = {
     'ldap set': 'served; tested with [slapd](ldap.md)',
     'certificates replace': 'runs Cloudify\'s installer over SSH: use `conclave cluster certificates rotate`',
 }
+preload()
 cluster = json.loads(sys.argv[1])
 client = Nodes(cluster, username=cluster['username'], password=cluster['password']).clients[1]
 nodes = itertools.cycle(cluster['addresses'])

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use conclave_consensus::identity_dir;
 use conclave_net::NodeIdentity;
+use conclave_testkit::TestDatabase;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
 
 /// The proxy's standard port.
@@ -35,6 +36,14 @@ impl DatabaseClient {
             .password(conclave_postgres::superuser_password(&identity))
             .dbname(conclave_postgres::DATABASE);
         Self { config }
+    }
+
+    /// A client that connects directly to the database of in-process nodes.
+    pub(crate) fn direct(database: &TestDatabase) -> Self {
+        let config = database.connection_string().parse();
+        Self {
+            config: config.expect("the connection string is invalid"),
+        }
     }
 
     /// Runs statements on a connection of their own; the first column of all rows.

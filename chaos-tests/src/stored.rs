@@ -5,7 +5,8 @@ use std::process::Command;
 
 use conclave_localcluster::{Layout, LocalCluster, Spec};
 
-use crate::{Quiet, TestCluster, TestTurn, open_folder, program};
+use crate::cluster::open_folder;
+use crate::{AddressLock, Quiet, TestCluster, program};
 
 impl TestCluster {
     /// Starts the three nodes whose folder, as `conclave-local` keeps it, is in this archive.
@@ -13,7 +14,7 @@ impl TestCluster {
     /// # Panics
     /// When the archive cannot be unpacked, or the nodes do not come up.
     pub async fn stored(archive: &Path) -> Self {
-        let turn = TestTurn::wait().await;
+        let addresses = AddressLock::wait().await;
         conclave_net::install_crypto_provider();
         let dir = open_folder();
         let spec = Spec {
@@ -27,7 +28,7 @@ impl TestCluster {
             move_here(&Layout::new(&spec.dir), number);
         }
         let started = LocalCluster::up(&spec, &Quiet).await;
-        Self::healthy(started, dir, Vec::new(), turn).await
+        Self::healthy(started, dir, Vec::new(), addresses).await
     }
 }
 

@@ -13,6 +13,7 @@ use conclave_localcluster::{Process, Signal};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
+use serde_json::{Map, Value};
 
 use crate::frozen::Frozen;
 use crate::hosts::Hosts;
@@ -59,7 +60,7 @@ pub struct Drill {
 ///
 /// # Panics
 /// When something is not as it must be.
-pub fn run(nodes: u8, faults: &[Fault]) {
+pub fn run(nodes: u8, faults: &[Fault], config: Map<String, Value>) {
     let Some(hosts) = Hosts::new(nodes) else { return };
     let asked = std::env::var("CONCLAVE_CHAOS_SEED").ok();
     let seed = asked.map_or_else(rand::random, |text| text.parse().expect("the seed is a number"));
@@ -82,7 +83,7 @@ pub fn run(nodes: u8, faults: &[Fault]) {
         .build()
         .expect("a runtime");
     runtime.block_on(async {
-        let test = TestCluster::on(&hosts, DISK_MEBIBYTES).await;
+        let test = TestCluster::on(&hosts, DISK_MEBIBYTES, config).await;
         let ledger = Ledger::open(Access::new(&test.cluster).await).await;
         let mut drill = Drill {
             ledger,

@@ -1,7 +1,6 @@
 //! A plugin that people use, unmodified, makes and removes what it is for: `cloudify-aws-plugin`, with moto in place of AWS.
 
 use std::collections::BTreeMap;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -79,11 +78,9 @@ fn nothing() -> Value {
 }
 
 /// The plugin's description, which belongs to others: it is no part of this repository.
-fn description() -> Option<PathBuf> {
-    let corpus =
-        std::env::var_os("CONCLAVE_CORPUS").map_or_else(|| package_dir().join("../../shared/corpus"), PathBuf::from);
-    let file = corpus.join("resources/plugins/cloudify-aws-plugin/3.1.7/plugin.yaml");
-    file.exists().then_some(file)
+fn description() -> PathBuf {
+    let corpus = std::env::var_os("CONCLAVE_CORPUS").expect("set CONCLAVE_CORPUS to the public corpus");
+    Path::new(&corpus).join("resources/plugins/cloudify-aws-plugin/3.1.7/plugin.yaml")
 }
 
 fn text(path: &Path) -> &str {
@@ -135,18 +132,8 @@ struct Stage {
 }
 
 impl Stage {
-    /// Nothing where the plugin's description is not there.
-    async fn open() -> Option<Self> {
-        let Some(description) = description() else {
-            let note =
-                "NOT TESTED: the AWS plugin, for there is no ../shared/corpus, and CONCLAVE_CORPUS names no folder";
-            #[expect(
-                clippy::explicit_write,
-                reason = "what the macro prints of a test that passes is never shown"
-            )]
-            writeln!(std::io::stderr(), "{note}").unwrap();
-            return None;
-        };
+    async fn open() -> Self {
+        let description = description();
         let aws = Aws::start();
         let config = json!({
             "operations": {"environment": aws.environment},
@@ -161,7 +148,7 @@ impl Stage {
         for (key, value) in [("aws_access_key_id", "nobody"), ("aws_secret_access_key", "nothing")] {
             cfy.shows(&["secrets", "create", key, "-s", value], &["created"]);
         }
-        Some(Self { cfy, test, aws })
+        Self { cfy, test, aws }
     }
 
     /// Uninstalls a deployment, through `cfy` and by a look at a node that lives.
@@ -174,8 +161,9 @@ impl Stage {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs CONCLAVE_CORPUS: `deploy/test --extended`"]
 async fn the_aws_plugin_makes_and_removes_things() {
-    let Some(stage) = Stage::open().await else { return };
+    let stage = Stage::open().await;
     install(&stage.cfy, "first");
     assert_eq!(stage.aws.things(), made("first-files"));
     let capabilities = ["deployments", "capabilities", "first"];
@@ -186,7 +174,7 @@ async fn the_aws_plugin_makes_and_removes_things() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "three managers install the plugin one after the other: `deploy/test --extended`"]
 async fn another_manager_goes_on_with_the_aws_plugin() {
-    let Some(stage) = Stage::open().await else { return };
+    let stage = Stage::open().await;
     let installing = {
         let cfy = Arc::clone(&stage.cfy);
         tokio::task::spawn_blocking(move || install(&cfy, "second"))

@@ -47,7 +47,7 @@ async fn archived(test: &TestCluster, until: u64) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_database_comes_back_to_a_point_between_two_writes() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     let target = test.dir().join("backups");
     for number in 1..=3 {
         test.stop(number).await;

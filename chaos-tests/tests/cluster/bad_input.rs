@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use conclave_chaos_tests::{Quiet, TestCluster, TestTurn, call, program, upload};
+use conclave_chaos_tests::{AddressLock, Quiet, TestCluster, call, program, upload};
 use conclave_localcluster::{Admin, LocalCluster, RestClient, Spec, UpError};
 use serde_json::{Value, json};
 
@@ -17,7 +17,7 @@ fn refused(status: u16, code: &str, text: &str, outcome: Result<Value, String>) 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_input_changes_nothing() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::in_process(3).await;
     let client = test.client(2);
     let files = |text: &str| BTreeMap::from([("blueprint.yaml", text.to_owned())]);
     let head = "tosca_definitions_version: cloudify_dsl_1_3\n";
@@ -71,7 +71,7 @@ async fn bad_input_changes_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_port_in_use_is_named_with_its_holder() {
-    let _turn = TestTurn::wait().await;
+    let _addresses = AddressLock::wait().await;
     let dir = tempfile::tempdir().unwrap();
     let taken = std::net::TcpListener::bind("127.0.0.12:8500").unwrap();
     let spec = Spec {

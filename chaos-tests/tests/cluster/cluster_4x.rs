@@ -54,7 +54,7 @@ async fn master(client: &RestClient) -> Option<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_cluster_is_seen_and_changed_as_in_4x() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     let client = test.client(1);
     looks(&test).await;
     refusals(&client).await;
@@ -381,7 +381,7 @@ async fn use_snapshots(test: &TestCluster, cfy: &Cfy) {
 #[tokio::test(flavor = "multi_thread")]
 async fn cfy_4_6_sees_and_changes_the_cluster() {
     let program = python_program("cloudify-4.6", "cfy");
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     let home = test.dir().join("user");
     std::fs::create_dir(&home).unwrap();
     let cfy = Cfy { program, home };

@@ -1,9 +1,8 @@
 //! The web console in a real browser.
 
-mod browser;
+pub(crate) mod browser;
 mod forms;
 mod outlives;
-mod roles;
 mod switches;
 
 use conclave_localcluster::Progress;

@@ -1,4 +1,4 @@
-//! Unmodified py-consul against each node of a cluster, and while the leader is killed.
+//! The unmodified py-consul client while the leader is killed.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -12,14 +12,14 @@ use tokio::process::{Child, ChildStdin, Command};
 const LIMIT: Duration = Duration::from_secs(180);
 
 /// The script, with its input and output.
-struct Script {
+pub(crate) struct Script {
     child: Child,
     input: ChildStdin,
     output: BufReader<tokio::process::ChildStdout>,
 }
 
 impl Script {
-    fn start(python: &Path, test: &TestCluster, what: &str) -> Self {
+    pub(crate) fn start(python: &Path, test: &TestCluster, what: &str) -> Self {
         let nodes: Vec<_> = (1..=3)
             .map(|number| {
                 let facts = test.cluster.node(number);
@@ -58,7 +58,7 @@ impl Script {
     }
 
     /// Waits for its good end.
-    async fn end(mut self, test: &TestCluster) {
+    pub(crate) async fn end(mut self, test: &TestCluster) {
         loop {
             let line = self.line().await;
             if line.is_empty() {
@@ -81,21 +81,14 @@ impl Script {
     }
 }
 
-fn python() -> PathBuf {
+pub(crate) fn python() -> PathBuf {
     python_program("consul-clients", "python")
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn py_consul_works_against_every_node() {
-    let python = python();
-    let test = TestCluster::three().await;
-    Script::start(&python, &test, "calls").end(&test).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn py_consul_does_not_notice_the_loss_of_the_leader() {
     let python = python();
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     let mut script = Script::start(&python, &test, "leader_loss");
     let parked = script.line().await;
     let Some(leader) = parked

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use conclave_chaos_tests::{TestTurn, call, install, program, upload, wait_for};
+use conclave_chaos_tests::{AddressLock, call, install, program, upload, wait_for};
 use conclave_localcluster::{Admin, FIRST_ADDRESS, Process, RestClient, Signal};
 use conclave_testkit::TestPostgres;
 use serde_json::{Value, json};
@@ -100,7 +100,7 @@ async fn installs(client: &RestClient, deployment: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_manager_works_on_another_ones_database_and_outlives_its_loss() {
     conclave_net::install_crypto_provider();
-    let _turn = TestTurn::wait().await;
+    let _addresses = AddressLock::wait().await;
     let folder = tempfile::Builder::new().prefix("conclave").tempdir().unwrap();
     let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     std::fs::set_permissions(folder.path(), open).unwrap();

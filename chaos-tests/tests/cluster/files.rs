@@ -49,7 +49,7 @@ fn done(output: &Output) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_shows_the_same() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::in_process(3).await;
     names_kinds_and_modes(&test);
     changes_of_kind(&test);
     edits_of_one_path(&test);
@@ -198,7 +198,7 @@ fn commands(test: &TestCluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_acknowledged_is_lost_or_half_there() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     let large = noise(1, 48 << 20);
     let inbox = test.dir().join("large");
     std::fs::write(&inbox, &large).unwrap();

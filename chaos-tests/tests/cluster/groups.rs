@@ -56,7 +56,7 @@ async fn end(client: &RestClient, id: &str, concurrency: usize) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_runs_a_few_at_a_time_and_survives_a_node() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     let client = test.client(1);
     let hold = test.dir().join("hold");
     let dig = format!(

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use conclave_chaos_tests::{TestCluster, TestTurn, call, package_dir, program, wait_for};
+use conclave_chaos_tests::{AddressLock, TestCluster, call, package_dir, program, wait_for};
 use conclave_localcluster::{Process, RestClient, Signal};
 use conclave_net::{CertificateAuthority, new_key_and_request};
 use serde_json::{Value, json};
@@ -36,7 +36,7 @@ fn done(command: &mut Command) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_program_alone_starts_a_cluster_with_an_example() {
-    let _turn = TestTurn::wait().await;
+    let _addresses = AddressLock::wait().await;
     let dir = folder();
     let alone = dir.path().join("conclave");
     std::fs::copy(program(), &alone).unwrap();
@@ -51,12 +51,16 @@ async fn the_program_alone_starts_a_cluster_with_an_example() {
     let said = text(&up);
     assert!(up.status.success(), "{said}");
     assert!(
-        said.contains("install: terminated") && said.contains("Hello, World!"),
+        said.contains("installed the example") && said.contains("Hello, World!") && said.contains("Login    admin / "),
         "{said}"
     );
     let facts: Value = serde_json::from_slice(&up.stdout).unwrap();
     assert_eq!(facts["nodes"].as_array().unwrap().len(), 1, "{facts}");
     assert!(down.status.success() && !place.exists(), "{}", text(&down));
+
+    let version = done(Command::new(&alone).arg("--version"));
+    let expected = concat!("conclave ", env!("CARGO_PKG_VERSION"), " (");
+    assert!(version.starts_with(expected), "{version}");
 
     // Whoever reads no further ends it, and not with a panic.
     let script = format!("{} completion bash | head -n 1", alone.display());
@@ -103,7 +107,7 @@ fn unpacked(dir: &Path) -> PathBuf {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_package_brings_a_node_with_all_that_it_needs() {
-    let _turn = TestTurn::wait().await;
+    let _addresses = AddressLock::wait().await;
     let dir = folder();
     let root = tokio::task::block_in_place(|| unpacked(dir.path()));
     let unit = std::fs::read_to_string(root.join("usr/lib/systemd/system/conclave.service")).unwrap();
@@ -172,7 +176,7 @@ async fn the_package_brings_a_node_with_all_that_it_needs() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "installs a Debian: deploy/test --extended"]
 async fn the_image_has_all_that_a_node_needs() {
-    let (_turn, dir) = (TestTurn::wait().await, folder());
+    let (_addresses, dir) = (AddressLock::wait().await, folder());
     unpacked(dir.path());
     let said = done(
         Command::new("bash")
@@ -228,7 +232,7 @@ impl Drop for Balancer {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_load_balancer_hides_the_loss_of_a_node() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     let _balancer = Balancer::start(&test);
     let (address, ca) = (format!("https://{BALANCER}:443"), test.dir().join("site-ca.pem"));
     let client = RestClient::new(&address, &address, &ca, test.cluster.admin()).unwrap();

@@ -143,7 +143,7 @@ async fn run(trial: Trial) {
     let seed = asked.map_or_else(rand::random, |text| text.parse().unwrap());
     eprintln!("CONCLAVE_CHAOS_SEED={seed}");
     let mut random = StdRng::seed_from_u64(seed);
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     let files = BTreeMap::from([
         ("blueprint.yaml", blueprint(&trial, &mut random)),
         ("step.sh", SHELL.to_owned()),

@@ -46,7 +46,7 @@ async fn write_all_the_time(client: RestClient, prefix: &str, stop: Arc<AtomicBo
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_active_node_moves_without_a_failed_request() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     let tasks = Tasks::new("test");
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (1..=3u8)
@@ -107,7 +107,7 @@ async fn the_active_node_moves_without_a_failed_request() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_are_removed_and_leave() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     let made = cluster(&test, 1, &["join-token", "create"]).unwrap();
     let id = made["token"].as_str().unwrap().split('.').next().unwrap().to_owned();
     let listed = cluster(&test, 2, &["join-token", "list"]).unwrap();

@@ -27,7 +27,7 @@ async fn wait_for_verdict(test: &TestCluster, verdict: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_is_alive_suspected_or_gone() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     let peer = wait_for_verdict(&test, "alive").await;
     assert_eq!(peer["hears_us"], true, "{peer}");
     assert!(peer["round_trip_us"].as_u64().unwrap() < 1_000_000, "{peer}");

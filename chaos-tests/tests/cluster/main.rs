@@ -1,13 +1,13 @@
-//! Whole clusters of real processes, as their users meet them. `cargo test -p conclave-chaos-tests NAME::` runs the tests of one file.
+//! Tests of whole managers through their public interfaces. The tests outside `api` and `shared` start their own cluster.
 
 #![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
 
 mod access;
 mod agents;
+mod api;
 mod aws;
 mod backup;
 mod bad_input;
-mod clients;
 mod cluster_4x;
 mod console;
 mod consul;
@@ -17,14 +17,12 @@ mod drills;
 mod every_command;
 mod external;
 mod failover;
-mod file_server;
 mod files;
 mod files_large;
 mod files_limits;
 mod groups;
 mod installed;
 mod killed;
-mod kinds;
 mod life;
 mod links;
 mod load;
@@ -32,22 +30,17 @@ mod operators;
 mod pages;
 mod patroni;
 mod plain_http;
-mod plugins;
-mod progress;
 mod proxy;
 mod released;
 mod removed;
 mod rescue;
-mod resources;
 mod rolling;
 mod schedules;
+mod shared;
 mod slots;
 mod snapshots;
 mod spread;
 mod status;
-mod steering;
 mod updates;
 mod upgrades;
-mod users;
 mod wagons;
-mod workflows;

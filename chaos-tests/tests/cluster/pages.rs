@@ -49,7 +49,7 @@ async fn nobody_gets_the_page_of_another(test: &TestCluster, admin: &RestClient)
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shared_page_is_neither_old_nor_anothers() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     nobody_gets_the_page_of_another(&test, &test.client(1)).await;
     let limit = std::time::Duration::from_secs(90);
     let leader = wait_for("a leader", limit, || test.leader(1)).await;

@@ -66,7 +66,7 @@ async fn write_numbers(sql: Sql, stop: Arc<AtomicBool>) -> BTreeSet<u64> {
 impl Scene {
     /// Starts everything and waits for a leader with two standbys.
     async fn set() -> Self {
-        let test = TestCluster::three().await;
+        let test = TestCluster::minimal(3).await;
         let mut patroni = PatroniCluster::new(&test);
         (1..=INSTANCES).for_each(|number| patroni.start(number));
         let (tasks, stop) = (Tasks::new("test"), Arc::new(AtomicBool::new(false)));

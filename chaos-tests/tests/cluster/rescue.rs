@@ -39,7 +39,7 @@ fn damaged(backup: &Path) -> std::path::PathBuf {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_outlives_its_majority_and_all_of_its_nodes() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     write_tenant(&test, 1, "before").await;
     test.consul(1).put("kept", "value").await.unwrap();
     let backup = test.dir().join("state.backup");

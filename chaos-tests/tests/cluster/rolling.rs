@@ -161,7 +161,7 @@ async fn a_rolling_restart_loses_nothing() {
 /// Of four nodes three vote, and the fourth waits: all is as it should be. Nor does what a restart leaves as it is stand in its way.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_spare_node_is_healthy_and_forbids_no_restart() {
-    let test = TestCluster::many(4).await;
+    let test = TestCluster::minimal(4).await;
     let nodes = test.conclave(1, &["cluster", "nodes"]).unwrap();
     let learners = nodes["nodes"].as_array().unwrap().iter();
     assert_eq!(learners.filter(|node| node["raft"] == "learner").count(), 1, "{nodes}");

@@ -41,7 +41,7 @@ async fn repeat(client: &RestClient, id: &str, operation: &str, more: Value) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_occurrence_begins_once_whichever_node_is_lost() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     let client = test.client(1);
     let journal = test.dir().join("journal");
     let files = BTreeMap::from([

@@ -19,7 +19,7 @@ async fn number(test: &TestCluster, node: u8, sql: &str) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_standby_does_not_fill_the_disk_and_comes_back_by_a_copy() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     let standard = test.database(1).run("SHOW max_slot_wal_keep_size").await.unwrap();
     assert_eq!(standard, ["2GB"], "there is a limit by itself");
     for (name, value) in [

@@ -122,7 +122,7 @@ fn bytes(path: &Path) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_brings_everything_back() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     let [one, two, three] = [1, 2, 3].map(|node| Cfy::admin(&test, &format!("user{node}"), node));
     furnish(&test, &one).await;
     let then = listings(&test.client(1)).await;
@@ -242,7 +242,7 @@ async fn everything_works(client: &RestClient, cfy: &Cfy) {
 
 /// A cluster that has other keys and another administrator.
 async fn restore_elsewhere(archive: &Path, secrets: &Path, login: &Admin, then: &BTreeMap<String, Value>) {
-    let test = TestCluster::one().await;
+    let test = TestCluster::in_process(1).await;
     let cfy = Cfy::admin(&test, "newcomer", 1);
     let text = |path: &Path| path.to_str().unwrap().to_owned();
     cfy.shows(&["snapshots", "upload", &text(archive), "-s", "moved"], &["moved"]);
@@ -270,7 +270,7 @@ async fn restore_elsewhere(archive: &Path, secrets: &Path, login: &Admin, then: 
 #[tokio::test(flavor = "multi_thread")]
 async fn files_fit_the_record_while_everybody_works() {
     const SNAPSHOTS: [(u8, &str); 4] = [(1, "a"), (2, "b"), (3, "c"), (1, "d")];
-    let test = TestCluster::three().await;
+    let test = TestCluster::in_process(3).await;
     let is_over = AtomicBool::new(false);
     let client = test.client(2);
     let files = BTreeMap::from([("blueprint.yaml", BLUEPRINT.to_owned()), ("dig.sh", SCRIPT.to_owned())]);
@@ -336,7 +336,7 @@ fn recorded_blueprints(unpacked: &Path) -> BTreeSet<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn those_of_cloudify_are_restored() {
-    let test = TestCluster::one().await;
+    let test = TestCluster::in_process(1).await;
     let (client, files) = (
         test.client(1),
         BTreeMap::from([("blueprint.yaml", BLUEPRINT.to_owned()), ("dig.sh", SCRIPT.to_owned())]),

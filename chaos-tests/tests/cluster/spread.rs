@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use conclave_chaos_tests::{TestCluster, call, install, upload, wait_for};
+use conclave_chaos_tests::{TestCluster, call, database_only, install, upload, wait_for};
 use conclave_localcluster::Signal;
 use serde_json::{Map, Value, json};
 
@@ -24,7 +24,7 @@ async fn only_what_ran_on_a_dead_manager_is_run_again() {
         "workflows".to_owned(),
         json!({"spread_operations": true, "concurrent_operations": 64}),
     )]);
-    let test = TestCluster::three_with(config).await;
+    let test = TestCluster::three_with(config.into_iter().chain(database_only()).collect()).await;
     let script = format!(
         "#!/bin/sh -e\nof={}/$(ctx deployment id)\necho $(ctx instance id) $(pwd | grep -o '/node./') >> $of\n\
          until [ -e $of.go ]; do sleep 1; done\nctx instance runtime-properties done yes",

@@ -115,7 +115,7 @@ async fn begins_to_wait(folder: &Path, before: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deployments_are_updated_or_stay_as_they_are() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     let (client, folder) = (test.client(1), test.dir().join("files"));
     std::fs::create_dir(&folder).unwrap();
     let open = std::os::unix::fs::PermissionsExt::from_mode(0o777);

@@ -43,7 +43,7 @@ node_templates:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_uploaded_plugin_serves_on_every_node() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     let folder = test.dir().join("plugin");
     let (wagon, yaml) = pack_plugin(&folder, "1.0.0");
     let (wagon, yaml) = (wagon.to_str().unwrap(), yaml.to_str().unwrap());

@@ -37,7 +37,7 @@ fn packed(folder: &Path, name: &str, change: impl Fn(String) -> String) -> Strin
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_blueprint_is_mended_uploaded_and_installed_without_a_mouse() {
-    let test = TestCluster::one().await;
+    let test = TestCluster::in_process(1).await;
     let (client, admin) = (test.client(1), test.cluster.admin());
     let folder = tempfile::tempdir().unwrap();
     let browser = Browser::start();

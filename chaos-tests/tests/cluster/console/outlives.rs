@@ -16,7 +16,7 @@ const LOSE_AN_ANSWER: &str = "page.posts = 0; await page.route(/run/, async (rou
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_page_outlives_the_node_that_it_came_from() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     let (client, admin) = (test.client(2), test.cluster.admin());
     let example = package_dir().join("../docs/examples/hello-world");
     run_demo(&client, &example, json!({}), &Silent).await.unwrap();

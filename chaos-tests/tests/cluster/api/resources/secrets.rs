@@ -70,19 +70,12 @@ pub(crate) async fn check(test: &TestCluster, [one, two, three]: &[Cfy; 3]) {
 
     let texts = "SELECT count(*)::text FROM secrets WHERE position(convert_to('horse', 'UTF8') IN value) > 0";
     assert_eq!(test.database(1).run(texts).await, Ok(vec!["0".into()]));
-    for node in test.cluster.nodes() {
-        let number = node
-            .name
-            .trim_start_matches(|c: char| !c.is_ascii_digit())
-            .parse()
-            .unwrap();
-        let log = std::fs::read_to_string(test.cluster.layout().node(number).log_file()).unwrap();
-        assert!(
-            !log.contains("horse") && !log.contains("open sesame"),
-            "{} logs secrets",
-            node.name
-        );
-    }
+    let log = test.log(1);
+    assert!(log.contains("node starts"), "the log was not captured");
+    assert!(
+        !log.contains("horse") && !log.contains("open sesame"),
+        "the managers log secrets"
+    );
 }
 
 /// An operator replaces the key.

@@ -35,7 +35,7 @@ fn deploy(cfy: &Cfy, name: &str, inputs: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operations_of_every_kind() {
-    let test = TestCluster::one().await;
+    let test = TestCluster::in_process(1).await;
     let (cfy, client) = (Cfy::admin(&test, "user1", 1), test.client(1));
     cfy.upload_plugin(&test.dir().join("plugin"));
     errors::check(&cfy, &client).await;

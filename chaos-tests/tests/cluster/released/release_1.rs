@@ -1,20 +1,10 @@
-//! What a released build has stored opens in the build of today, whole, and can be worked with.
+//! Data stored by release 1 (commit 3c1813c).
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use conclave_chaos_tests::{TestCluster, call, install, package_dir, wait_for};
+use conclave_chaos_tests::{TestCluster, call, install, package_dir};
 use conclave_localcluster::RestClient;
-use conclave_net::HttpsClient;
-use http_body_util::Full;
 use serde_json::{Value, json};
 
-const LONG: Duration = Duration::from_secs(60);
-
-async fn get(client: &RestClient, path: &str) -> Value {
-    let answer = call(client, "GET", &format!("/api/v3.1/{path}"), Value::Null).await;
-    answer.unwrap_or_else(|error| panic!("{path}: {error}"))
-}
+use super::{assert_succeeds, assert_token_is_valid, get};
 
 /// These fields of everything that a list shows, in the order of the first one.
 async fn list(client: &RestClient, path: &str, fields: &[&str]) -> Value {
@@ -23,15 +13,6 @@ async fn list(client: &RestClient, path: &str, fields: &[&str]) -> Value {
     let mut rows: Vec<Vec<Value>> = page["items"].as_array().unwrap().iter().map(row).collect();
     rows.sort_by_key(|row| row[0].to_string());
     json!(rows)
-}
-
-async fn ends_well(client: &RestClient, execution: &str) {
-    let path = format!("executions/{execution}");
-    let ended = || async {
-        let status = get(client, &path).await["status"].as_str()?.to_owned();
-        matches!(status.as_str(), "terminated" | "failed" | "cancelled").then_some(status)
-    };
-    assert_eq!(wait_for("the end of the workflow", LONG, ended).await, "terminated");
 }
 
 /// What the database holds of a tenant.
@@ -85,16 +66,6 @@ fn compare_files(test: &TestCluster, facts: &Value) {
     }
 }
 
-/// A token that a user was given opens the API still.
-async fn use_token(test: &TestCluster, token: &str) {
-    let request = http::Request::get(format!("{}/api/v3.1/tenants", test.cluster.node(1).rest))
-        .header("authentication-token", token)
-        .body(Full::<Bytes>::default())
-        .unwrap();
-    let client = HttpsClient::trusting_file(&test.cluster.ca_file()).unwrap();
-    assert_eq!(client.send(request, LONG).await.unwrap().status, 200);
-}
-
 /// All was a superuser's then.
 async fn the_database_has_changed_hands(test: &TestCluster) {
     let others =
@@ -111,7 +82,7 @@ async fn what_release_1_stored_opens_whole() {
     let release = package_dir().join("released/1");
     let facts: Value = serde_json::from_slice(&std::fs::read(release.join("facts.json")).unwrap()).unwrap();
     let test = TestCluster::stored(&release.join("cluster.tar.xz")).await;
-    use_token(&test, facts["api_token"].as_str().unwrap()).await;
+    assert_token_is_valid(&test, facts["api_token"].as_str().unwrap()).await;
     compare_keys(&test, &facts).await;
     compare_files(&test, &facts);
     the_database_has_changed_hands(&test).await;
@@ -121,8 +92,8 @@ async fn what_release_1_stored_opens_whole() {
         // What was installed then can be uninstalled now, and its blueprint be installed anew.
         let uninstall = json!({"deployment_id": "d1", "workflow_id": "uninstall"});
         let started = call(&client, "POST", "/api/v3.1/executions", uninstall).await.unwrap();
-        ends_well(&client, started["id"].as_str().unwrap()).await;
+        assert_succeeds(&client, started["id"].as_str().unwrap()).await;
         let installed = install(&client, "marked", "anew").await.unwrap();
-        ends_well(&client, &installed).await;
+        assert_succeeds(&client, &installed).await;
     }
 }

@@ -111,7 +111,7 @@ fn ok() -> (String, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn workflows_do_what_they_say() {
-    let test = TestCluster::one().await;
+    let test = TestCluster::in_process(1).await;
     let client = test.client(1);
     let garden = Deployment::new(&client, "garden", BLUEPRINT.into()).await;
 

@@ -104,7 +104,7 @@ impl Garden<'_> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn executions_are_steered_through_the_command_line() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::in_process(3).await;
     let folder = test.dir().join("files");
     std::fs::create_dir(&folder).unwrap();
     std::fs::set_permissions(&folder, std::os::unix::fs::PermissionsExt::from_mode(0o777)).unwrap();

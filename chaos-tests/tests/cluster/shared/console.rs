@@ -2,33 +2,42 @@
 
 use std::collections::BTreeSet;
 
-use conclave_chaos_tests::{TestCluster, call, package_dir};
+use conclave_chaos_tests::{Quiet, TestCluster, call, package_dir};
 use conclave_localcluster::run_demo;
 use serde_json::{Value, json};
 
-use super::Silent;
-use super::browser::Browser;
+use crate::console::browser::{Browser, Rules};
 
 const ROLES: [&str; 4] = ["viewer", "operations", "user", "manager"];
 const PASSWORD: &str = "secret-enough";
-const TENANT: &str = "/console/tenants/default_tenant";
+const TENANT: &str = "/console/tenants/console";
 
-/// The ways on from a page, as its visitor sees them: pages of the tenant, without what only narrows or turns them.
-const WAYS: &str = "return [...document.querySelectorAll('a[href]:not([download])')].map((link) => new URL(link.getAttribute('href'), location.href)).filter((way) => way.pathname.startsWith(given)).map((way) => { for (const name of ['search', 'from', 'level', 'status', 'node', 'instance', 'span']) way.searchParams.delete(name); return way.pathname + way.search; });";
+/// Fetches a page and returns its status and its links within the tenant, without the parameters that only filter or paginate.
+/// The server renders all links, so parsing the HTML finds them much faster than loading the page.
+const FETCH_LINKS: &str = "
+    const [page, tenant] = JSON.parse(given);
+    const response = await fetch(page);
+    const parsed = new DOMParser().parseFromString(await response.text(), 'text/html');
+    const links = [...parsed.querySelectorAll('a[href]:not([download])')]
+        .map((link) => new URL(link.getAttribute('href'), response.url))
+        .filter((url) => url.pathname.startsWith(tenant));
+    for (const url of links) {
+        for (const name of ['search', 'from', 'level', 'status', 'node', 'instance', 'span']) url.searchParams.delete(name);
+    }
+    return [response.status, links.map((url) => url.pathname + url.search)];";
 
 impl Browser {
     /// Follows all that the visitor is offered. Answers the pages, with one for each kind of thing.
-    fn explore(&self, base: &str) -> BTreeSet<String> {
+    fn explore(&self) -> BTreeSet<String> {
         let (mut seen, mut next) = (BTreeSet::new(), vec![TENANT.to_owned()]);
         while let Some(page) = next.pop() {
             if !seen.insert(page.clone()) {
                 continue;
             }
-            let status = self.run("return (await page.goto(a)).status()", &[&format!("{base}{page}")]);
+            let fetched = self.ask(FETCH_LINKS, &json!([page, TENANT]).to_string());
+            let (status, links): (u16, Vec<String>) = serde_json::from_value(fetched).unwrap();
             assert_eq!(status, 200, "{page} is offered");
-            let ways = self.ask(WAYS, TENANT);
-            let ways = ways.as_array().unwrap_or_else(|| panic!("{page}: {ways}"));
-            next.extend(ways.iter().map(|way| way.as_str().unwrap().to_owned()));
+            next.extend(links);
         }
         seen
     }
@@ -36,10 +45,10 @@ impl Browser {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_role_is_offered_what_it_may_do_and_can_read_it() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::shared("console").await;
     let (client, admin) = (test.client(1), test.cluster.admin());
     let example = package_dir().join("../docs/examples/hello-world");
-    run_demo(&client, &example, json!({}), &Silent).await.unwrap();
+    run_demo(&client, &example, json!({}), &Quiet).await.unwrap();
     let make = async |method: &str, path: &str, body: Value| {
         call(&client, method, &format!("/api/v3.1{path}"), body).await.unwrap();
     };
@@ -48,7 +57,7 @@ async fn every_role_is_offered_what_it_may_do_and_can_read_it() {
     make("PUT", "/snapshots/monday", json!({})).await;
     for role in ROLES {
         make("PUT", "/users", json!({"username": role, "password": PASSWORD})).await;
-        let member = json!({"tenant_name": "default_tenant", "username": role, "role": role});
+        let member = json!({"tenant_name": "console", "username": role, "role": role});
         make("PUT", "/tenants/users", member).await;
     }
     let browser = Browser::start();
@@ -61,7 +70,7 @@ async fn every_role_is_offered_what_it_may_do_and_can_read_it() {
     for (name, password) in people {
         browser.log_in(&format!("{base}{TENANT}"), name, password);
         browser.shows(".bar", name);
-        let offered = browser.explore(&base);
+        let offered = browser.explore();
         let may_upload = offered.contains(&format!("{TENANT}/upload"));
         assert_eq!(
             may_upload,
@@ -77,14 +86,19 @@ async fn every_role_is_offered_what_it_may_do_and_can_read_it() {
     let mut barriers = Vec::new();
     for (number, page) in pages.iter().enumerate() {
         browser.go(&format!("{base}{page}"));
-        for (theme, width) in [("light", 1280), ("dark", 1280), ("light", 320)] {
+        // The theme changes only colours, and the width changes only the layout.
+        for (theme, width, rules) in [
+            ("light", 1280, Rules::All),
+            ("dark", 1280, Rules::Colors),
+            ("light", 320, Rules::ExceptColors),
+        ] {
             browser.resize(width, 760);
             let is_cut = browser.ask(
                 "root.dataset.theme = given; return root.scrollWidth > innerWidth;",
                 theme,
             );
             browser.photograph_into("CONCLAVE_ALL_PICTURES", &format!("{theme}-{width}-{number:02}"));
-            let found = browser.barriers();
+            let found = browser.violations(rules);
             if is_cut == true || !found.is_empty() {
                 barriers.push(format!(
                     "{page}, {theme}, {width}: wider than the window: {is_cut}; {found:#?}"

@@ -5,7 +5,7 @@ use conclave_testkit::wait_until;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn people_get_the_rights_that_an_administrator_gives_them() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::in_process(3).await;
     let admin = Cfy::admin(&test, "admin", 1);
     let done = |arguments: &[&str]| admin.shows(arguments, &[]);
 

@@ -90,7 +90,7 @@ fn shown_on(test: &TestCluster, node: u8, path: &str, content: &[u8]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn files_are_served_to_whom_they_may() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::in_process(3).await;
     let admin = test.cluster.admin();
     let login = format!("{}:{}", admin.username, admin.password);
     let as_admin = |node| Curl {

@@ -131,7 +131,7 @@ ctx.target.instance.runtime_properties['source'] = ctx.source.node.name
 #[tokio::test(flavor = "multi_thread")]
 async fn python_code_has_all_of_ctx() {
     let config = json!({"operations": {"environment": {"GREETING": "from the configuration"}}});
-    let test = TestCluster::one_with(config.as_object().unwrap().clone()).await;
+    let test = TestCluster::in_process_with(1, config.as_object().unwrap().clone()).await;
     let client = test.client(1);
     let files = BTreeMap::from([
         ("blueprint.yaml", BLUEPRINT.to_owned()),

@@ -10,7 +10,7 @@ use conclave_chaos_tests::{Cfy, TestCluster};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn resources_are_the_same_on_every_node() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::in_process(3).await;
     let users = [1, 2, 3].map(|node| Cfy::admin(&test, &format!("user{node}"), node));
     finding::check(&test, &users);
     gardens::check(&test, &users);

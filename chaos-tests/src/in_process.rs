@@ -1,0 +1,135 @@
+//! Managers that run inside the test process, on a database cloned from the template.
+
+use std::io::Write;
+use std::sync::{Mutex, Once, PoisonError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use conclave_localcluster::{LocalCluster, Spec};
+use conclave_runtime::ShutdownTrigger;
+use conclave_testkit::{TestDatabase, TestPostgres};
+use serde_json::{Map, Value, json};
+
+use crate::cluster::{Nodes, database_only, open_folder};
+use crate::{AddressLock, Quiet, TestCluster, program, wait_for};
+
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Everything that the in-process managers have logged.
+static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
+
+/// Writes to the test's output and to [`LOG`].
+struct LogWriter;
+
+impl Write for LogWriter {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        eprint!("{}", String::from_utf8_lossy(bytes));
+        LOG.lock().unwrap_or_else(PoisonError::into_inner).write(bytes)
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+fn capture_log() {
+    static INSTALL: Once = Once::new();
+    INSTALL.call_once(|| {
+        let subscriber = tracing_subscriber::fmt().with_env_filter("info,openraft=error,lapin=off");
+        subscriber.with_ansi(false).with_writer(|| LogWriter).init();
+    });
+}
+
+pub(crate) fn log() -> String {
+    String::from_utf8_lossy(&LOG.lock().unwrap_or_else(PoisonError::into_inner)).into_owned()
+}
+
+/// The threads of the nodes. Dropping this value stops them.
+pub(crate) struct InProcessNodes {
+    pub(crate) database: TestDatabase,
+    threads: Vec<JoinHandle<anyhow::Result<conclave_node::Ended>>>,
+    stop: ShutdownTrigger,
+    _addresses: AddressLock,
+}
+
+impl InProcessNodes {
+    async fn start(&mut self, cluster: &LocalCluster, number: u8) {
+        let file = cluster.layout().node(number).config_file();
+        let config = conclave_config::load(&file).expect("the node's configuration is invalid");
+        let stop = self.stop.signal();
+        let thread = std::thread::spawn(move || conclave_node::run_embedded(config, &program(), &stop));
+        let client = cluster.client(number).expect("failed to read the cluster's CA");
+        let serving_or_exited = || async {
+            let serves = async {
+                client
+                    .get("/api/v3.1/status")
+                    .await
+                    .is_ok_and(|response| response.status == 200)
+            };
+            (thread.is_finished() || serves.await).then_some(())
+        };
+        wait_for("the start of a manager", START_TIMEOUT, serving_or_exited).await;
+        assert!(!thread.is_finished(), "node{number} exited: {:?}", thread.join());
+        self.threads.push(thread);
+    }
+}
+
+impl Drop for InProcessNodes {
+    fn drop(&mut self) {
+        self.stop.fire();
+        for thread in self.threads.drain(..) {
+            let outcome = thread.join();
+            if !std::thread::panicking() {
+                assert!(matches!(outcome, Ok(Ok(_))), "a manager failed: {outcome:?}");
+            }
+        }
+    }
+}
+
+impl TestCluster {
+    /// Starts this many managers in the test process. They have Raft, file replication, HTTPS and real operations, but no
+    /// RabbitMQ, InfluxDB or PostgreSQL replication. Their logs are part of the test's output.
+    pub async fn in_process(nodes: u8) -> Self {
+        Self::in_process_with(nodes, Map::new()).await
+    }
+
+    /// Like [`Self::in_process`], with additional configuration keys.
+    ///
+    /// # Panics
+    /// When a manager does not start.
+    pub async fn in_process_with(count: u8, mut config: Map<String, Value>) -> Self {
+        conclave_net::install_crypto_provider();
+        capture_log();
+        let (dir, database) = (open_folder(), TestDatabase::create().await);
+        let password_file = dir.path().join("database-password");
+        std::fs::write(&password_file, TestPostgres::PASSWORD).expect("failed to write the database password");
+        let external = json!({
+            "host": "127.0.0.1", "port": database.port, "name": database.name,
+            "user": TestPostgres::USER, "password_file": password_file,
+        });
+        config.insert("external_database".into(), external);
+        config.extend(database_only());
+        let spec = Spec {
+            nodes: count,
+            dir: dir.path().join("cluster"),
+            program: program(),
+            config,
+        };
+        let (addresses, first_address) = AddressLock::any_range();
+        let cluster = LocalCluster::init(&spec, first_address, &[], &Quiet).await;
+        let cluster = cluster.expect("failed to create the cluster");
+        let mut nodes = InProcessNodes {
+            database,
+            threads: Vec::new(),
+            stop: ShutdownTrigger::new(),
+            _addresses: addresses,
+        };
+        nodes.start(&cluster, 1).await;
+        for number in 2..=count {
+            let joined = cluster.join(number, &spec.config, &Quiet).await;
+            joined.expect("failed to add a node");
+            nodes.start(&cluster, number).await;
+        }
+        Self::new(cluster, Nodes::InProcess(nodes), dir)
+    }
+}

@@ -1,0 +1,38 @@
+//! The current build opens the complete data of every release and can work with it.
+
+mod release_1;
+mod release_2;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use conclave_chaos_tests::{TestCluster, call, wait_for};
+use conclave_localcluster::RestClient;
+use conclave_net::HttpsClient;
+use http_body_util::Full;
+use serde_json::Value;
+
+const LONG: Duration = Duration::from_secs(240);
+
+async fn get(client: &RestClient, path: &str) -> Value {
+    let answer = call(client, "GET", &format!("/api/v3.1/{path}"), Value::Null).await;
+    answer.unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+async fn assert_succeeds(client: &RestClient, execution: &str) {
+    let path = format!("executions/{execution}");
+    let ended = || async {
+        let status = get(client, &path).await["status"].as_str()?.to_owned();
+        matches!(status.as_str(), "terminated" | "failed" | "cancelled").then_some(status)
+    };
+    assert_eq!(wait_for("the end of the workflow", LONG, ended).await, "terminated");
+}
+
+async fn assert_token_is_valid(test: &TestCluster, token: &str) {
+    let request = http::Request::get(format!("{}/api/v3.1/tenants", test.cluster.node(1).rest))
+        .header("authentication-token", token)
+        .body(Full::<Bytes>::default())
+        .unwrap();
+    let client = HttpsClient::trusting_file(&test.cluster.ca_file()).unwrap();
+    assert_eq!(client.send(request, LONG).await.unwrap().status, 200);
+}

@@ -1,0 +1,12 @@
+//! The unmodified py-consul client against each node.
+
+use conclave_chaos_tests::TestCluster;
+
+use crate::consul::{Script, python};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn py_consul_works_against_every_node() {
+    let python = python();
+    let test = TestCluster::shared("consul").await;
+    Script::start(&python, &test, "calls").end(&test).await;
+}
