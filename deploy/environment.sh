@@ -8,6 +8,8 @@ export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$cache/target}"
 
 say() { printf '\033[1m%s\033[0m\n' "$*" >&2; }
 
+not_tested() { say "NOT TESTED: $*"; }
+
 # Runs a command that talks much, and shows what it said only if it fails.
 quietly() {
     local said
@@ -43,12 +45,34 @@ need_cargo() {
     command -v cargo >/dev/null 2>&1 || { say "cargo is missing: install Rust 1.95 or newer first"; exit 1; }
 }
 
-# The release build. The agent is linked statically, so that it runs on any Linux of this kind of machine.
-build_programs() {
-    say "building (the first time takes 20 minutes on two cores)"
-    local package=(--release --manifest-path "$repository/Cargo.toml" -p conclave-cli)
+# Builds `conclave` and `conclave-agent` with the given options of cargo. The agent is linked statically, so that it runs on
+# any Linux distribution.
+build_with() {
+    local package=(--manifest-path "$repository/Cargo.toml" -p conclave-cli "$@")
     cargo build "${package[@]}" --bin conclave
     cargo rustc "${package[@]}" --bin conclave-agent -- -C target-feature=+crt-static -C relocation-model=static -C strip=symbols
+}
+
+# The fully optimized build, for packages and measurements.
+build_programs() {
+    say "building the optimized programs (about 25 minutes on two cores the first time)"
+    build_with --release
+}
+
+# The development build, whose artifacts deploy/test shares.
+build_development_programs() {
+    say "building (about 7 minutes on two cores the first time)"
+    build_with --features shared-build
+}
+
+need_nextest() {
+    local version=0.9.143 found
+    export PATH="$cache/tools/bin:$PATH"
+    found=$(cargo nextest --version 2>/dev/null | awk 'NR == 1 { print $2 }') || true
+    printf '%s\n' "$version" "${found:-0}" | sort --version-sort --check=quiet && return
+    say "installing cargo-nextest $version"
+    # An unoptimized build is fast enough to run tests, and takes much less time.
+    cargo install --quiet --locked --debug --root "$cache/tools" --target-dir "$cache/target-tools" "cargo-nextest@$version"
 }
 
 # A virtual environment below the cache, of $python if that is set: need_python NAME PACKAGE... A marker tells a whole one from one that was interrupted.
@@ -167,9 +191,7 @@ need_cargo_deny() {
     command -v cargo-deny >/dev/null 2>&1 || cargo install --quiet --locked --root "$cache/tools" cargo-deny
 }
 
-# Fuzzing needs a nightly compiler for its instrumentation.
 need_cargo_fuzz() {
-    rustup toolchain list 2>/dev/null | grep -q '^nightly' || rustup toolchain install nightly --profile minimal >&2
     export PATH="$cache/tools/bin:$PATH"
     command -v cargo-fuzz >/dev/null 2>&1 || cargo install --quiet --root "$cache/tools" cargo-fuzz
 }

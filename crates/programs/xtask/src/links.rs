@@ -23,7 +23,7 @@ pub(crate) fn check(root: &Path) -> Result<Vec<String>> {
     for file in files(root)? {
         let name = file.strip_prefix(root)?;
         let extension = name.extension().and_then(|text| text.to_str()).unwrap_or_default();
-        let is_page = extension == "md" && (name.starts_with("docs") || name == Path::new("README.md"));
+        let is_page = extension == "md" && (name.starts_with("docs") || name.parent() == Some(Path::new("")));
         if !is_page && !SOURCES.contains(&extension) {
             continue;
         }

@@ -2,6 +2,7 @@
 
 mod corpus;
 mod links;
+mod shared_build;
 mod tidy;
 mod time;
 

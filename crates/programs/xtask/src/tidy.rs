@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use cargo_metadata::{DependencyKind, MetadataCommand};
 
-use crate::links;
+use crate::{links, shared_build};
 
 /// Longer files have grown a second job.
 const LINES_MAX: usize = 800;
@@ -94,6 +94,7 @@ pub(crate) fn run() -> Result<()> {
         check_files(folder.as_std_path(), &mut faults)?;
     }
     faults.extend(links::check(metadata.workspace_root.as_std_path())?);
+    faults.extend(shared_build::check()?);
     let locked = MetadataCommand::new()
         .exec()
         .context("run cargo metadata with dependencies")?;

@@ -1,0 +1,133 @@
+# shellcheck shell=bash
+# The long suites of `deploy/test --extended`. That script sources this file after environment.sh.
+: "${cache:?}" "${repository:?}"
+
+suites=(dependencies advisories properties simulations files api aws killed patroni load agents image upgrades drills fuzz)
+
+check_suite_names() {
+    local name
+    for name in "$@"; do
+        [[ " ${suites[*]} " = *" $name "* ]] || { say "unknown suite '$name'; the suites are: ${suites[*]}"; exit 2; }
+    done
+}
+
+# Runs the named suites, or all of them. A failure does not stop the remaining suites.
+run_suites() {
+    local name started status results=() failed=0
+    [ $# -gt 0 ] || set -- "${suites[@]}"
+    for name in "$@"; do
+        say "extended suite: $name"
+        started=$SECONDS
+        # Bash ignores `set -e` in a command whose status is tested, so the status is read afterwards.
+        set +e
+        (set -e; "suite_$name")
+        status=$?
+        set -e
+        [ "$status" -eq 0 ] || failed=1
+        results+=("$(printf '%-14s exit %-3s %5s s' "$name" "$status" $((SECONDS - started)))")
+    done
+    printf '%s\n' "${results[@]}" >&2
+    return "$failed"
+}
+
+# Runs the #[ignore] tests whose names match a regular expression.
+long_tests() {
+    cargo nextest run --cargo-quiet --workspace --profile extended --run-ignored only -E "test(/$1/)"
+}
+
+suite_dependencies() {
+    need_cargo_deny
+    cargo deny check bans licenses sources
+}
+
+# Downloads the RustSec database from GitHub.
+suite_advisories() {
+    need_cargo_deny
+    cargo deny check advisories
+}
+
+suite_properties() {
+    local package packages=()
+    for package in catalog gossip yaml drawing fileserver operations blueprint schedules policies workflow; do
+        packages+=(-p "conclave-$package")
+    done
+    env -u PROPTEST_RNG_SEED PROPTEST_CASES=20000 cargo test --quiet --release "${packages[@]}"
+}
+
+suite_simulations() {
+    export CONCLAVE_SIM_SEEDS=${CONCLAVE_SIM_SEEDS-100000}
+    deploy/simulate "$CONCLAVE_SIM_SEEDS"
+    cargo test --quiet --release -p conclave-postgres -p conclave-filesync -p conclave-workflow --tests simulation
+}
+
+suite_files() { long_tests '^(many|files_large)::'; }
+
+suite_api() {
+    need_schemathesis
+    long_tests '^described::'
+}
+
+suite_aws() {
+    if [ -z "${CONCLAVE_CORPUS-}" ]; then
+        not_tested "the AWS plugin: CONCLAVE_CORPUS is not set"
+        return
+    fi
+    need_aws_plugin
+    long_tests '^aws::'
+}
+
+suite_killed() { long_tests '^killed::'; }
+
+suite_patroni() { long_tests '^patroni::'; }
+
+suite_load() { long_tests '^load::'; }
+
+suite_agents() {
+    # These tests need the statically linked agent, which the next build of the tests replaces.
+    build_development_programs
+    install -D -t "$cache/static" "$CARGO_TARGET_DIR/debug/conclave" "$CARGO_TARGET_DIR/debug/conclave-agent"
+    export CONCLAVE_PROGRAM=${CONCLAVE_PROGRAM-$cache/static/conclave}
+    long_tests '^agents::extended::(two_hundred|a_host|an_agent)'
+    if [ -n "${CONCLAVE_PYTHON_AGENT-}" ]; then
+        long_tests '^agents::extended::the_python_agent'
+    else
+        not_tested "Cloudify's Python agent: CONCLAVE_PYTHON_AGENT is not set"
+    fi
+}
+
+suite_image() {
+    need_packages buildah debootstrap
+    long_tests '^installed::'
+}
+
+suite_upgrades() {
+    need_release_1
+    long_tests '^upgrades::release_1'
+    export CONCLAVE_NEWER_POSTGRES=${CONCLAVE_NEWER_POSTGRES-$(find_newer postgresql 17 bin)}
+    if [ -n "$CONCLAVE_NEWER_POSTGRES" ]; then
+        long_tests '^upgrades::the_database'
+    else
+        not_tested "a PostgreSQL upgrade: CONCLAVE_NEWER_POSTGRES is not set and micromamba is not installed"
+    fi
+    export CONCLAVE_NEWER_RABBITMQ=${CONCLAVE_NEWER_RABBITMQ-$(find_newer rabbitmq-server 4 lib/rabbitmq)}
+    if [ -n "$CONCLAVE_NEWER_RABBITMQ" ]; then
+        long_tests '^upgrades::the_brokers'
+    else
+        not_tested "a RabbitMQ upgrade: CONCLAVE_NEWER_RABBITMQ is not set and micromamba is not installed"
+    fi
+}
+
+suite_drills() { long_tests '^drills::'; }
+
+suite_fuzz() {
+    local target seconds=60
+    need_cargo_fuzz
+    for target in fuzz/fuzz_targets/*.rs; do
+        target=$(basename "$target" .rs)
+        say "fuzzing $target for $seconds s"
+        mkdir -p "$cache/fuzz/$target"
+        # RUSTC_BOOTSTRAP lets the stable compiler accept the sanitizer options.
+        RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR="$cache/target-fuzz" cargo fuzz run "$target" "$cache/fuzz/$target" "fuzz/seeds/$target" -- \
+            -max_total_time="$seconds" -rss_limit_mb=2048 -timeout=10
+    done
+}
