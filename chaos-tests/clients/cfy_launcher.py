@@ -1,7 +1,7 @@
 """Runs cfy commands without paying for the import of cfy's dependencies each time.
 
-Each input line is a JSON object with `home` and `arguments`. The unmodified cfy runs in a forked process, and one output
-line reports its exit status and output as JSON.
+Each input line is a JSON object with `home` and `arguments`. The unmodified cfy runs in a forked process, and one
+output line reports its exit status and output as JSON.
 """
 
 import importlib

@@ -48,7 +48,7 @@ pub(crate) enum Nodes {
         addresses: AddressLock,
     },
     /// Threads of the test process.
-    InProcess(InProcessNodes),
+    InProcess(Box<InProcessNodes>),
     /// Processes that stay running for the next test.
     Shared,
 }
@@ -118,14 +118,14 @@ impl TestCluster {
     ///
     /// # Panics
     /// When they do not come up.
-    pub async fn among(hosts: &Hosts, nodes: u8, config: Map<String, Value>) -> Self {
+    pub async fn among(hosts: &Hosts, nodes: u8) -> Self {
         Self::start(
             &program(),
             nodes,
             FIRST_HOST,
             &hosts.namespaces()[..nodes.into()],
             None,
-            config,
+            Map::new(),
         )
         .await
     }

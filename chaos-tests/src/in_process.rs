@@ -130,6 +130,6 @@ impl TestCluster {
             joined.expect("failed to add a node");
             nodes.start(&cluster, number).await;
         }
-        Self::new(cluster, Nodes::InProcess(nodes), dir)
+        Self::new(cluster, Nodes::InProcess(Box::new(nodes)), dir)
     }
 }

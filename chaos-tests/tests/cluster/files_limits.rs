@@ -9,7 +9,7 @@ use conclave_chaos_tests::drill::DISK_MEBIBYTES;
 use conclave_chaos_tests::frozen::Frozen;
 use conclave_chaos_tests::hosts::Hosts;
 use conclave_chaos_tests::resources::{files, files_json, noise, resources, shared};
-use conclave_chaos_tests::{TestCluster, database_only, wait_for};
+use conclave_chaos_tests::{TestCluster, wait_for};
 use conclave_testkit::wait_until;
 use serde_json::Value;
 
@@ -28,7 +28,7 @@ fn where_the_machine_gives_no_more_nothing_is_lost() {
         .build()
         .unwrap();
     runtime.block_on(async {
-        let test = TestCluster::on(&hosts, DISK_MEBIBYTES, database_only()).await;
+        let test = TestCluster::on(&hosts, DISK_MEBIBYTES, serde_json::Map::new()).await;
         a_full_disk(&test).await;
         more_events_than_the_system_keeps(&test).await;
     });

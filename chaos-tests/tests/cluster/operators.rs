@@ -141,7 +141,6 @@ async fn metrics_have_what_dashboards_draw(test: &TestCluster, primary: u8) {
         "lag.node1.seconds",
         "connections",
         "served.seconds",
-        "broker.backlog",
     ] {
         wait_for(detail, LONG, || async {
             let (_, page) = test.consul(primary).get("/metrics").await?;
@@ -182,7 +181,7 @@ async fn a_drill_reports_what_users_saw_and_leaves_nothing(test: &TestCluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_bears_its_operators() {
-    let test = TestCluster::three().await;
+    let test = TestCluster::minimal(3).await;
     a_node_that_is_started_from_an_older_image_catches_up(&test).await;
     a_damaged_log_is_healed_and_a_newer_one_left_alone(&test).await;
     metrics_have_what_dashboards_draw(&test, 2).await;

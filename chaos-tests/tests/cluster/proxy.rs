@@ -225,10 +225,11 @@ async fn a_failover_is_a_pause(hosts: &Hosts, access: &Access) {
 async fn configure(test: &TestCluster, number: u8) {
     let file = test.cluster.layout().node(number).config_file();
     let config = std::fs::read_to_string(&file).unwrap();
-    // The section is there: the proxies are open to other machines.
-    let wait = format!("database:\n  client_wait: {}\n", SHORT_WAIT.as_secs());
-    assert!(config.contains("database:\n"), "{config}");
-    std::fs::write(&file, config.replace("database:\n", &wait)).unwrap();
+    // The section already exists, because the proxies listen for other machines.
+    let section = "database: {";
+    assert!(config.contains(section), "{config}");
+    let with_wait = format!("{section}client_wait: {}, ", SHORT_WAIT.as_secs());
+    std::fs::write(&file, config.replace(section, &with_wait)).unwrap();
     test.stop(number).await;
     test.cluster.start(number).await.unwrap();
     all_well(test).await;

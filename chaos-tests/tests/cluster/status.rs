@@ -66,6 +66,12 @@ async fn monitoring_sees_a_loss_and_a_return() {
         }
     }
 
+    let has_backlog = || async {
+        let (_, page) = test.consul(leader).get("/metrics").await?;
+        page.contains("detail=\"broker.backlog\"").then_some(())
+    };
+    wait_for("the broker's backlog in the metrics", LONG, has_backlog).await;
+
     // A follower tells of the leader's end and of the next one, to whoever listens.
     let (witness, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let (gone, consul) = (format!("node{leader}"), test.consul(witness));

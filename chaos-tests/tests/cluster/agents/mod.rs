@@ -35,7 +35,7 @@ fn with_site(managers: u8, machines: u8, work: impl AsyncFnOnce(&mut Site)) {
         return;
     };
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let test = TestCluster::among(&hosts, managers, serde_json::Map::new()).await;
+        let test = TestCluster::among(&hosts, managers).await;
         let (pool, cfy) = (test.dir().join("pool"), Cfy::admin(&test, "user", 1));
         let mut site = Site {
             machines: BTreeMap::new(),

@@ -1,7 +1,7 @@
 //! The cluster's page, while the node that serves it is frozen and cut off.
 
+use conclave_chaos_tests::TestCluster;
 use conclave_chaos_tests::hosts::Hosts;
-use conclave_chaos_tests::{TestCluster, database_only};
 use conclave_localcluster::Signal;
 
 use super::browser::Browser;
@@ -10,7 +10,7 @@ use super::browser::Browser;
 fn a_page_makes_a_node_active_and_leaves_those_that_fail() {
     let Some(hosts) = Hosts::new(3) else { return };
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let (test, browser) = (TestCluster::among(&hosts, 3, database_only()).await, Browser::start());
+        let (test, browser) = (TestCluster::among(&hosts, 3).await, Browser::start());
         let (admin, page) = (test.cluster.admin(), |node| format!("{}/console/tenants/default_tenant/cluster", test.cluster.node(node).rest));
         browser.log_in(&page(1), &admin.username, &admin.password);
         browser.shows("h1", "Healthy");

@@ -16,15 +16,16 @@ const TENANT: &str = "/console/tenants/console";
 /// The server renders all links, so parsing the HTML finds them much faster than loading the page.
 const FETCH_LINKS: &str = "
     const [page, tenant] = JSON.parse(given);
-    const response = await fetch(page);
-    const parsed = new DOMParser().parseFromString(await response.text(), 'text/html');
-    const links = [...parsed.querySelectorAll('a[href]:not([download])')]
-        .map((link) => new URL(link.getAttribute('href'), response.url))
+    const request = Object.assign(new XMLHttpRequest(), { responseType: 'document' });
+    request.open('GET', page);
+    await new Promise((onload, onerror) => Object.assign(request, { onload, onerror }).send());
+    const links = [...request.response.querySelectorAll('a[href]:not([download])')]
+        .map((link) => new URL(link.getAttribute('href'), request.responseURL))
         .filter((url) => url.pathname.startsWith(tenant));
     for (const url of links) {
         for (const name of ['search', 'from', 'level', 'status', 'node', 'instance', 'span']) url.searchParams.delete(name);
     }
-    return [response.status, links.map((url) => url.pathname + url.search)];";
+    return [request.status, links.map((url) => url.pathname + url.search)];";
 
 impl Browser {
     /// Follows all that the visitor is offered. Answers the pages, with one for each kind of thing.
