@@ -61,7 +61,7 @@ build_programs() {
 
 # The development build, whose artifacts deploy/test shares.
 build_development_programs() {
-    say "building (about 7 minutes on two cores the first time)"
+    say "building (about 8 minutes on two cores the first time)"
     build_with --features shared-build
 }
 

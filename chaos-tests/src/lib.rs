@@ -112,15 +112,17 @@ where
     F: Fn() -> Fut,
     Fut: Future<Output = Option<T>>,
 {
-    let end = Instant::now() + limit;
+    let started = Instant::now();
     loop {
         if let Some(found) = look().await {
             return Some(found);
         }
-        if Instant::now() >= end {
+        if started.elapsed() >= limit {
             return None;
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        // Long waits poll less often, which leaves the CPU to the servers.
+        let pause = (started.elapsed() / 20).clamp(Duration::from_millis(20), Duration::from_millis(150));
+        tokio::time::sleep(pause).await;
     }
 }
 

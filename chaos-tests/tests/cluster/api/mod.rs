@@ -8,5 +8,6 @@ mod progress;
 mod resources;
 mod steering;
 mod tokens;
+mod tutorial;
 mod users;
 mod workflows;

@@ -11,7 +11,9 @@ use crate::stall::StallDetector;
 
 /// How long `conclave local up` waits without any progress.
 pub(crate) const STALL_LIMIT: Duration = Duration::from_secs(120);
-const PROBE_INTERVAL: Duration = Duration::from_millis(25);
+/// Probes become less frequent as a wait goes on, so that they do not take the CPU from the starting servers.
+const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(25);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a slow wait inspects the nodes' logs and files, and reports its state.
 const INSPECT_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of log lines that an error quotes.
@@ -128,7 +130,7 @@ impl LocalCluster {
                 let what = format!("{what} ({state})");
                 return Err(UpError::Stalled { what, limit, log });
             }
-            tokio::time::sleep(PROBE_INTERVAL).await;
+            tokio::time::sleep((now / 20).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL)).await;
         }
     }
 
