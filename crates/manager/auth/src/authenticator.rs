@@ -11,6 +11,7 @@ use http::HeaderMap;
 use tokio::sync::Semaphore;
 
 use crate::credentials::Credentials;
+use crate::keyed_lock::KeyedLock;
 use crate::password::{hash_password, new_secret, secret_hash, verify_password};
 use crate::recent::Recent;
 use crate::source::source;
@@ -40,6 +41,8 @@ pub struct Authenticator {
     tokens: Arc<Together<Option<TokenRow>>>,
     executions: Arc<Together<Option<(UserRow, ExecutionId, String)>>>,
     guesses: Arc<Together<Verdict>>,
+    /// Keyed by lower-case user name and client address.
+    logins: Arc<KeyedLock<(String, IpAddr)>>,
     proxies: Arc<[IpAddr]>,
     tasks: Tasks,
 }
@@ -59,6 +62,7 @@ impl Authenticator {
             tokens: Arc::new(Together::new(patience)),
             executions: Arc::new(Together::new(patience)),
             guesses: Arc::new(Together::new(patience)),
+            logins: Arc::new(KeyedLock::new()),
             proxies: proxies.into(),
             tasks: tasks.clone(),
         }
@@ -137,59 +141,79 @@ impl Authenticator {
         Ok(Principal { user, execution: None })
     }
 
-    /// Whether a guess is right. It is counted before it is looked at, so that many at once are not more than a few. One that does not
-    /// count takes the same time, and so tells nobody whether there is such a user.
+    /// Verifies a password and records the result.
+    ///
+    /// Only a password that was found to be wrong counts towards a lockout. A client that times out, or a database failover,
+    /// must not lock out a user who sent the right one. Logins of one user from one address are verified one at a time on each
+    /// node, so that concurrent guesses cannot bypass the limit.
     async fn check(&self, guess: Guess) -> Result<Verdict, StoreError> {
+        let serialized = self.logins.lock((guess.username.to_lowercase(), guess.from)).await;
         if guess.is_known(&self.passwords) {
             return Ok(Verdict::Right);
         }
-        let counted = match &guess.user {
-            Some((id, _)) => {
-                let attempt = self.store.login_attempt(*id, guess.from, GUESSES_MAX, LOCK_MINUTES);
-                attempt.await?
-            }
-            None => false,
+        let Some(id) = guess.user.as_ref().map(|(id, _)| *id) else {
+            let verdict = self.verify(&guess).await?;
+            self.record(&guess, None, verdict).await?;
+            return Ok(verdict);
         };
-        if !guess.is_local && (counted || guess.user.is_none()) {
-            let verdict = self.ask_ldap(&guess).await?;
-            if verdict != Verdict::Wrong {
-                return Ok(verdict);
-            }
-        }
-        let user = guess.user.filter(|_| counted && guess.is_local);
-        let stored = user.as_ref().map(|(_, hash)| hash.clone());
-        let permit = self.checks.acquire().await;
-        let verify = move || verify_password(&guess.password, stored.as_ref().unwrap_or(&NOBODY));
-        let fits = permit.is_ok() && tokio::task::spawn_blocking(verify).await.unwrap_or(false);
-        drop(permit);
-        let Some((id, _)) = user.filter(|_| fits) else {
+        if self.store.login_is_locked(id, guess.from).await? {
+            self.matches(&guess.password, None).await;
             return Ok(Verdict::Wrong);
+        }
+        // The task outlives the request, so that a client cannot keep a wrong guess from being counted by disconnecting.
+        let this = self.clone();
+        let login = async move {
+            let _serialized = serialized;
+            let verdict = this.verify(&guess).await?;
+            this.record(&guess, Some(id), verdict).await?;
+            Ok(verdict)
         };
-        self.store.login_succeeded(id, guess.from).await?;
-        self.passwords.insert(guess.key);
-        Ok(Verdict::Right)
+        let (shutdown, timeout) = (self.tasks.shutdown(), self.store.patience());
+        let login = async move { shutdown.run_until(tokio::time::timeout(timeout, login)).await };
+        match self.tasks.spawn("password check", login).join().await {
+            Ok(Some(Ok(verdict))) => verdict,
+            Ok(Some(Err(_))) => Err(StoreError::Unavailable("the password check timed out".into())),
+            Ok(None) => Err(StoreError::Unavailable("the manager is shutting down".into())),
+            Err(error) => Err(StoreError::Internal(format!("failed to check a password: {error}"))),
+        }
     }
 
-    async fn ask_ldap(&self, guess: &Guess) -> Result<Verdict, StoreError> {
-        let Some(ldap) = &self.ldap else {
-            return Ok(Verdict::Wrong);
+    async fn verify(&self, guess: &Guess) -> Result<Verdict, StoreError> {
+        if let Some(ldap) = self.ldap.as_ref().filter(|_| !guess.is_local) {
+            match ldap.log_in(&guess.username, &guess.password).await {
+                Ok(Some(id)) => return Ok(Verdict::VouchedFor(id)),
+                Ok(None) => {}
+                Err(LdapError::Store(error)) => return Err(error),
+                Err(error) => {
+                    tracing::warn!(%error, username = guess.username, "LDAP request failed; cannot verify login");
+                    return Ok(Verdict::Undecided);
+                }
+            }
+        }
+        let local = guess.user.as_ref().filter(|_| guess.is_local);
+        let matches = self.matches(&guess.password, local.map(|(_, hash)| hash.clone())).await;
+        Ok(if matches { Verdict::Right } else { Verdict::Wrong })
+    }
+
+    /// Compares a password with a hash. Without a hash it does the same work, so that timing does not reveal which users exist.
+    async fn matches(&self, password: &str, hash: Option<String>) -> bool {
+        let Ok(_permit) = self.checks.acquire().await else {
+            return false;
         };
-        match ldap.log_in(&guess.username, &guess.password).await {
-            Ok(None) => Ok(Verdict::Wrong),
-            Ok(Some(id)) => {
+        let password = password.to_owned();
+        let verify = move || verify_password(&password, hash.as_ref().unwrap_or(&NOBODY)) && hash.is_some();
+        tokio::task::spawn_blocking(verify).await.unwrap_or(false)
+    }
+
+    async fn record(&self, guess: &Guess, user: Option<i32>, verdict: Verdict) -> Result<(), StoreError> {
+        match (verdict, user) {
+            (Verdict::Right, Some(id)) | (Verdict::VouchedFor(id), _) => {
                 self.store.login_succeeded(id, guess.from).await?;
                 self.passwords.insert(guess.key.clone());
-                Ok(Verdict::VouchedFor(id))
+                Ok(())
             }
-            Err(LdapError::Store(error)) => Err(error),
-            Err(error) => {
-                tracing::warn!(%error, username = guess.username, "a login is not decided");
-                // A server that is down locks nobody out.
-                if let Some((id, _)) = guess.user {
-                    self.store.login_undecided(id, guess.from).await?;
-                }
-                Ok(Verdict::Undecided)
-            }
+            (Verdict::Wrong, Some(id)) => self.store.login_failed(id, guess.from, GUESSES_MAX, LOCK_MINUTES).await,
+            (Verdict::Undecided, _) | (_, None) => Ok(()),
         }
     }
 

@@ -6,6 +6,7 @@
 mod authenticator;
 mod credentials;
 mod error;
+mod keyed_lock;
 mod ldap;
 mod password;
 mod permissions;

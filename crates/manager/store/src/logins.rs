@@ -1,16 +1,26 @@
-//! Guesses at passwords, counted by user and by where they come from.
+//! Failed logins, counted per user and client address.
 
 use std::net::IpAddr;
 
 use crate::{Store, StoreError};
 
 impl Store {
-    /// Counts an attempt to log in, before its password is looked at: whether it still counts. After `limit` attempts none does for
-    /// `minutes`.
+    /// Returns whether failed logins from this address have locked the user out.
+    ///
+    /// # Errors
+    /// When the database cannot be read.
+    pub async fn login_is_locked(&self, user: i32, from: IpAddr) -> Result<bool, StoreError> {
+        let sql = "SELECT FROM login_attempts
+            WHERE user_id = $1 AND source = $2 AND attempts_left = 0 AND forgotten_at > now()";
+        let row = self.client().await?.query_opt(sql, &[&user, &from]).await;
+        Ok(row.map_err(StoreError::reading)?.is_some())
+    }
+
+    /// Counts a wrong password. After `limit` of them, the user is locked out at this address for `minutes`.
     ///
     /// # Errors
     /// When the database cannot be written.
-    pub async fn login_attempt(&self, user: i32, from: IpAddr, limit: i32, minutes: i32) -> Result<bool, StoreError> {
+    pub async fn login_failed(&self, user: i32, from: IpAddr, limit: i32, minutes: i32) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "INSERT INTO login_attempts AS a (user_id, source, attempts_left, forgotten_at)
                 VALUES ($1, $2, $3 - 1, now() + make_interval(mins => $4))
@@ -18,17 +28,7 @@ impl Store {
                 attempts_left = CASE WHEN a.forgotten_at > now() THEN a.attempts_left - 1 ELSE $3 - 1 END
                 WHERE a.attempts_left > 0 OR a.forgotten_at <= now()";
         let counted = client.execute(sql, &[&user, &from, &limit, &minutes]).await;
-        Ok(counted.map_err(StoreError::writing)? > 0)
-    }
-
-    /// Gives an attempt back whose password could not be looked at.
-    ///
-    /// # Errors
-    /// When the database cannot be written.
-    pub async fn login_undecided(&self, user: i32, from: IpAddr) -> Result<(), StoreError> {
-        let sql = "UPDATE login_attempts SET attempts_left = attempts_left + 1 WHERE user_id = $1 AND source = $2";
-        let given = self.client().await?.execute(sql, &[&user, &from]).await;
-        given.map(drop).map_err(StoreError::writing)
+        counted.map(drop).map_err(StoreError::writing)
     }
 
     /// Notes a good login.

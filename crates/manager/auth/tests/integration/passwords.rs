@@ -60,3 +60,30 @@ async fn wrong_passwords_lock_out_only_where_they_come_from() {
         assert!(let_in("right", HOME).await);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn interrupted_logins_with_the_right_password_do_not_lock_the_user() {
+    let database = TestDatabase::create().await;
+    let store = database.store().await;
+    let hash = hash_password("right");
+    store.user_create("anna", &hash, "default").await.unwrap();
+    let tasks = Tasks::new("test");
+    let authenticator = Authenticator::new(store, &tasks, Vec::new());
+    let headers = shown("anna", "right");
+    let (sql, connection) = tokio_postgres::connect(&database.connection_string(), tokio_postgres::NoTls)
+        .await
+        .unwrap();
+    tasks.spawn("connection", connection);
+
+    // Each login fails at its last step, as it would if the primary failed at that moment.
+    let reject_logins = "ALTER TABLE users ADD CONSTRAINT outage CHECK (last_login_at IS NULL) NOT VALID";
+    sql.batch_execute(reject_logins).await.unwrap();
+    for _ in 0..6 {
+        let interrupted = authenticator.authenticate(&headers, HOME).await;
+        assert!(matches!(interrupted, Err(AuthError::Store(_))), "{interrupted:?}");
+    }
+    sql.batch_execute("ALTER TABLE users DROP CONSTRAINT outage")
+        .await
+        .unwrap();
+    authenticator.authenticate(&headers, HOME).await.unwrap();
+}
