@@ -188,10 +188,10 @@ find_newer() {
 
 need_cargo_deny() {
     export PATH="$cache/tools/bin:$PATH"
-    command -v cargo-deny >/dev/null 2>&1 || cargo install --quiet --locked --root "$cache/tools" cargo-deny
+    command -v cargo-deny >/dev/null 2>&1 || cargo install --quiet --locked --debug --root "$cache/tools" --target-dir "$cache/target-tools" cargo-deny
 }
 
 need_cargo_fuzz() {
     export PATH="$cache/tools/bin:$PATH"
-    command -v cargo-fuzz >/dev/null 2>&1 || cargo install --quiet --root "$cache/tools" cargo-fuzz
+    command -v cargo-fuzz >/dev/null 2>&1 || cargo install --quiet --debug --root "$cache/tools" --target-dir "$cache/target-tools" cargo-fuzz
 }

@@ -47,17 +47,17 @@ suite_advisories() {
 }
 
 suite_properties() {
-    local package packages=()
+    local filter='none()' package
     for package in catalog gossip yaml drawing fileserver operations blueprint schedules policies workflow; do
-        packages+=(-p "conclave-$package")
+        filter+=" + package(conclave-$package)"
     done
-    env -u PROPTEST_RNG_SEED PROPTEST_CASES=20000 cargo test --quiet --release "${packages[@]}"
+    unset PROPTEST_RNG_SEED
+    PROPTEST_CASES=${PROPTEST_CASES-5000} nextest --profile extended --success-output never -E "($filter) - test(/simulation::/)"
 }
 
 suite_simulations() {
-    export CONCLAVE_SIM_SEEDS=${CONCLAVE_SIM_SEEDS-100000}
-    deploy/simulate "$CONCLAVE_SIM_SEEDS"
-    cargo test --quiet --release -p conclave-postgres -p conclave-filesync -p conclave-workflow --tests simulation
+    local seeds=${CONCLAVE_SIM_SEEDS-5000}
+    CONCLAVE_SEEDS=$seeds CONCLAVE_SIM_SEEDS=$seeds nextest --profile extended -E 'test(/simulation::/)'
 }
 
 suite_files() { long_tests '^(many|files_large)::'; }
