@@ -5,6 +5,8 @@
 
 mod load;
 mod node;
+#[cfg(test)]
+mod reference;
 
 pub use load::{ConfigError, DEFAULT_FILE, from_text, load};
 pub use node::{

@@ -11,7 +11,7 @@ pub const DEFAULT_FILE: &str = "/etc/conclave/node.yaml";
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
-    #[error("configuration {path}: {source}; --config or CONCLAVE_CONFIG names another file")]
+    #[error("failed to read configuration {path}: {source}; use --config or CONCLAVE_CONFIG to choose another file")]
     Read {
         /// Which file.
         path: PathBuf,
@@ -69,7 +69,9 @@ fn check(config: &NodeConfig) -> Result<(), String> {
     let name = &config.node.name;
     let fits = |c: char| c.is_ascii_alphanumeric() || c == '-';
     if name.is_empty() || name.len() > 63 || !name.chars().all(fits) {
-        return Err(format!("node.name: {name:?} is not 1 to 63 letters, digits and dashes"));
+        return Err(format!(
+            "node.name: {name:?} must have 1 to 63 letters, digits and dashes"
+        ));
     }
     if !config.data_dir.is_absolute() {
         return Err(format!(
@@ -79,7 +81,10 @@ fn check(config: &NodeConfig) -> Result<(), String> {
     }
     if let Some(external) = &config.external_database {
         if config.backup.is_some() {
-            return Err("backup: an external_database is backed up by whoever looks after it".into());
+            return Err(
+                "backup: cannot be used with external_database; back up the external database with its own tools"
+                    .into(),
+            );
         }
         if !external.password_file.is_absolute() {
             return Err("external_database.password_file: must be an absolute path".into());
@@ -94,12 +99,12 @@ fn check(config: &NodeConfig) -> Result<(), String> {
     for (name, value) in &config.operations.environment {
         if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
             return Err(format!(
-                "operations.environment: {name:?} can't be an environment variable"
+                "operations.environment: {name:?} is not a valid environment variable"
             ));
         }
     }
     if config.operations.process_memory < 64 || config.operations.processes < 64 {
-        return Err("operations: with a process_memory or processes below 64 none can run".into());
+        return Err("operations: process_memory and processes must be at least 64".into());
     }
     let interpreters = config.operations.python.iter().chain(&config.operations.interpreters);
     for path in interpreters {
@@ -120,10 +125,10 @@ fn check_backup(backup: &crate::BackupSection) -> Result<(), String> {
     }
     match target.strip_prefix("s3://") {
         Some(rest) if rest.is_empty() || rest.starts_with('/') => {
-            Err(format!("backup.target: {target:?} names no bucket"))
+            Err(format!("backup.target: {target:?} has no bucket name"))
         }
         Some(_) if backup.s3.access_key_id.is_empty() => {
-            Err("backup.s3.access_key_id: is needed for a target in a bucket".into())
+            Err("backup.s3.access_key_id: is required for an S3 target".into())
         }
         Some(_) if !backup.s3.secret_access_key_file.is_absolute() => {
             Err("backup.s3.secret_access_key_file: must be an absolute path".into())

@@ -1,4 +1,4 @@
-//! The tree.
+//! The types of the configuration file.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -6,72 +6,82 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// Everything that one node is told.
+/// The configuration of one node. The doc comments of the fields below are the text of docs/configuration.md.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
-    /// Who the node is.
+    /// The node's identity.
     pub node: NodeSection,
-    /// Everything that the node keeps lies below this folder.
+    /// Absolute path of the node's data directory. The PostgreSQL and RabbitMQ accounts must be able to enter it,
+    /// so it cannot be below `/root`.
     pub data_dir: PathBuf,
-    /// Where it listens.
+    /// Listening ports.
     #[serde(default)]
     pub ports: Ports,
-    /// Accounts of what the manager starts, used when the manager runs as root.
+    /// Operating system accounts for child processes.
     #[serde(default)]
     pub accounts: Accounts,
-    /// How fast the loss of the leader is noticed.
+    /// Raft timing. `lan`: heartbeat 75 ms, election timeout 150–300 ms. `cautious`: 100 ms and 300–600 ms, for
+    /// busy machines and slow disks.
     #[serde(default)]
     pub election: Election,
-    /// The way to the database.
+    /// The database proxy.
     #[serde(default)]
     pub database: DatabaseSection,
     /// The Consul-compatible API.
     #[serde(default)]
     pub consul: ConsulSection,
-    /// How workflows run.
+    /// Workflow execution.
     #[serde(default)]
     pub workflows: Workflows,
-    /// What operations run in.
+    /// The environment of operations.
     #[serde(default)]
     pub operations: Operations,
-    /// How agents come to hosts.
+    /// Agent installation.
     #[serde(default)]
     pub agents: AgentsSection,
     /// Settings for test clusters.
     #[serde(default)]
     pub testing: Testing,
-    /// Uploads by address.
+    /// Uploads by URL.
     #[serde(default)]
     pub uploads: Uploads,
-    /// How long what piles up is kept.
+    /// Retention periods.
     #[serde(default)]
     pub retention: Retention,
-    /// What `GET /status` answers on a node that does not lead.
+    /// `any-node`: every node that can serve responds to `GET /status` with 200. `active-only`: all nodes but the
+    /// leader respond with 400, as load balancers for Cloudify 4.x expect.
     #[serde(default)]
     pub status_contract: StatusContract,
-    /// Load balancers that are believed when they say whom they pass on (`X-Forwarded-For`): wrong passwords are counted by who sent them.
+    /// Addresses of load balancers whose `X-Forwarded-For` header is trusted. Failed logins are counted per client
+    /// address.
     #[serde(default)]
     pub trusted_proxies: Vec<IpAddr>,
-    /// Folder of PostgreSQL's programs; found by version below `/usr/lib/postgresql` when absent.
+    /// Directories of PostgreSQL's programs, separated by `:`. By default they are found below
+    /// `/usr/lib/postgresql`. A node runs the version that wrote its data, and creates new data with the last one
+    /// listed.
     #[serde(default)]
     pub postgres_bin_dir: Option<PathBuf>,
-    /// A PostgreSQL that somebody else looks after; absent: every node has one of its own, and the cluster looks after them.
+    /// An external PostgreSQL. Without it, each node runs its own.
     #[serde(default)]
     pub external_database: Option<ExternalDatabaseSection>,
-    /// Where backups of the database are kept; absent: nowhere, and its log is not archived.
+    /// The backup target. Without it, WAL is not archived.
     #[serde(default)]
     pub backup: Option<BackupSection>,
-    /// RabbitMQ's folder, with `plugins` in it; found by version below `/usr/lib/rabbitmq/lib` when absent.
+    /// RabbitMQ's directory, which contains `plugins`. By default it is found below `/usr/lib/rabbitmq/lib`: the
+    /// version that wrote the data, or else the newest. An `erlang` directory next to it replaces the system's
+    /// Erlang.
     #[serde(default)]
     pub rabbitmq_dir: Option<PathBuf>,
-    /// Log filter, such as `info,conclave_postgres=debug`.
+    /// Log filter, such as `info,conclave_postgres=debug`. `CONCLAVE_LOG` overrides it.
     #[serde(default = "default_log")]
     pub log: String,
 }
 
 impl NodeConfig {
-    /// For what is this machine's affair. Nodes that share a machine have a loopback address each.
+    /// Returns the address for local-only listeners. Nodes that share a machine each have their own loopback
+    /// address.
     pub fn loopback(&self) -> IpAddr {
         let own = self.node.address;
         if own.is_loopback() {
@@ -81,51 +91,53 @@ impl NodeConfig {
         }
     }
 
-    /// Where the way to the database is open.
+    /// Returns the address of the database proxy.
     pub fn proxy_address(&self) -> IpAddr {
         self.database.proxy_address.unwrap_or_else(|| self.loopback())
     }
 }
 
-/// Who the node is.
+/// The node's identity.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NodeSection {
-    /// Unique in the cluster: letters, digits and dashes.
+    /// The node's name, which must be unique in the cluster: letters, digits and dashes.
     pub name: String,
-    /// The IP address that it listens on and is reached at.
+    /// The IP address that the node listens on, and that others use to reach it.
     pub address: IpAddr,
 }
 
-/// Ports, all on the node's address.
+/// Listening ports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct Ports {
-    /// REST over HTTPS.
+    /// REST API and web console (HTTPS).
     pub rest: u16,
-    /// Has no effect. It is read so that configurations of release 1 stay valid.
+    /// Has no effect. It is accepted so that configurations from release 1 stay valid.
     pub redirect: Option<u16>,
-    /// REST for agents and the file server.
+    /// REST API for agents, and the file server (HTTPS).
     pub internal: u16,
-    /// AMQPS.
+    /// RabbitMQ (AMQP over TLS only).
     pub broker: u16,
-    /// Erlang distribution of this node's broker, which never speaks to another one.
+    /// Erlang distribution for this node's RabbitMQ (loopback only). Brokers never connect to each other.
     pub broker_distribution: u16,
-    /// The proxy that leads to the current primary.
+    /// Proxy to the current PostgreSQL primary (loopback only, unless `database.proxy_address` is set).
     pub database_proxy: u16,
-    /// The relay of this node's PostgreSQL.
+    /// Relay to this node's PostgreSQL, for replication and for other nodes' proxies (mutual TLS).
     pub database: u16,
-    /// gRPC between nodes.
+    /// Raft and other gRPC between nodes (mutual TLS).
     pub peer: u16,
-    /// Failure detection, UDP and TCP.
+    /// Failure detection (encrypted UDP, and TCP with mutual TLS).
     pub gossip: u16,
-    /// Cluster status API.
+    /// Status API, Consul API and Prometheus metrics (HTTPS).
     pub status: u16,
-    /// File contents.
+    /// File replication and `conclave files` (mutual TLS).
     pub files: u16,
-    /// Queries of metrics, on this machine alone.
+    /// InfluxQL queries (loopback only, without TLS).
     pub metrics: u16,
-    /// Accepts connections from this machine while logs and events get through.
+    /// Accepts connections while the log pipeline works, and reads nothing (loopback only).
     pub logs_probe: u16,
 }
 
@@ -149,17 +161,19 @@ impl Default for Ports {
     }
 }
 
-/// Accounts of what the manager starts.
+/// Operating system accounts for child processes. They are used when the manager runs as root.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct Accounts {
-    /// PostgreSQL's.
+    /// The account that runs PostgreSQL when the manager runs as root.
     pub postgres: String,
-    /// RabbitMQ's.
+    /// The account that runs RabbitMQ when the manager runs as root.
     pub rabbitmq: String,
-    /// InfluxDB's.
+    /// The account that runs InfluxDB when the manager runs as root.
     pub influxdb: String,
-    /// What operations run under. The default one is made when it is missing.
+    /// The account that runs operations when the manager runs as root. The default account is created if it is
+    /// missing; any other must exist.
     pub operations: String,
 }
 
@@ -176,6 +190,7 @@ impl Default for Accounts {
 
 /// Raft's timers, as profiles whose values were measured together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Election {
     /// Heartbeat 75 ms, election 150–300 ms.
@@ -185,13 +200,16 @@ pub enum Election {
     Cautious,
 }
 
-/// The way to the database.
+/// The database proxy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct DatabaseSection {
-    /// How long a new connection waits for a primary during a failover before it is refused, in seconds.
+    /// Seconds that a new database connection waits for a primary during a failover. A node without quorum rejects
+    /// connections immediately.
     pub client_wait: u64,
-    /// Where the way to the database is open; on this machine alone when absent.
+    /// An address on which other machines can reach the database proxy. They must use TLS and a user from `conclave
+    /// database login create`.
     pub proxy_address: Option<IpAddr>,
 }
 
@@ -213,9 +231,10 @@ impl DatabaseSection {
 
 /// The Consul-compatible API on the status port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct ConsulSection {
-    /// Sessions with a shorter time to live are refused, in seconds. Consul's own minimum is 10.
+    /// Minimum TTL of a Consul session, in seconds.
     pub session_ttl_min: u64,
 }
 
@@ -232,22 +251,24 @@ impl ConsulSection {
     }
 }
 
-/// A PostgreSQL that somebody else looks after. The same on all nodes, from the founding on.
+/// An external PostgreSQL. It must be configured identically on all nodes before the cluster is created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ExternalDatabaseSection {
-    /// Its host name or address. It must always lead to the primary.
+    /// Host name or address of an external PostgreSQL, version 14 or newer. It must always lead to the primary.
     pub host: String,
-    /// Its port.
+    /// Port of the external PostgreSQL.
     #[serde(default = "default_postgres_port")]
     pub port: u16,
-    /// The manager's role, which owns the database.
+    /// The manager's database role, which must own the database.
     pub user: String,
-    /// The file that holds that role's password, readable by the manager alone.
+    /// Absolute path of a file with that role's password. Only the manager should be able to read it.
     pub password_file: PathBuf,
-    /// The database.
+    /// Name of the database.
     pub name: String,
-    /// The authorities that its certificate is verified by (PEM); without it there is no TLS.
+    /// CA certificates (PEM) for verifying the server, whose certificate must include `host`. Without this key, TLS
+    /// is not used.
     #[serde(default)]
     pub ca_file: Option<PathBuf>,
 }
@@ -256,36 +277,39 @@ fn default_postgres_port() -> u16 {
     5432
 }
 
-/// Where backups of the database are kept. The same on all nodes.
+/// The backup target. It must be the same on all nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BackupSection {
-    /// An absolute path that leads to the same directory on all nodes, or `s3://bucket/prefix`.
+    /// Where backups and WAL are stored: an absolute path that all nodes share, or `s3://bucket/prefix`.
     pub target: String,
-    /// How to reach the bucket.
+    /// Settings for an S3 target.
     #[serde(default)]
     pub s3: S3Section,
-    /// After so many seconds with something in it a segment of the log is ended and archived: what is lost with all nodes is no
-    /// older.
+    /// A WAL segment that contains changes is archived after this many seconds. This bounds the data lost if all
+    /// nodes are lost.
     #[serde(default = "default_segment_seconds")]
     pub segment_seconds: u64,
 }
 
 /// An S3-compatible store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct S3Section {
-    /// `https://host:port`; Amazon's own when absent.
+    /// URL of an S3-compatible store, such as `https://host:port`. By default, Amazon S3 is used.
     pub endpoint: Option<String>,
     /// The region that requests are signed for.
     pub region: String,
-    /// Who signs them.
+    /// The access key ID. It is required for an S3 target.
     pub access_key_id: String,
-    /// The file that holds the secret key, readable by the manager alone.
+    /// Absolute path of a file with the secret access key. It is required for an S3 target. Only the manager should
+    /// be able to read it.
     pub secret_access_key_file: PathBuf,
-    /// The authorities that are trusted (PEM); the system's when absent.
+    /// CA certificates (PEM) for verifying the endpoint. By default, the system's are used.
     pub ca_file: Option<PathBuf>,
-    /// Whether an endpoint without TLS will do: whoever listens on the way sees the database then.
+    /// Allows an endpoint without TLS, which exposes the database's contents to the network.
     pub allow_http: bool,
 }
 
@@ -306,19 +330,21 @@ fn default_segment_seconds() -> u64 {
     60
 }
 
-/// How workflows run.
+/// Workflow execution.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct Workflows {
-    /// How often a failed operation is tried again; -1 is without end.
+    /// How many times a failed operation is retried; -1 means no limit.
     pub task_retries: i64,
-    /// Seconds between the tries.
+    /// Seconds between retries.
     pub task_retry_interval: f64,
-    /// How often a node instance's failed lifecycle is run again; -1 is without end.
+    /// How many times a node instance's failed installation or removal is retried as a whole; -1 means no limit.
     pub subgraph_retries: i64,
-    /// How many central operations run at once on this node.
+    /// Maximum number of central operations that run concurrently on this node.
     pub concurrent_operations: usize,
-    /// Whether the central operations of one execution run on all managers; those of one node instance stay together.
+    /// Distributes an execution's central operations over all managers. The operations of one node instance stay on
+    /// one manager.
     pub spread_operations: bool,
 }
 
@@ -334,22 +360,25 @@ impl Default for Workflows {
     }
 }
 
-/// What operations run in.
+/// The environment of operations.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct Operations {
-    /// The interpreter of an environment with cloudify-common, for Python scripts and for plugins that bring none. The manager makes
-    /// one with pip when it is absent.
+    /// Absolute path of a Python interpreter that has `cloudify-common`, for Python scripts and for plugins that do
+    /// not include it. By default, the manager creates such an environment with pip.
     pub python: Option<PathBuf>,
-    /// Interpreters for plugins, before those that are found on `PATH`.
+    /// Absolute paths of Python interpreters for plugins. They take precedence over those on `PATH`.
     pub interpreters: Vec<PathBuf>,
-    /// Environment variables of all operations: proxies, endpoints, bundles of certificates.
+    /// Environment variables for all operations, such as proxies, endpoints and `REQUESTS_CA_BUNDLE`.
     pub environment: BTreeMap<String, String>,
-    /// Whether operations are kept from the files of other deployments and of the manager.
+    /// Runs operations in a sandbox that hides `data_dir`, except for their own deployment's directory. Set it to
+    /// `false` for Python code that needs `sudo`.
     pub separate: bool,
-    /// The memory that one process may take, in MB.
+    /// Memory limit for each process of an operation, in MB.
     pub process_memory: u64,
-    /// Processes and threads of all operations together.
+    /// Limit on the processes and threads of all operations together. It applies when operations have their own
+    /// account.
     pub processes: u64,
 }
 
@@ -366,37 +395,44 @@ impl Default for Operations {
     }
 }
 
-/// How agents come to hosts.
+/// Agent installation.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct AgentsSection {
-    /// Whether SSH goes only to hosts whose key the blueprint names. Otherwise a host's first key is believed, and no other after it.
+    /// Requires blueprints to specify each host's SSH key. Otherwise the first key that a host presents is trusted,
+    /// and no other after it.
     pub require_host_keys: bool,
 }
 
 /// Settings for test clusters. They are not meant for production.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct Testing {
-    /// Starts neither RabbitMQ nor InfluxDB, which need most of a node's startup time. Agents, metrics and policies do not work.
+    /// For test clusters only. Starts neither RabbitMQ nor InfluxDB, so agents, metrics and policies do not work.
     pub database_only: bool,
 }
 
-/// Uploads by address.
+/// Uploads by URL.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct Uploads {
-    /// Addresses of this machine, of nodes and link-local ones that they may come from all the same.
+    /// Loopback, node or link-local addresses that uploads by URL may download from. The egress filter blocks these
+    /// by default.
     pub allowed_addresses: Vec<IpAddr>,
 }
 
-/// How long what piles up is kept, in days; 0 is for ever.
+/// Retention periods.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct Retention {
-    /// Points of metrics.
+    /// Days to keep metrics; 0 keeps them forever.
     pub metrics_days: u16,
-    /// Logs and events, from the end of their execution.
+    /// Days to keep logs and events after their execution ends; 0 keeps them forever. The shortest setting of all
+    /// nodes applies.
     pub events_days: u16,
 }
 
@@ -411,6 +447,7 @@ impl Default for Retention {
 
 /// What `GET /status` answers on a node that does not lead (docs/reference/rest-api.md#status).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum StatusContract {
     /// 200 on every node that can serve.
