@@ -19,49 +19,49 @@ pub struct AgentCommand {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Get the agent's settings from a manager, and store them.
+    /// Download the agent's settings from a manager, and store them.
     Setup(SetupOptions),
-    /// Look after the agents of this host.
+    /// Manage the agents on this host.
     #[command(subcommand)]
     Daemons(Daemons),
-    /// Work, in the foreground.
+    /// Run the agent in the foreground.
     Run {
-        /// The agent's record.
+        /// The agent's settings file.
         record: PathBuf,
     },
-    /// For install scripts of the Python agent; this one has nothing to configure.
+    /// Do nothing. This exists for install scripts written for Cloudify's Python agent.
     Configure {
-        /// Accepted.
+        /// Ignored.
         #[arg(long)]
         fix_shebangs: bool,
-        /// Accepted.
+        /// Ignored.
         #[arg(long)]
         no_sudo: bool,
     },
-    /// Work in the background, and begin again after a crash.
+    /// Run the agent in the background, and restart it after a crash.
     #[command(hide = true)]
     Detach { record: PathBuf },
 }
 
 #[derive(Subcommand)]
 enum Daemons {
-    /// Have it started with the host.
+    /// Enable the agent at boot.
     Create(Which),
-    /// Start it.
+    /// Start the agent.
     Start(Which),
-    /// Stop it. Operations that run get 5 s, and are tried again later.
+    /// Stop the agent. Running operations get 5 s to exit, and are retried later.
     Stop(Which),
-    /// Stop and start it.
+    /// Restart the agent.
     Restart(Which),
-    /// Stop it, and remove its service and its files.
+    /// Stop the agent, and delete its service and files.
     Delete(Which),
-    /// Say whether it runs; the exit code is 3 when it does not.
+    /// Show whether the agent is running. Exits with 3 if it is not.
     Status(Which),
-    /// Show its record, without what is secret.
+    /// Show the agent's settings, without secrets.
     Inspect(Which),
-    /// Name them all.
+    /// List the agents.
     List {
-        /// Whose; this account's when absent.
+        /// The account whose agents to list [default: the current one].
         #[arg(long)]
         user: Option<String>,
     },
@@ -72,7 +72,7 @@ struct Which {
     /// The agent's name.
     #[arg(long, env = "AGENT_NAME")]
     name: String,
-    /// The account that it runs under; this one when absent.
+    /// The account that runs the agent [default: the current one].
     #[arg(long, env = "CLOUDIFY_DAEMON_USER")]
     user: Option<String>,
 }
@@ -133,10 +133,10 @@ async fn daemons(command: Daemons) -> Result<ExitCode, AgentError> {
         }
         Daemons::Status(which) => {
             let Some(process) = daemon::running(&which.record()?, daemon::WORKER) else {
-                println!("{} does not run", which.name);
+                println!("{} is not running", which.name);
                 return Ok(ExitCode::from(3));
             };
-            println!("{} runs as process {}", which.name, process.pid);
+            println!("{} is running as process {}", which.name, process.pid);
         }
         Daemons::Inspect(which) => {
             let mut record = which.record()?;

@@ -20,13 +20,13 @@ pub(crate) struct SetupOptions {
     /// The agent's name.
     #[arg(long)]
     name: String,
-    /// Accepted: the manager knows the agent's host.
+    /// Ignored, because the manager knows the agent's node instance.
     #[arg(long)]
     node_instance_id: Option<String>,
     /// Addresses of managers, separated by commas.
     #[arg(long, value_delimiter = ',', required = true)]
     rest_hosts: Vec<String>,
-    /// Their internal port.
+    /// The managers' internal REST port.
     #[arg(long, default_value_t = 53333)]
     rest_port: u16,
     /// The cluster's `ca.pem`.
@@ -35,16 +35,16 @@ pub(crate) struct SetupOptions {
     /// The agent's tenant.
     #[arg(long, default_value = "default_tenant")]
     tenant_name: String,
-    /// That of the install script, or an API token.
+    /// The install script's token, or an API token.
     #[arg(long, env = "CONCLAVE_AGENT_TOKEN", hide_env_values = true)]
     rest_token: String,
-    /// A folder for the agent alone: it is removed with it.
+    /// A directory for the agent's files. It is deleted with the agent.
     #[arg(long)]
     agent_dir: PathBuf,
-    /// What keeps it running; as the blueprint says or the host allows when absent.
+    /// How the agent is kept running [default: from the blueprint, or what the host supports].
     #[arg(long)]
     process_management: Option<ProcessManagement>,
-    /// Also while the manager is in maintenance mode.
+    /// Proceed even if the manager is in maintenance mode.
     #[arg(long)]
     bypass_maintenance: bool,
 }
@@ -55,7 +55,7 @@ pub(crate) async fn run(options: SetupOptions) -> Result<(), AgentError> {
         && !agent_dir.join("cloudify/ssl").exists();
     if is_foreign {
         return Err(AgentError::Invalid(format!(
-            "--agent-dir: {} holds other files, which would be removed with the agent",
+            "--agent-dir: {} contains other files, which would be deleted with the agent",
             agent_dir.display()
         )));
     }
@@ -117,6 +117,8 @@ async fn fetch(options: &SetupOptions) -> Result<Setup, AgentError> {
     let mut answer: Value = serde_json::from_slice(&managers.ask(&request, PATIENCE).await?)?;
     match answer.get_mut("setup") {
         Some(setup) => Ok(serde_json::from_value(setup.take())?),
-        None => Err(AgentError::invalid("--rest-token: its user may not set up agents")),
+        None => Err(AgentError::invalid(
+            "--rest-token: this user is not permitted to set up agents",
+        )),
     }
 }

@@ -20,65 +20,71 @@ use crate::cluster::{Node, identity, take_stopped};
 
 #[derive(Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Back the database up: a base backup of the primary, from which the archived log leads to any later point.
+    /// Create a base backup of the database.
+    ///
+    /// Together with the archived WAL, it can be restored to any later point in time.
+    #[command(after_help = "Example:\n  conclave backup create --keep 7")]
     Create {
         #[command(flatten)]
         node: Node,
-        /// Afterwards keep so many of the newest backups, and the log from the oldest of them on; remove the rest.
+        /// Afterwards, keep only this many of the newest backups, and their WAL.
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
         keep: Option<u64>,
-        /// Do not read the backup back from where it is kept.
+        /// Do not read the stored backup back to verify it.
         #[arg(long)]
         no_verify: bool,
-        /// A folder for the copy, as large as the database; below the data directory when absent.
+        /// Directory for the temporary copy, which is as large as the database [default: below `data_dir`].
         #[arg(long)]
         spool: Option<PathBuf>,
     },
-    /// List the backups, and up to where the log is archived.
+    /// List the backups and the archived WAL.
     List(Node),
-    /// Keep so many of the newest backups, and the log from the oldest of them on; remove the rest.
+    /// Delete all but the newest backups and their WAL.
+    #[command(after_help = "Example:\n  conclave backup prune --keep 7")]
     Prune {
         #[command(flatten)]
         node: Node,
-        /// How many.
+        /// Number of backups to keep.
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
         keep: u64,
-        /// The system identifier of the database, where several are kept.
+        /// System identifier of the database, if the backup target holds several.
         #[arg(long)]
         database: Option<String>,
     },
-    /// Let this cluster write where the backups of its database are kept, because the cluster that did is gone for ever.
+    /// Take ownership of the backup target from a cluster that is permanently gone.
     Claim {
         #[command(flatten)]
         node: Node,
-        /// The system identifier of another database than the present one.
+        /// System identifier of the database [default: this cluster's].
         #[arg(long)]
         database: Option<String>,
     },
-    /// Bring the database back on this node, which must be stopped, as it was at a point in time. The node is a cluster of its own
-    /// afterwards.
+    /// Restore the database on this stopped node, which becomes a single-node cluster.
+    #[command(after_help = "Example:\n  \
+        conclave backup restore --to-time 2026-11-27T12:00:00Z --replace-database --give-up-other-nodes")]
     Restore {
         #[command(flatten)]
         node: Node,
-        /// Up to this time (RFC 3339, such as 2026-11-27T12:00:00Z), by the primary's clock; as late as possible when absent.
+        /// Restore up to this time by the primary's clock, such as 2026-11-27T12:00:00Z [default: the latest
+        /// point].
         #[arg(long, conflicts_with = "to_lsn")]
         to_time: Option<jiff::Timestamp>,
-        /// Up to this position of the log, such as 16/B374D848.
+        /// Restore up to this WAL position, such as 16/B374D848.
         #[arg(long)]
         to_lsn: Option<Lsn>,
-        /// Begin with this backup; with the latest before the point when absent.
+        /// Start from this base backup [default: the latest one before the target].
         #[arg(long)]
         backup: Option<String>,
-        /// Along this timeline; the newest that goes on from the backup when absent.
+        /// Follow this timeline [default: the newest one that continues the backup].
         #[arg(long)]
         timeline: Option<u32>,
-        /// The system identifier of the database, where several are kept.
+        /// System identifier of the database, if the backup target holds several.
         #[arg(long)]
         database: Option<String>,
-        /// Says that this node's present database is to be replaced. It stays aside, as `postgres/data.old`.
+        /// Confirm that this node's database is replaced. The old one is kept in `postgres/data.old`.
         #[arg(long)]
         replace_database: bool,
-        /// Says that the other nodes are given up with what they hold, and will be wiped before they join again.
+        /// Confirm that the other nodes' data is discarded. They must be wiped before they join again.
         #[arg(long)]
         give_up_other_nodes: bool,
     },
@@ -126,7 +132,8 @@ pub(crate) async fn run(command: BackupCommand) -> Result<ExitCode> {
 fn open(config: &NodeConfig) -> Result<Depot> {
     let Some(backup) = &config.backup else {
         bail!(
-            "the configuration names no place for backups: set `backup.target` (docs/configuration.md), the same on all nodes"
+            "no backup target is configured: set `backup.target` to the same value on all nodes \
+             (docs/configuration.md)"
         );
     };
     Ok(Depot::open(&backup.target, &backup.s3)?)
@@ -171,9 +178,9 @@ async fn create(node: &Node, keep: Option<u64>, verify: bool, spool: Option<Path
         .map(|pruned| format!("\n{}", removal(&pruned)))
         .unwrap_or_default();
     let text = format!(
-        "backup {} is whole{}: {} bytes, {} where it is kept; {} to {} on timeline {}{removed}",
+        "backup {} is complete{}: {} bytes, {} stored; WAL {} to {} on timeline {}{removed}",
         manifest.id,
-        if verify { " and was read back" } else { "" },
+        if verify { " and verified" } else { "" },
         manifest.bytes,
         manifest.stored_bytes(),
         manifest.start_lsn,
@@ -227,7 +234,7 @@ async fn list(node: &Node) -> Result<()> {
         }));
     }
     if databases.is_empty() {
-        lines.push("nothing is kept yet: `conclave backup create` makes a backup".to_owned());
+        lines.push("there are no backups yet: create one with `conclave backup create`".to_owned());
     }
     let target = config.backup.as_ref().map(|backup| backup.target.as_str());
     node.answer(&json!({"target": target, "databases": databases}), &lines.join("\n"));
@@ -236,12 +243,12 @@ async fn list(node: &Node) -> Result<()> {
 
 fn describe(system_id: &str, contents: &Contents, lines: &mut Vec<String>) {
     lines.push(format!(
-        "database {system_id}: {} segments of log archived, {} bytes, the last at {}",
+        "database {system_id}: {} WAL segments archived, {} bytes; last archived: {}",
         contents.inventory.segments.len(),
         contents.archive_bytes,
         contents
             .archived_at
-            .map_or_else(|| "no time yet".to_owned(), |at| at.to_string())
+            .map_or_else(|| "never".to_owned(), |at| at.to_string())
     ));
     lines.push(format!(
         "{:<20} {:<9} {:<14} {:<14} {:<20} {:>14} {:>14} {}",
@@ -266,7 +273,9 @@ fn describe(system_id: &str, contents: &Contents, lines: &mut Vec<String>) {
         lines.push(format!("{id:<20} cannot be used: {why}"));
     }
     for id in &contents.incomplete {
-        lines.push(format!("{id:<20} is not whole: it is being made, or was given up"));
+        lines.push(format!(
+            "{id:<20} is incomplete: it is still being created, or was abandoned"
+        ));
     }
 }
 
@@ -288,10 +297,10 @@ async fn claim(node: &Node, database: Option<String>) -> Result<()> {
     let former = depot.owner(&system_id).await?;
     depot.take_over(&system_id, &this.life).await?;
     let text = format!(
-        "this cluster keeps the backups of database {system_id} from now on; {}",
+        "this cluster now owns the backups of database {system_id}; {}",
         match &former {
-            Some(former) if *former != this.life => format!("cluster {former} only reads them"),
-            _ => "nobody else did".to_owned(),
+            Some(former) if *former != this.life => format!("cluster {former} can only read them"),
+            _ => "they had no other owner".to_owned(),
         }
     );
     let value = json!({"system_id": system_id, "owner": this.life, "former_owner": former});
@@ -329,7 +338,7 @@ async fn this_cluster(node: &Node, config: &NodeConfig) -> Result<ThisCluster> {
 
 fn removal(pruned: &Pruned) -> String {
     format!(
-        "removed {} backups, {} that were never whole, and {} segments of log",
+        "removed {} backups, {} incomplete backups and {} WAL segments",
         pruned.backups.len(),
         pruned.incomplete.len(),
         pruned.segments
@@ -341,7 +350,7 @@ async fn choose(depot: &Depot, named: Option<String>, present: Option<&str>) -> 
     let kept = depot.databases().await?;
     if let Some(named) = named {
         if !kept.contains(&named) {
-            bail!("nothing is kept of a database {named}; there are: {}", kept.join(", "));
+            bail!("the backup target has no database {named}; it has: {}", kept.join(", "));
         }
         return Ok(named);
     }
@@ -349,10 +358,10 @@ async fn choose(depot: &Depot, named: Option<String>, present: Option<&str>) -> 
         return Ok(present.to_owned());
     }
     match kept.as_slice() {
-        [] => bail!("nothing is kept there yet: `conclave backup create` makes a backup"),
+        [] => bail!("the backup target is empty: create a backup with `conclave backup create`"),
         [only] => Ok(only.clone()),
         several => bail!(
-            "backups of several databases are kept there: say which by --database, one of {}",
+            "the backup target holds several databases: use --database to choose one of {}",
             several.join(", ")
         ),
     }
@@ -372,8 +381,8 @@ struct Wish {
 async fn restore(node: &Node, wish: Wish) -> Result<()> {
     let config = node.load()?;
     let identity = identity(&config).context(
-        "a database is restored on a node that has an identity: run `conclave cluster init`, or `conclave cluster restore` with a \
-         backup of the replicated state, and do not start the node yet",
+        "this node must be initialized before a database is restored: run `conclave cluster init`, or `conclave \
+         cluster restore` with a backup of the cluster state, and do not start the node yet",
     )?;
     let _folder = take_stopped(&config).await?;
     let depot = open(&config)?;
@@ -381,8 +390,9 @@ async fn restore(node: &Node, wish: Wish) -> Result<()> {
     let others = stopped.others();
     if !others.is_empty() && !wish.give_up_other_nodes {
         bail!(
-            "{} are in this cluster and may hold newer data. A restore makes this node a cluster of its own: they must be stopped, and \
-             be wiped before they join again. If that is meant, say --give-up-other-nodes",
+            "{} are in this cluster and may have newer data. A restore turns this node into a single-node cluster: \
+             the other nodes must be stopped, and wiped before they join again. To confirm, add \
+             --give-up-other-nodes",
             others.join(", ")
         );
     }
@@ -390,7 +400,7 @@ async fn restore(node: &Node, wish: Wish) -> Result<()> {
     let place = StoppedDatabase::open(&config.data_dir, config.postgres_bin_dir.as_deref(), account.clone())?;
     if place.has_data() && !wish.replace_database {
         bail!(
-            "this node has a database. If it is to be replaced, say --replace-database; it stays aside, in {}",
+            "this node already has a database. To replace it, add --replace-database; the old one is kept in {}",
             config.data_dir.join("postgres/data.old").display()
         );
     }
@@ -431,7 +441,7 @@ async fn restore(node: &Node, wish: Wish) -> Result<()> {
     };
     if !node.is_json() {
         eprintln!(
-            "restoring backup {} and {} segments of log beside the present database …",
+            "restoring backup {} and {} WAL segments next to the current database …",
             plan.backup,
             plan.segments.len()
         );
@@ -452,8 +462,8 @@ async fn restore(node: &Node, wish: Wish) -> Result<()> {
     let mut text = report(&restored, &plan.backup, &recovered.given_up, node);
     if let Some(owner) = owner {
         text += &format!(
-            "\nthe backups belong to cluster {owner}, and this one only reads them. If that one is gone for ever: `conclave backup claim`; \
-             else give this one a backup.target of its own"
+            "\nthe backups belong to cluster {owner}, so this cluster can only read them. If that cluster is \
+             permanently gone, run `conclave backup claim`; otherwise give this cluster its own backup.target"
         );
     }
     node.answer(&value, &text);
@@ -462,20 +472,21 @@ async fn restore(node: &Node, wish: Wish) -> Result<()> {
 
 fn report(restored: &Restored, backup: &str, given_up: &[String], node: &Node) -> String {
     let last = match restored.last_commit {
-        Some(at) => format!("the last commit that it holds is of {at}"),
-        None => "it holds no commit after the backup".to_owned(),
+        Some(at) => format!("its last commit is from {at}"),
+        None => "it has no commit after the backup".to_owned(),
     };
     let others = if given_up.is_empty() {
         String::new()
     } else {
         format!(
-            "\nthis node is a cluster of its own; {} must never start again with their old data: wipe them, and let them join anew",
+            "\nthis node is now a single-node cluster; {} must never start again with their old data: wipe them \
+             and join them again",
             given_up.join(", ")
         )
     };
     format!(
-        "the database is back from backup {backup}, up to {} on timeline {}; {last}{others}\n\
-         start this node with `conclave manager --config {}`, look, and make a new backup",
+        "restored the database from backup {backup}, up to {} on timeline {}; {last}{others}\nstart this node with \
+         `conclave manager --config {}`, check the data, and create a new backup",
         restored.reached,
         restored.timeline,
         node.config_file().display()

@@ -16,38 +16,41 @@ use crate::out::say;
 
 #[derive(Subcommand)]
 pub(crate) enum BlueprintCommand {
-    /// Print the plan of a blueprint as JSON.
+    /// Print a blueprint's plan as JSON.
+    #[command(after_help = "Example:\n  conclave blueprint plan app.yaml --inputs inputs.yaml --deployment")]
     Plan {
-        /// Its main file.
+        /// The blueprint's main file.
         file: PathBuf,
-        /// Values of inputs: a file of YAML or JSON, a folder of them, `key=value;key=value`, or a text of YAML or JSON. They are checked by
-        /// making the deployment plan.
+        /// Input values to validate: a YAML or JSON file, a directory of such files, `key=value;key=value`, or
+        /// inline YAML or JSON.
         #[arg(long, short)]
         inputs: Vec<String>,
-        /// A folder of what blueprints import by path; its resolver.json may tell what addresses stand for.
+        /// A directory to search for imports. Its optional resolver.json maps URLs to directories.
         #[arg(long = "resolve", value_name = "DIR")]
         resolve: Vec<PathBuf>,
-        /// Print the deployment plan: inputs taken, functions evaluated, instances made.
+        /// Print the deployment plan, with inputs applied, functions evaluated and instances created.
         #[arg(long)]
         deployment: bool,
     },
-    /// Draw the topology of a blueprint as SVG: containers, scaling groups, relationships.
+    /// Draw a blueprint's topology as SVG.
+    #[command(after_help = "Example:\n  conclave blueprint show app.yaml -o topology.svg")]
     Show {
-        /// Its main file.
+        /// The blueprint's main file.
         file: PathBuf,
-        /// Where to write the drawing, instead of printing it.
+        /// Write the drawing to this file [default: standard output].
         #[arg(long, short)]
         output: Option<PathBuf>,
-        /// As of `plan`.
+        /// A directory to search for imports. Its optional resolver.json maps URLs to directories.
         #[arg(long = "resolve", value_name = "DIR")]
         resolve: Vec<PathBuf>,
     },
-    /// Report every fault of blueprints.
+    /// Validate blueprints, and report all errors with their locations.
+    #[command(after_help = "Example:\n  conclave blueprint validate app.yaml")]
     Validate {
-        /// Their main files.
+        /// The blueprints' main files.
         #[arg(required = true)]
         files: Vec<PathBuf>,
-        /// As of `plan`.
+        /// A directory to search for imports. Its optional resolver.json maps URLs to directories.
         #[arg(long = "resolve", value_name = "DIR")]
         resolve: Vec<PathBuf>,
     },
@@ -215,7 +218,7 @@ fn show_all(main: &Path, diagnostics: Diagnostics) -> ExitCode {
     eprintln!(
         "{}: {count} {}",
         main.display(),
-        if count == 1 { "fault" } else { "faults" }
+        if count == 1 { "error" } else { "errors" }
     );
     ExitCode::FAILURE
 }

@@ -11,22 +11,22 @@ use crate::cluster::{Node, identity};
 
 #[derive(Subcommand)]
 pub(crate) enum ConsulCommand {
-    /// Show the token that opens the API: for `CONSUL_HTTP_TOKEN`, Patroni's `consul.token`, and the like.
+    /// Print the API token, for `CONSUL_HTTP_TOKEN` or Patroni's `consul.token`.
     Token(Node),
-    /// Ask for the token, or let everybody in who reaches the port.
+    /// Enable or disable token authentication.
     Acl {
         #[command(flatten)]
         node: Node,
-        /// Which.
+        /// Whether requests need the token.
         mode: AclMode,
     },
 }
 
 #[derive(Clone, Copy, ValueEnum)]
 pub(crate) enum AclMode {
-    /// Writes, and whatever is not shown by the cluster's status, need the token.
+    /// Require the token for everything except the cluster status.
     Enabled,
-    /// Nothing needs a token.
+    /// Allow all requests without a token.
     Disabled,
 }
 
@@ -52,6 +52,9 @@ async fn set_acl(node: &Node, mode: AclMode) -> Result<()> {
         value: value.into(),
     };
     admin.propose(setting).await?;
-    node.answer(&json!({"acl": value}), &format!("tokens of the Consul API: {value}"));
+    node.answer(
+        &json!({"acl": value}),
+        &format!("Consul API token authentication: {value}"),
+    );
     Ok(())
 }

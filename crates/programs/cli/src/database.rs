@@ -16,33 +16,37 @@ const PASSWORD_LENGTH: usize = 24;
 
 #[derive(Subcommand)]
 pub(crate) enum DatabaseCommand {
-    /// Logins for people, with `psql` say. They read everything, passwords' hashes and sealed secrets too.
+    /// Manage database users, for example for `psql`.
+    ///
+    /// These users can read all tables, including password hashes and encrypted secrets.
     #[command(subcommand)]
     Login(LoginCommand),
-    /// Bring the database to the newest PostgreSQL that all nodes have. Clients wait while it is copied; the only node of a cluster is
-    /// stopped for it.
+    /// Upgrade to the newest PostgreSQL major version that all nodes have installed.
+    ///
+    /// Clients wait while the data is copied. In a single-node cluster, stop the node first.
     Upgrade(Node),
 }
 
 #[derive(Subcommand)]
 pub(crate) enum LoginCommand {
-    /// Make one, and show its password once.
+    /// Create a database user, and print its password once.
+    #[command(after_help = "Example:\n  conclave database login create ada")]
     Create {
         #[command(flatten)]
         node: Node,
-        /// Its name.
+        /// Name of the new user.
         name: String,
-        /// Let it change data, too.
+        /// Also allow writes.
         #[arg(long)]
         writes: bool,
     },
-    /// List them.
+    /// List the database users.
     List(Node),
-    /// Remove one, and end its connections.
+    /// Remove a database user, and close its connections.
     Remove {
         #[command(flatten)]
         node: Node,
-        /// Its name.
+        /// Name of the user to remove.
         name: String,
     },
 }
@@ -51,7 +55,7 @@ pub(crate) enum LoginCommand {
 async fn open(node: &Node) -> Result<(Logins, String, u16)> {
     let config = node.load()?;
     if config.external_database.is_some() {
-        bail!("the database is not the cluster's: make logins where it is looked after");
+        bail!("this cluster uses an external database: create logins with its own tools");
     }
     let (host, port) = (config.proxy_address().to_string(), config.ports.database_proxy);
     Ok((Logins::open(&identity(&config)?, &host, port).await?, host, port))
@@ -94,7 +98,7 @@ async fn login(command: LoginCommand) -> Result<()> {
         }
         LoginCommand::Remove { node, name } => {
             open(&node).await?.0.remove(&name).await?;
-            node.answer(&json!({"removed": name}), &format!("{name} is no login any more"));
+            node.answer(&json!({"removed": name}), &format!("removed login {name}"));
         }
     }
     Ok(())

@@ -11,13 +11,13 @@ use crate::out::say;
 
 #[derive(clap::Args)]
 pub(crate) struct DrillCommand {
-    /// Steps, each FAULT:NODE. Faults are kill, kill-database, freeze and cut, which takes root; nodes are primary, standby, leader, or a
-    /// name [default: each fault on the primary, then kill:standby].
+    /// Steps of the form FAULT:NODE. FAULT is kill, kill-database, freeze or cut (requires root). NODE is primary,
+    /// standby, leader or a node name [default: each fault on the primary, then kill:standby].
     plan: Vec<Step>,
-    /// The folder of the cluster, as `conclave local up` has had it.
+    /// The cluster's directory, as given to `conclave local up`.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Answer with one JSON object.
+    /// Output JSON.
     #[arg(long)]
     json: bool,
 }
@@ -38,7 +38,7 @@ pub(crate) async fn run(mut command: DrillCommand) -> Result<ExitCode> {
     let cluster = LocalCluster::load(&command.dir.clone().unwrap_or_else(default_dir))?;
     let findings = tokio::select! {
         findings = cluster.drill(&command.plan, &command) => findings?,
-        _ = tokio::signal::ctrl_c() => bail!("interrupted: `conclave local up` starts a node that was killed"),
+        _ = tokio::signal::ctrl_c() => bail!("interrupted: run `conclave local up` to restart any node that was killed"),
     };
     if command.json {
         say(json!({"steps": findings}));

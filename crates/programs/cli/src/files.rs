@@ -21,65 +21,67 @@ const MODE: u32 = 0o644;
 
 #[derive(Subcommand)]
 pub(crate) enum FilesCommand {
-    /// Show how far this node's files are, and what is wrong with them.
+    /// Show this node's replication progress and errors. Exits with 1 if files are missing.
     Status(Node),
-    /// List a folder, or show one file.
+    /// List a directory or a file.
+    #[command(after_help = "Example:\n  conclave files ls tenant-resources/default_tenant")]
     Ls {
         #[command(flatten)]
         node: Node,
-        /// Relative to the resource tree; the root of it when absent.
+        /// Path in the resource directory [default: its root].
         path: Option<String>,
     },
-    /// Write a file's content to standard output.
+    /// Print a file's content.
     Cat {
         #[command(flatten)]
         node: Node,
-        /// Which.
+        /// Path in the resource directory.
         path: String,
-        /// One of those that `versions` lists, instead of the present one.
+        /// A version that `versions` lists [default: the current one].
         #[arg(long)]
         version: Option<u64>,
     },
-    /// Put a file: on all nodes, whole.
+    /// Write a file atomically, and replicate it to all nodes.
+    #[command(after_help = "Example:\n  conclave files put config.json tenant-resources/default_tenant/config.json")]
     Put {
         #[command(flatten)]
         node: Node,
-        /// The file on this machine; `-` for standard input.
+        /// The local file to read, or `-` for standard input.
         file: PathBuf,
-        /// Where to put it.
+        /// Destination path in the resource directory.
         path: String,
-        /// Only if what is there is of this version; 0 when nothing may be there.
+        /// Fail unless the destination has this version. 0 requires that it does not exist.
         #[arg(long)]
         expect: Option<u64>,
     },
-    /// Remove a file, or a folder with all that is in it, from all nodes.
+    /// Delete a file or a whole directory on all nodes.
     Rm {
         #[command(flatten)]
         node: Node,
-        /// Which.
+        /// Path in the resource directory.
         path: String,
-        /// Only if what is there is of this version.
+        /// Fail unless the path has this version.
         #[arg(long)]
         expect: Option<u64>,
     },
-    /// List the versions of a path: the previous ones, and the present one last.
+    /// List the versions of a file, with the current one last.
     Versions {
         #[command(flatten)]
         node: Node,
-        /// Which.
+        /// Path in the resource directory.
         path: String,
     },
-    /// Make a previous version of a file the present one.
+    /// Restore a previous version of a file.
     Restore {
         #[command(flatten)]
         node: Node,
-        /// Which.
+        /// Path in the resource directory.
         path: String,
-        /// One of those that `versions` lists; the last previous one when absent.
+        /// A version that `versions` lists [default: the previous one].
         #[arg(long)]
         version: Option<u64>,
     },
-    /// Read every chunk and every file of this node, and have what is damaged made anew.
+    /// Verify all chunks and files on this node, and repair any damage.
     Scrub(Node),
 }
 
@@ -90,7 +92,7 @@ fn connect(node: &Node) -> Result<FilesClient> {
 }
 
 fn parse(text: &str) -> Result<FilePath> {
-    FilePath::from_text(text).with_context(|| format!("{text:?} is no path of the resource tree"))
+    FilePath::from_text(text).with_context(|| format!("{text:?} is not a valid resource path"))
 }
 
 fn expected(version: Option<u64>) -> Expected {
@@ -112,7 +114,7 @@ pub(crate) async fn run(command: FilesCommand) -> Result<ExitCode> {
         }
         FilesCommand::Cat { node, path, version } => {
             if node.is_json() {
-                bail!("a content is no JSON: leave out --json");
+                bail!("--json cannot be used with cat");
             }
             let mut out = std::io::stdout().lock();
             connect(&node)?.read(&parse(&path)?, version, &mut out).await?;
@@ -163,9 +165,12 @@ async fn put(node: &Node, file: PathBuf, path: &str, expected: Expected) -> Resu
         let source = std::fs::File::open(&file).with_context(|| format!("open {}", file.display()))?;
         let metadata = source
             .metadata()
-            .with_context(|| format!("look at {}", file.display()))?;
+            .with_context(|| format!("inspect {}", file.display()))?;
         if !metadata.is_file() {
-            bail!("{} is no file: put the files of a folder one by one", file.display());
+            bail!(
+                "{} is not a regular file: put the files of a directory one at a time",
+                file.display()
+            );
         }
         let modified = Modified {
             seconds: metadata.mtime(),
@@ -190,25 +195,25 @@ async fn status(node: &Node) -> Result<ExitCode> {
     let status = connect(node)?.status().await?;
     let mut lines = vec![
         format!(
-            "shown up to version   {} (of {} that is known)",
+            "applied version       {} (latest known: {})",
             status.applied, status.seen
         ),
-        format!("paths to be made      {}", status.missing),
+        format!("pending files         {}", status.missing),
         format!(
-            "chunks to be fetched  {} ({} bytes)",
+            "pending chunks        {} ({} bytes)",
             status.missing_chunks, status.missing_bytes
         ),
-        format!("edits to be taken up  {}", status.edits),
-        format!("edits are noticed by  {}", status.watching),
-        format!("chunks stored         {} ({} bytes)", status.chunks, status.chunk_bytes),
+        format!("pending local changes {}", status.edits),
+        format!("change detection      {}", status.watching),
+        format!("stored chunks         {} ({} bytes)", status.chunks, status.chunk_bytes),
         format!(
-            "since the start       {} bytes received, {} given, {} damaged, {} set aside",
+            "since startup         {} bytes received, {} sent, {} damaged, {} quarantined",
             status.bytes_received, status.bytes_sent, status.damaged, status.quarantined
         ),
     ];
     if status.wrong_from_peers > 0 {
         lines.push(format!(
-            "! {} chunks with wrong bytes came from peers",
+            "! {} corrupt chunks were received from peers",
             status.wrong_from_peers
         ));
     }
@@ -227,16 +232,16 @@ async fn scrub(node: &Node) -> Result<ExitCode> {
             report.chunks, report.damaged_chunks
         ),
         format!(
-            "{} files read, {} of them not as they should be",
+            "{} files read, {} of them damaged or modified",
             report.files,
             report.damaged_files.len()
         ),
     ];
     lines.extend(report.damaged_files.iter().map(|path| format!("  {path}")));
     lines.push(if report.healed {
-        "everything is whole".to_owned()
+        "all files are intact".to_owned()
     } else {
-        "! something is not whole yet: `conclave files status` says what".to_owned()
+        "! some files are not repaired yet: see `conclave files status`".to_owned()
     });
     node.answer(&serde_json::to_value(&report)?, &lines.join("\n"));
     Ok(if report.healed {
@@ -262,7 +267,7 @@ fn table(shown: &[Shown], versions: bool) -> String {
         let content = content.map_or_else(|| "-".to_owned(), |content| content[..16].to_owned());
         let last = match (versions, one.until, &one.target) {
             (true, Some(until), _) => until.to_string(),
-            (true, None, _) => "(present)".to_owned(),
+            (true, None, _) => "(current)".to_owned(),
             (false, _, Some(target)) => format!("{} -> {target}", one.path),
             (false, _, None) => one.path.to_string(),
         };

@@ -58,7 +58,7 @@ pub(crate) fn read(given: &[String]) -> Result<Inputs, Wrong> {
             add(&mut inputs.values, from_text(one, "--inputs")?);
         } else {
             return Err(Wrong::new(format!(
-                "{one} is no file, and no text of the form key=value, YAML or JSON"
+                "{one} is not a file, a key=value list, or inline YAML or JSON"
             )));
         }
     }
@@ -85,14 +85,14 @@ fn from_text(text: &str, name: &str) -> Result<Map, Wrong> {
             Ok(node) => Value::from(&node),
             Err(_) if text.trim_start().starts_with(['{', '[']) => {
                 return Err(Wrong {
-                    message: format!("{name} is no JSON: {in_json}"),
+                    message: format!("{name} is not valid JSON: {in_json}"),
                     line: in_json.line(),
                     column: in_json.column(),
                 });
             }
             Err(error) => {
                 return Err(Wrong {
-                    message: format!("{name} is no YAML: {}", error.message),
+                    message: format!("{name} is not valid YAML: {}", error.message),
                     line: error.place.line as usize,
                     column: error.place.column.into(),
                 });
@@ -102,7 +102,7 @@ fn from_text(text: &str, name: &str) -> Result<Map, Wrong> {
     match value {
         Value::Map(values) => Ok(values),
         Value::Null => Ok(Map::new()),
-        _ => Err(Wrong::new(format!("{name} holds no mapping of values by input"))),
+        _ => Err(Wrong::new(format!("{name} must be a mapping of input names to values"))),
     }
 }
 
@@ -156,10 +156,10 @@ mod tests {
         assert_eq!(values(&[r#"{"depth": 5}"#]).unwrap(), json!({"depth": 5}));
         let list = write("c.yaml", b"- 1\n");
         for (wrong, said) in [
-            ("nothing.yaml", "is no file"),
-            ("[1]", "is no file"),
-            (&list, "no mapping"),
-            ("{a: ", "is no JSON"),
+            ("nothing.yaml", "is not a file"),
+            ("[1]", "is not a file"),
+            (&list, "must be a mapping"),
+            ("{a: ", "is not valid JSON"),
         ] {
             let text = values(&[wrong]).unwrap_err();
             assert!(text.contains(said), "{wrong}: {text}");

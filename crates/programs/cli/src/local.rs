@@ -15,39 +15,40 @@ use crate::out::say;
 
 #[derive(Subcommand)]
 pub(crate) enum LocalCommand {
-    /// Start the cluster, making it if it is not there, and install an example on it.
+    /// Create or start a local cluster, and install an example on it.
+    #[command(after_help = "Examples:\n  conclave local up\n  conclave local up --nodes 1 --no-demo")]
     Up {
-        /// How many nodes.
+        /// Number of nodes: 1, 3 or 5.
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=5))]
         nodes: u8,
-        /// Everything is kept below it.
+        /// Directory for the cluster's data.
         #[arg(long)]
         dir: Option<PathBuf>,
-        /// The loopback address of node1; the others' follow it.
+        /// Loopback address of node1. The other nodes use the following addresses.
         #[arg(long, default_value_t = FIRST_ADDRESS)]
         first_address: Ipv4Addr,
-        /// Another `conclave` for the nodes than this one.
+        /// The `conclave` program that the nodes run [default: this one].
         #[arg(long)]
         program: Option<PathBuf>,
-        /// The folder of another blueprint than the example that this program brings.
+        /// Directory of a blueprint to install instead of the built-in example.
         #[arg(long)]
         example: Option<PathBuf>,
         /// Do not install the example.
         #[arg(long)]
         no_demo: bool,
-        /// A YAML file whose keys are put into every node's configuration.
+        /// A YAML file with additional configuration for every node.
         #[arg(long)]
         config: Option<PathBuf>,
-        /// Print one JSON object as the last line.
+        /// Output JSON on the last line.
         #[arg(long)]
         json: bool,
     },
-    /// Stop the cluster.
+    /// Stop the local cluster.
     Down {
-        /// Where it is.
+        /// The cluster's directory, as given to `conclave local up`.
         #[arg(long)]
         dir: Option<PathBuf>,
-        /// Remove all that it kept.
+        /// Also delete its data.
         #[arg(long)]
         wipe: bool,
     },
@@ -96,7 +97,7 @@ pub(crate) async fn run(command: LocalCommand) -> Result<()> {
             json,
         } => {
             if nodes % 2 == 0 {
-                bail!("--nodes: 1, 3 or 5; an even node adds no safety");
+                bail!("--nodes must be 1, 3 or 5; an even number of nodes adds no fault tolerance");
             }
             let spec = Spec {
                 nodes,
@@ -123,7 +124,7 @@ pub(crate) async fn run(command: LocalCommand) -> Result<()> {
             match LocalCluster::load(&dir) {
                 Ok(cluster) => Ok(cluster.down(wipe, &printer).await?),
                 Err(UpError::NoCluster(_)) => {
-                    printer.step(&format!("{} holds no cluster: nothing to stop", dir.display()));
+                    printer.step(&format!("there is no cluster in {}: nothing to stop", dir.display()));
                     Ok(())
                 }
                 Err(error) => Err(error.into()),
@@ -141,14 +142,14 @@ fn configuration(file: Option<&Path>) -> Result<Map<String, Value>> {
     match read {
         Value::Object(keys) => Ok(keys),
         Value::Null => Ok(Map::new()),
-        _ => bail!("--config: {} holds no mapping", file.display()),
+        _ => bail!("--config: {} must contain a mapping", file.display()),
     }
 }
 
 fn program_path(given: Option<PathBuf>) -> Result<PathBuf> {
     let path = given.map_or_else(std::env::current_exe, Ok)?;
     path.canonicalize()
-        .with_context(|| format!("{}: the conclave program is not there", path.display()))
+        .with_context(|| format!("{}: the conclave program was not found", path.display()))
 }
 
 /// Describes how to reach the cluster and which commands to try next.

@@ -1,7 +1,6 @@
-//! `conclave`: the one program. It runs a node, and it is an operator's command line.
+//! The `conclave` program: it runs a node, and it is the operator's command line.
 //!
-//! Under the name `ctx` it is the command that operations' scripts talk to the manager with, and under another the process that
-//! minds them.
+//! Started under other names, the same program is the `ctx` command for scripts and the script supervisor.
 
 mod backup;
 mod blueprint;
@@ -13,6 +12,8 @@ mod files;
 mod inputs;
 mod local;
 mod out;
+#[cfg(test)]
+mod reference;
 mod secrets;
 
 use std::path::PathBuf;
@@ -26,8 +27,12 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("CONCLAVE_COMMIT"), ")");
 
-/// The high-availability clustered manager.
+/// Conclave, a high-availability implementation of Cloudify Manager.
 #[derive(Parser)]
+#[command(after_help = "Examples:\n  \
+    conclave local up                   # try a three-node cluster on this machine\n  \
+    conclave status                     # check this node's cluster\n  \
+    conclave blueprint validate app.yaml")]
 #[command(name = "conclave", version = VERSION, arg_required_else_help = true)]
 struct Arguments {
     #[command(subcommand)]
@@ -36,43 +41,52 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run this node in the foreground.
+    /// Run this node's manager in the foreground.
+    #[command(after_help = "Example:\n  conclave manager --config /etc/conclave/node.yaml")]
     Manager {
-        /// The node's configuration.
+        /// Path of the node's configuration file.
         #[arg(long, env = "CONCLAVE_CONFIG", default_value = conclave_config::DEFAULT_FILE)]
         config: PathBuf,
     },
-    /// Run the operations of a host.
+    /// Set up and control the agent that runs operations on a host.
     Agent(conclave_agent::AgentCommand),
-    /// Found, join and look at a cluster.
+    /// Show the cluster's health. This is short for `conclave cluster status`.
+    #[command(after_help = "Examples:\n  conclave status\n  conclave status --json")]
+    Status(cluster::Node),
+    /// Manage the cluster.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Back the database up, and bring it back to a point in time.
+    /// Back up the database, and restore it to a point in time.
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// Look at the resource files, and change them.
+    /// Inspect and change the replicated resource files.
     #[command(subcommand)]
     Files(files::FilesCommand),
-    /// The Consul-compatible API of the cluster.
+    /// Manage access to the Consul-compatible API.
     #[command(subcommand)]
     Consul(consul::ConsulCommand),
-    /// The cluster's database.
+    /// Manage database users, and upgrade PostgreSQL.
     #[command(subcommand)]
     Database(database::DatabaseCommand),
-    /// The key that secrets are sealed with.
+    /// Manage the secrets encryption key.
     #[command(subcommand)]
     Secrets(secrets::SecretsCommand),
-    /// Check blueprints without a manager.
+    /// Validate and inspect blueprints without a manager.
     #[command(subcommand)]
     Blueprint(blueprint::BlueprintCommand),
-    /// Run a whole cluster on this machine, to try things out.
+    /// Run a trial cluster on this machine.
     #[command(subcommand)]
     Local(local::LocalCommand),
-    /// Kill, cut off and restore nodes of such a cluster by a plan, and report what users would have seen.
+    /// Run failure tests on a local cluster.
+    ///
+    /// Injects each fault while clients read and write, restores the node, and reports how long writes paused.
+    /// Exits with 1 if an acknowledged write was lost.
+    #[command(after_help = "Examples:\n  conclave drill\n  conclave drill cut:leader kill:node3 --json")]
     Drill(drill::DrillCommand),
-    /// Print what lets a shell complete this command: `source <(conclave completion bash)`.
+    /// Generate shell completions.
+    #[command(after_help = "Example:\n  source <(conclave completion bash)")]
     Completion {
-        /// Which shell.
+        /// The shell to generate completions for.
         shell: clap_complete::Shell,
     },
 }
@@ -123,10 +137,11 @@ fn run(command: Command) -> Result<ExitCode> {
                 let error = std::process::Command::new(&program)
                     .args(std::env::args_os().skip(1))
                     .exec();
-                return Err(anyhow::Error::new(error).context(format!("start {} again", program.display())));
+                return Err(anyhow::Error::new(error).context(format!("restart {}", program.display())));
             }
             Ok(ExitCode::SUCCESS)
         }
+        Command::Status(node) => runtime()?.block_on(cluster::run(cluster::ClusterCommand::Status(node))),
         Command::Cluster(command) => runtime()?.block_on(cluster::run(command)),
         Command::Backup(command) => runtime()?.block_on(backup::run(command)),
         Command::Files(command) => runtime()?.block_on(files::run(command)),

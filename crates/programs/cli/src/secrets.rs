@@ -18,7 +18,7 @@ const POLL: Duration = Duration::from_millis(100);
 
 #[derive(Subcommand)]
 pub(crate) enum SecretsCommand {
-    /// Make a new key, and seal all secrets anew with it. Secrets can be read and changed all the while.
+    /// Create a new encryption key, and re-encrypt all secrets. Secrets stay available meanwhile.
     RotateKey(Node),
 }
 
@@ -44,13 +44,14 @@ async fn rotate(node: &Node) -> Result<()> {
         let status = fetch_status(&config).await.unwrap_or_default();
         if let Some(done) = carried_out(&status, &order) {
             let text = format!(
-                "key {} seals all secrets: {} texts were sealed anew",
+                "key {} now encrypts all secrets: {} values were re-encrypted",
                 done["generation"], done["sealed_anew"]
             );
             node.answer(&done, &text);
             if done["unreadable"] != 0 {
                 bail!(
-                    "{} texts are opened by no key of this cluster and stay as they are; the leader's log names them",
+                    "{} values cannot be decrypted with any key of this cluster and were left unchanged; the \
+                     leader's log lists them",
                     done["unreadable"]
                 );
             }
@@ -58,7 +59,8 @@ async fn rotate(node: &Node) -> Result<()> {
         }
         if Instant::now() >= end {
             bail!(
-                "not done within {} s; the leader goes on by itself, and `conclave cluster status --json` shows how far it is",
+                "timed out after {} s; the leader continues the rotation, and `conclave cluster status --json` \
+                 shows its progress",
                 DEADLINE.as_secs()
             );
         }

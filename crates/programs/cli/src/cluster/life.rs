@@ -59,7 +59,8 @@ pub(super) fn init(node: &Node) -> Result<()> {
         "admin": {"username": "admin", "password": password},
     });
     let text = format!(
-        "cluster {} is founded; start its first node with `conclave manager --config {}`\nuser admin, password {password} (shown only now)",
+        "created cluster {}; start its first node with `conclave manager --config {}`\nuser admin, password \
+         {password} (shown only once)",
         founded.cluster_id,
         node.config.display()
     );
@@ -93,7 +94,8 @@ pub(super) async fn leave(node: &Node) -> Result<()> {
     if leads || seen.is_primary(own.id) {
         let Some(successor) = seen.successor(own.id) else {
             bail!(
-                "{} is the active node and no other can take over: of two nodes only one votes. Join a third node first",
+                "{} is the active node and no other node can take over: a two-node cluster has only one voter. \
+                 Join a third node first",
                 own.name
             );
         };
@@ -101,7 +103,7 @@ pub(super) async fn leave(node: &Node) -> Result<()> {
     }
     admin.remove(&own).await?;
     let text = format!(
-        "{} has left the cluster and stops; wipe {} before it joins one again",
+        "{} has left the cluster and is stopping; wipe {} before it joins a cluster again",
         own.name,
         config.data_dir.display()
     );
@@ -112,14 +114,14 @@ pub(super) async fn leave(node: &Node) -> Result<()> {
 pub(super) async fn remove(node: &Node, name: &str) -> Result<()> {
     let (config, admin) = node.connect()?;
     if name == config.node.name {
-        bail!("{name} is this very node: use `conclave cluster leave`");
+        bail!("{name} is this node: use `conclave cluster leave`");
     }
     let seen = admin.inspect().await?;
     let other = seen.node(name)?;
     admin.remove(other).await?;
     node.answer(
         &json!({"removed": name, "id": other.id}),
-        &format!("{name} is no longer in the cluster; its certificate is refused"),
+        &format!("{name} has been removed from the cluster; its certificate is no longer accepted"),
     );
     Ok(())
 }
@@ -129,9 +131,9 @@ pub(super) async fn rotate(node: &Node) -> Result<()> {
     admin.propose(Command::RotateCertificates).await?;
     let seen = admin.inspect().await?;
     let text = format!(
-        "every node makes itself a new key and certificate; `conclave cluster status` shows until when they hold.\n\
-         {} then holds the next authority, too. To have it take the present one's place, give that file to all clients, and run \
-         `conclave cluster certificates replace-authority`",
+        "every node is creating a new key and certificate; `conclave cluster status` shows their expiry dates.\n{} \
+         will also contain the next CA. To switch to that CA, give the file to all clients and run `conclave \
+         cluster certificates replace-authority`",
         authorities_file(&config.data_dir).display()
     );
     node.answer(&json!({"generation": seen.certificate_generation}), &text);
@@ -146,7 +148,8 @@ pub(super) async fn replace_authority(node: &Node) -> Result<()> {
     let (config, admin) = node.connect()?;
     let Some(next) = admin.inspect().await?.next_authority else {
         bail!(
-            "there is no next authority yet: run `conclave cluster certificates rotate`, and give clients {} when it holds two certificates",
+            "there is no next CA yet: run `conclave cluster certificates rotate`, and give {} to clients once it \
+             contains two certificates",
             authorities_file(&config.data_dir).display()
         );
     };
@@ -155,12 +158,14 @@ pub(super) async fn replace_authority(node: &Node) -> Result<()> {
     while admin.inspect().await?.next_authority.as_ref() == Some(&next) {
         if Instant::now() > end {
             bail!(
-                "it is ordered, and waits until every node has the next authority: one is down, or the cluster gives out new keys at this moment"
+                "the switch is pending until every node has the next CA: a node is down, or a key rotation is in \
+                 progress"
             );
         }
         tokio::time::sleep(REPLACE_LOOK).await;
     }
-    let text = "users see certificates of the new authority from now on; in five minutes no node trusts the former one";
+    let text = "client-facing certificates are now signed by the new CA; the nodes stop trusting the previous CA in five \
+         minutes";
     node.answer(&json!({"authority": next}), text);
     Ok(())
 }
@@ -176,11 +181,11 @@ pub(super) async fn set_names(node: &Node, names: &[String]) -> Result<()> {
     };
     node.connect()?.1.propose(order).await?;
     let further = if names.is_empty() {
-        "no other".to_owned()
+        "no additional names".to_owned()
     } else {
         names.join(", ")
     };
-    let text = format!("each node makes itself a certificate for its own names and {further}");
+    let text = format!("each node is creating a certificate for its own names and {further}");
     node.answer(&json!({"names": names}), &text);
     Ok(())
 }

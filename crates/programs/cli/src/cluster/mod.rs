@@ -30,129 +30,147 @@ pub(crate) use show::fetch_status;
 
 #[derive(Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Found a cluster with this node as its first member.
+    /// Create a cluster with this node as its first member.
+    ///
+    /// Prints the password of the user `admin` once. Start the manager afterwards.
+    #[command(after_help = "Example:\n  conclave cluster init")]
     Init(Node),
     /// Join a cluster with a one-time token.
+    #[command(after_help = "Example:\n  CONCLAVE_JOIN_TOKEN=... conclave cluster join --peer 192.0.2.11")]
     Join {
         #[command(flatten)]
         node: Node,
-        /// The token, from `conclave cluster join-token create` on a member. In the variable no other account of this machine sees it.
+        /// A token from `conclave cluster join-token create`. Prefer the environment variable, which other accounts
+        /// cannot see.
         #[arg(long, env = "CONCLAVE_JOIN_TOKEN", hide_env_values = true)]
         token: String,
-        /// Any member: its address, with the port where that is not 8300 (`ports.peer`).
+        /// Address of any member, with its port if `ports.peer` is not 8300.
         #[arg(long)]
         peer: String,
     },
-    /// Take this node out of its cluster; what it leads moves to another node first.
+    /// Remove this node from its cluster.
+    ///
+    /// If it is the leader or the primary, another node takes over first.
     Leave(Node),
-    /// Take another node out of the cluster; its certificate is refused from then on.
+    /// Remove another node from the cluster, and stop accepting its certificate.
+    #[command(after_help = "Example:\n  conclave cluster remove node3")]
     Remove {
         #[command(flatten)]
         node: Node,
-        /// Its name.
+        /// Name of the node to remove.
         name: String,
     },
-    /// Make a node the active one: Raft leader, and primary of PostgreSQL.
+    /// Make a node the Raft leader and the PostgreSQL primary (a planned switchover).
+    #[command(after_help = "Example:\n  conclave cluster set-active node2")]
     SetActive {
         #[command(flatten)]
         node: Node,
-        /// Its name.
+        /// Name of the node that takes over.
         name: String,
     },
-    /// Restart the cluster node by node, so that it serves all the while: standbys first, the active node last.
+    /// Restart the cluster one node at a time, with the active node last.
+    #[command(after_help = "Example:\n  conclave cluster restart --rolling")]
     Restart {
         #[command(flatten)]
         node: Node,
-        /// Says that this is meant: there is no other way yet.
+        /// Restart one node at a time (required).
         #[arg(long, required = true)]
         rolling: bool,
-        /// Restart PostgreSQL alone, and leave the managers as they are.
+        /// Restart only PostgreSQL, not the managers.
         #[arg(long)]
         postgres_only: bool,
     },
-    /// PostgreSQL's parameters, the same on all nodes.
+    /// Manage the PostgreSQL parameters of all nodes.
     #[command(subcommand)]
     Settings(settings::SettingsCommand),
-    /// One-time tokens that let nodes join.
+    /// Manage the one-time tokens that let nodes join.
     #[command(subcommand)]
     JoinToken(TokenCommand),
-    /// The nodes' certificates.
+    /// Manage certificates and the cluster's CA.
     #[command(subcommand)]
     Certificates(CertificateCommand),
-    /// List the nodes.
+    /// List the nodes and their roles.
     Nodes(Node),
     /// Show the cluster's health as this node sees it.
+    ///
+    /// Exits with 1 if the cluster is unavailable, and with 0 if it is healthy or degraded.
     Status(Node),
-    /// Write the replicated state to a file: membership, settings, keys, manifest. Not the database, not the files' contents.
+    /// Back up the cluster state: members, settings, encryption keys and the file manifest.
+    ///
+    /// The backup contains neither the database nor the contents of files. Protect it like a password.
+    #[command(after_help = "Example:\n  conclave cluster backup /root/cluster-state.backup")]
     Backup {
         #[command(flatten)]
         node: Node,
-        /// The file.
+        /// Path of the backup file to write.
         file: PathBuf,
     },
-    /// Bring a cluster whose nodes are all lost back on this node, from a backup.
+    /// Restore the cluster state on a new node, after all nodes were lost.
+    #[command(after_help = "Example:\n  conclave cluster restore /root/cluster-state.backup")]
     Restore {
         #[command(flatten)]
         node: Node,
-        /// The backup.
+        /// A file written by `conclave cluster backup`.
         file: PathBuf,
     },
-    /// Make this node, which must be stopped, a cluster of its own. For the case that a majority is lost for ever.
+    /// Turn this stopped node into a single-node cluster, after a majority was permanently lost.
     Recover {
         #[command(flatten)]
         node: Node,
-        /// Says that this is so, and that the lost nodes will never start again.
+        /// Confirm that the other nodes are lost and will never start again.
         #[arg(long)]
         i_have_lost_the_majority: bool,
     },
-    /// Show what happens in the cluster as it happens, until interrupted.
+    /// Print cluster events as they happen, until interrupted.
     Watch(Node),
 }
 
 #[derive(Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Make a token that holds for 24 hours.
+    /// Create a join token that is valid for 24 hours.
     Create(Node),
-    /// List the tokens that have not been used.
+    /// List the unused join tokens.
     List(Node),
-    /// Make a token useless.
+    /// Revoke a join token.
     Revoke {
         #[command(flatten)]
         node: Node,
-        /// Its id: the part before the first dot, as `list` shows it.
+        /// The token's ID, as `list` shows it.
         id: String,
     },
 }
 
 #[derive(Subcommand)]
 pub(crate) enum CertificateCommand {
-    /// Have every node make itself a new key and certificate. Nothing is interrupted.
+    /// Give every node a new key and certificate, and prepare the next CA.
     Rotate(Node),
-    /// Have every node's certificate carry further names, such as a load balancer's, in place of those given before.
+    /// Set additional names for the nodes' certificates, such as a load balancer's.
+    #[command(after_help = "Example:\n  conclave cluster certificates set-names manager.example.org 192.0.2.10")]
     SetNames {
         #[command(flatten)]
         node: Node,
-        /// Host names and IP addresses; none takes them all back.
+        /// Host names and IP addresses. They replace the previous list; give none to clear it.
         names: Vec<String>,
     },
-    /// Have the next authority in `ca.pem` sign what users see. Clients with a `ca.pem` from before the last `rotate` or removal are refused
-    /// from then on.
+    /// Switch to the next CA.
+    ///
+    /// Clients whose `ca.pem` predates the last `rotate` or node removal can no longer connect.
     ReplaceAuthority {
         #[command(flatten)]
         node: Node,
-        /// Says that all clients have the `ca.pem` of now.
+        /// Confirm that all clients trust the new CA.
         #[arg(long, required = true)]
         clients_know_it: bool,
     },
 }
 
-/// Which node, and how to answer.
+/// Options shared by all commands that act on a node.
 #[derive(clap::Args)]
 pub(crate) struct Node {
-    /// The node's configuration.
+    /// Path of the node's configuration file.
     #[arg(long, env = "CONCLAVE_CONFIG", default_value = conclave_config::DEFAULT_FILE)]
     config: PathBuf,
-    /// Answer with one JSON object.
+    /// Output JSON.
     #[arg(long)]
     json: bool,
 }
@@ -225,7 +243,8 @@ pub(crate) async fn run(command: ClusterCommand) -> Result<ExitCode> {
 pub(crate) fn identity(config: &NodeConfig) -> Result<NodeIdentity> {
     let identity = NodeIdentity::load(&identity_dir(&config.data_dir)).with_context(|| {
         format!(
-            "{} holds no identity: this node is in no cluster yet (`conclave cluster init` or `join`), or another account may not look",
+            "{} has no readable node identity: run `conclave cluster init` or `join` first, or run this command as \
+             the manager's account",
             config.data_dir.display()
         )
     })?;

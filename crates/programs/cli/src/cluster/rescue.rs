@@ -44,7 +44,7 @@ pub(super) async fn backup(node: &Node, file: &Path) -> Result<()> {
         }
     };
     let text = format!(
-        "{} holds {}\nwhoever has it has the cluster's keys: keep it as you keep a password",
+        "{} contains {}\nthis file includes the cluster's keys: protect it like a password",
         file.display(),
         summary(&backup)
     );
@@ -69,9 +69,10 @@ pub(super) async fn restore(node: &Node, file: &Path) -> Result<()> {
     value["given_up"] = json!(restored.given_up);
     value["ca_certificate"] = json!(restored.ca_certificate);
     let text = format!(
-        "restored {summary}\nthis node is its only one, as node {}; {} must never start again with their old data\n\
-         PostgreSQL begins empty: bring its data back by `conclave backup restore`, before the first start\n\
-         start it with `conclave manager --config {}`, then let others join by `conclave cluster join-token create`",
+        "restored {summary}\nthis node is now the only member, as node {}; {} must never start again with their \
+         old data\nPostgreSQL is empty: restore its data with `conclave backup restore` before the first \
+         start\nstart the node with `conclave manager --config {}`, then add nodes with `conclave cluster \
+         join-token create`",
         restored.node,
         list(&restored.given_up),
         node.config.display()
@@ -84,8 +85,9 @@ pub(super) async fn restore(node: &Node, file: &Path) -> Result<()> {
 pub(super) async fn recover(node: &Node, is_meant: bool) -> Result<()> {
     if !is_meant {
         bail!(
-            "this makes a cluster of its own of this node and gives up what the others alone had. Only when a majority of the nodes is \
-             lost for ever, and will never start again, say so: --i-have-lost-the-majority"
+            "this turns the node into a single-node cluster and discards writes that only the other nodes have. Do \
+             it only if a majority of the nodes is permanently lost and will never start again. To confirm, add \
+             --i-have-lost-the-majority"
         );
     }
     let config = node.load()?;
@@ -93,10 +95,9 @@ pub(super) async fn recover(node: &Node, is_meant: bool) -> Result<()> {
     let peer_address = format!("{}:{}", config.node.address, config.ports.peer);
     let recovered = recover_alone(&config.data_dir, &peer_address).await?;
     let text = format!(
-        "{} is a cluster of its own now, as of entry {} of its log\n\
-         given up: {}. They must never start again with their old data: wipe them, and let them join anew\n\
-         writes that only they had acknowledged are lost\n\
-         start this node with `conclave manager --config {}`",
+        "{} is now a single-node cluster, as of Raft log entry {}\nremoved: {}. They must never start again with \
+         their old data: wipe them and join them again\nwrites that only they had acknowledged are lost\nstart \
+         this node with `conclave manager --config {}`",
         config.node.name,
         recovered.index,
         list(&recovered.given_up),
@@ -119,7 +120,7 @@ async fn refuse_running(config: &NodeConfig) -> Result<()> {
     let address = (config.node.address, config.ports.peer);
     if let Err(error) = TcpListener::bind(address).await {
         bail!(
-            "{}:{} cannot be listened on ({error}): stop this node's manager first",
+            "cannot listen on {}:{} ({error}): stop this node's manager first",
             address.0,
             address.1
         );
@@ -132,15 +133,16 @@ async fn refuse_running(config: &NodeConfig) -> Result<()> {
 fn refuse_used(data_dir: &Path) -> Result<()> {
     let entries = match std::fs::read_dir(data_dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-        entries => entries.with_context(|| format!("look into {}", data_dir.display()))?,
+        entries => entries.with_context(|| format!("list {}", data_dir.display()))?,
     };
     for entry in entries {
         let name = entry
-            .with_context(|| format!("look into {}", data_dir.display()))?
+            .with_context(|| format!("list {}", data_dir.display()))?
             .file_name();
         if name != "raft" && name != "identity" && name != "manager.lock" {
             bail!(
-                "{} holds {} already: a cluster is restored on a new node; wipe the folder first if that is meant",
+                "{} already contains {}: a cluster must be restored on a new node; wipe the directory first to \
+                 reuse it",
                 data_dir.display(),
                 name.display()
             );
@@ -151,7 +153,7 @@ fn refuse_used(data_dir: &Path) -> Result<()> {
 
 fn list(names: &[String]) -> String {
     if names.is_empty() {
-        "nobody".to_owned()
+        "no other node".to_owned()
     } else {
         names.join(", ")
     }

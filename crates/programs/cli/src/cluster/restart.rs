@@ -28,10 +28,10 @@ pub(super) async fn rolling(node: &Node, postgres_only: bool) -> Result<()> {
     let present = Causes::of(&status);
     let forbidding = present.only(forbids);
     if !forbidding.is_empty() {
-        bail!("a restart would take one more node away from a cluster that can spare none: {forbidding}");
+        bail!("cannot restart: the cluster cannot tolerate the loss of another node: {forbidding}");
     }
     if !present.is_empty() && !node.is_json() {
-        eprintln!("the restart goes on in spite of {present}");
+        eprintln!("continuing the restart despite {present}");
     }
     let rolling = Rolling {
         node,
@@ -43,7 +43,7 @@ pub(super) async fn rolling(node: &Node, postgres_only: bool) -> Result<()> {
     let seen = rolling.admin.inspect().await?;
     let primary_id = seen.database.rule.as_ref().map(|rule| rule.primary);
     if primary_id.is_none() && postgres_only {
-        bail!("this cluster has no PostgreSQL of its own: restart it where it is looked after");
+        bail!("this cluster uses an external PostgreSQL: restart it with its own tools");
     }
     let mut done = Vec::new();
     let mut primary = seen.nodes.iter().find(|record| Some(record.id) == primary_id).cloned();
@@ -71,7 +71,7 @@ pub(super) async fn rolling(node: &Node, postgres_only: bool) -> Result<()> {
     let took = started.elapsed();
     let names: Vec<&str> = done.iter().filter_map(|step| step["node"].as_str()).collect();
     let text = format!(
-        "restarted {}, one after the other, in {:.1} s",
+        "restarted {}, one at a time, in {:.1} s",
         names.join(", "),
         took.as_secs_f64()
     );
@@ -109,13 +109,14 @@ impl Rolling<'_> {
         }
         let Some(successor) = seen.successor(record.id) else {
             bail!(
-                "{} is the active node and no other can take over: of two nodes only one votes. Join a third node first",
+                "{} is the active node and no other node can take over: a two-node cluster has only one voter. \
+                 Join a third node first",
                 record.name
             );
         };
-        self.say(&format!("{} becomes the active node", successor.name));
+        self.say(&format!("making {} the active node", successor.name));
         self.admin.make_active(&successor).await?;
-        self.wait_well(&format!("{} to be the active node", successor.name), |_| true)
+        self.wait_well(&format!("{} to become the active node", successor.name), |_| true)
             .await
     }
 
@@ -130,7 +131,7 @@ impl Rolling<'_> {
             let now = incarnation(status, &record.name, postgres_only);
             now.is_some() && now != before
         };
-        self.wait_well(&format!("{} to be back", record.name), is_new).await
+        self.wait_well(&format!("{} to restart", record.name), is_new).await
     }
 
     /// The node that is asked may restart before it answers. Then the same order is given again: nobody obeys one twice.
@@ -164,7 +165,8 @@ impl Rolling<'_> {
             };
             if Instant::now() >= end {
                 bail!(
-                    "waited {} s for {what}: {last}. No further node is restarted; when the cluster is well again, start over",
+                    "timed out after {} s waiting for {what}: {last}. No more nodes were restarted; run the \
+                     command again when the cluster is healthy",
                     NODE_DEADLINE.as_secs()
                 );
             }
@@ -246,7 +248,7 @@ impl Causes {
 impl std::fmt::Display for Causes {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if self.is_empty() {
-            return f.write_str("it is not back yet");
+            return f.write_str("the node has not restarted yet");
         }
         let texts: Vec<String> = self.0.iter().map(|(what, why)| format!("{what}: {why}")).collect();
         f.write_str(&texts.join("; "))

@@ -14,22 +14,25 @@ use super::show::fetch_status;
 
 #[derive(Subcommand)]
 pub(crate) enum SettingsCommand {
-    /// List what is set, and what waits for a restart.
+    /// List the parameters that are set, and those that need a restart.
     List(Node),
-    /// Set a parameter on all nodes. What needs a restart comes into force by `conclave cluster restart --rolling --postgres-only`.
+    /// Set a parameter on all nodes.
+    ///
+    /// If it needs a restart, run `conclave cluster restart --rolling --postgres-only`.
+    #[command(after_help = "Example:\n  conclave cluster settings set max_connections 300")]
     Set {
         #[command(flatten)]
         node: Node,
-        /// PostgreSQL's name for it, such as `max_connections`.
+        /// The parameter's name, such as `max_connections`.
         name: String,
-        /// Its value, such as `300` or `64MB`.
+        /// The new value, such as `300` or `64MB`.
         value: String,
     },
-    /// Let a parameter have its standard value again.
+    /// Reset a parameter to its default.
     Unset {
         #[command(flatten)]
         node: Node,
-        /// PostgreSQL's name for it.
+        /// The parameter's name.
         name: String,
     },
 }
@@ -60,11 +63,11 @@ async fn put(node: &Node, name: &str, value: Value) -> Result<()> {
     admin.propose(order).await?;
     let text = match value.as_str() {
         Some(value) => format!("{name} is {value}"),
-        None => format!("{name} has its standard value"),
+        None => format!("{name} has its default value"),
     };
     let text = format!(
-        "{text}; if it needs a restart, `conclave cluster settings list` says so, and `conclave cluster restart --rolling \
-         --postgres-only` does it"
+        "{text}; `conclave cluster settings list` shows whether this needs a restart, and `conclave cluster \
+         restart --rolling --postgres-only` performs one"
     );
     node.answer(&json!({"name": name, "value": value}), &text);
     Ok(())
@@ -90,7 +93,7 @@ fn ask_postgres(config: &NodeConfig, name: &str, value: &str) -> Result<()> {
             .filter_map(|line| line.split_once("FATAL:").or_else(|| line.split_once("HINT:")))
             .map(|(_, why)| why.trim())
             .collect();
-        bail!("PostgreSQL does not take {name} = {value}: {}", why.join(" "));
+        bail!("PostgreSQL rejected {name} = {value}: {}", why.join(" "));
     }
     Ok(())
 }
@@ -115,10 +118,7 @@ async fn list(node: &Node) -> Result<()> {
             ));
         }
         for pending in parameters["pending_restart"].as_array().into_iter().flatten() {
-            lines.push(format!(
-                "! {name}: {} waits for a restart",
-                pending.as_str().unwrap_or("?")
-            ));
+            lines.push(format!("! {name}: {} needs a restart", pending.as_str().unwrap_or("?")));
         }
         nodes.push(json!({
             "name": seen["name"], "pending": parameters["pending"], "pending_restart": parameters["pending_restart"],
@@ -129,7 +129,7 @@ async fn list(node: &Node) -> Result<()> {
         .map(|(name, value)| format!("{name:<28} {}", value.as_str().unwrap_or("?")))
         .collect();
     if text.is_empty() {
-        text.push("nothing is set: all parameters have their standard values".to_owned());
+        text.push("no parameters are set: all have their default values".to_owned());
     }
     text.extend(lines);
     node.answer(&json!({"parameters": wanted, "nodes": nodes}), &text.join("\n"));

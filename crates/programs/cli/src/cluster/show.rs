@@ -62,9 +62,9 @@ pub(crate) async fn fetch_status(config: &NodeConfig) -> Result<Value> {
     let answer = client
         .send(request, STATUS_TIMEOUT)
         .await
-        .context("this node does not answer; is it running?")?;
+        .context("this node is not responding; is it running?")?;
     if answer.status != 200 {
-        bail!("{url} answers {}", answer.status);
+        bail!("{url} responded with {}", answer.status);
     }
     Ok(serde_json::from_slice(&answer.body)?)
 }
@@ -79,11 +79,11 @@ pub(super) async fn status(node: &Node) -> Result<ExitCode> {
     })
 }
 
-/// What a node's tree lacks, in paths and chunks.
+/// Summarizes how many resource files a node is still missing.
 fn backlog(files: &Value) -> String {
     match (files["missing"].as_u64(), files["missing_chunks"].as_u64()) {
-        (Some(0), Some(0)) => "whole".to_owned(),
-        (Some(paths), Some(chunks)) => format!("-{paths} (-{chunks})"),
+        (Some(0), Some(0)) => "in sync".to_owned(),
+        (Some(paths), Some(_)) => format!("{} pending", paths.max(1)),
         _ => "?".to_owned(),
     }
 }
@@ -150,7 +150,7 @@ fn table(status: &Value) -> String {
         {
             let (name, version) = (text(&node["name"]), text(&details["newer_version"]));
             lines.push(format!(
-                "{name} has {server} {version} installed beside the one in use: {how} changes over"
+                "{name} has the newer {server} {version} installed: use {how} to switch to it"
             ));
         }
     }

@@ -25,7 +25,7 @@ pub(super) async fn list(node: &Node) -> Result<()> {
         .map(|(id, until)| format!("{id:<36} until {until}"))
         .collect();
     let text = if lines.is_empty() {
-        "no join token is open; make one with `conclave cluster join-token create`".to_owned()
+        "there are no unused join tokens; create one with `conclave cluster join-token create`".to_owned()
     } else {
         lines.join("\n")
     };
@@ -40,6 +40,6 @@ pub(super) async fn list(node: &Node) -> Result<()> {
 pub(super) async fn revoke(node: &Node, id: String) -> Result<()> {
     let (_, admin) = node.connect()?;
     admin.propose(Command::RevokeToken(TokenId(id.clone()))).await?;
-    node.answer(&json!({"revoked": id}), &format!("token {id} admits nobody any more"));
+    node.answer(&json!({"revoked": id}), &format!("token {id} has been revoked"));
     Ok(())
 }

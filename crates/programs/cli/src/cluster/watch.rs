@@ -45,7 +45,7 @@ async fn follow(node: &Node, client: &HttpsClient, url: &str, reader: &mut Reade
         match read(node, client, url, reader).await {
             Err(error) if !was_lost && reader.last.is_none() => return Err(error),
             Err(error) if !was_lost => {
-                eprintln!("{error:#}; waiting for the node to come back");
+                eprintln!("{error:#}; waiting for the node to respond again");
                 was_lost = true;
             }
             Err(_) => {}
@@ -64,18 +64,18 @@ async fn read(node: &Node, client: &HttpsClient, url: &str, reader: &mut Reader)
     let answer = client
         .open(request.body(Full::new(Bytes::new()))?, OPEN_TIMEOUT)
         .await
-        .context("this node does not answer")?;
+        .context("this node is not responding")?;
     if answer.status() != 200 {
-        bail!("{url} answers {}", answer.status());
+        bail!("{url} responded with {}", answer.status());
     }
     reader.begin();
     let mut body = answer.into_body();
     loop {
         let frame = tokio::time::timeout(SILENCE_MAX, body.frame())
             .await
-            .context("this node has fallen silent")?;
+            .context("this node has stopped sending events")?;
         let Some(frame) = frame else { return Ok(()) };
-        let Ok(data) = frame.context("the connection broke")?.into_data() else {
+        let Ok(data) = frame.context("the connection was lost")?.into_data() else {
             continue;
         };
         for event in reader.take(&data)? {
@@ -116,7 +116,7 @@ impl Reader {
         for byte in bytes {
             if *byte != b'\n' {
                 if self.rest.len() >= LINE_BYTES_MAX {
-                    bail!("the node sends a line that does not end");
+                    bail!("the node sent a line that is too long");
                 }
                 self.rest.push(*byte);
                 continue;
@@ -133,7 +133,7 @@ impl Reader {
             } else if let Some(id) = value("id:") {
                 self.id = Some(id.to_owned());
             } else if line.is_empty() && !self.data.is_empty() {
-                let event = serde_json::from_str(&self.data).context("an event cannot be read")?;
+                let event = serde_json::from_str(&self.data).context("failed to parse an event")?;
                 self.data.clear();
                 self.last = self.id.take().or(self.last.take());
                 events.push(event);

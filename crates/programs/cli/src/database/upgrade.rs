@@ -20,7 +20,7 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(30);
 pub(super) async fn run(node: &Node) -> Result<()> {
     let (config, admin) = node.connect()?;
     if config.external_database.is_some() {
-        bail!("the database is not the cluster's: upgrade it where it is looked after");
+        bail!("this cluster uses an external database: upgrade it with its own tools");
     }
     let began = Instant::now();
     let (version, text) = match fetch_status(&config).await {
@@ -31,7 +31,8 @@ pub(super) async fn run(node: &Node) -> Result<()> {
     node.answer(
         &json!({"version": version, "milliseconds": took.as_millis() as u64}),
         &format!(
-            "the database is of PostgreSQL {version} after {:.1} s; the former one is in postgres/data.old. {text}, and make a new backup",
+            "upgraded the database to PostgreSQL {version} in {:.1} s; the old data is in postgres/data.old. \
+             {text}, and create a new backup",
             took.as_secs_f64()
         ),
     );
@@ -54,22 +55,23 @@ fn common_version(status: &Value) -> Result<u32> {
     let mut common = None;
     for (name, report) in reports(status) {
         if report["healthy"] != true {
-            bail!("the PostgreSQL of {name} is not healthy: `conclave cluster status` says why");
+            bail!("PostgreSQL on {name} is not healthy: `conclave cluster status` shows the cause");
         }
         let Ok(version) = serde_json::from_value::<u32>(report["details"]["newer_version"].clone()) else {
             bail!(
-                "{name} knows of no newer PostgreSQL: install one on all nodes, or name it in postgres_bin_dir, \
-                 and run `conclave cluster restart --rolling`"
+                "{name} has no newer PostgreSQL: install one on all nodes, or add it to postgres_bin_dir, and run \
+                 `conclave cluster restart --rolling`"
             );
         };
         let (first, wanted) = *common.get_or_insert((name, version));
         if version != wanted {
             bail!(
-                "the newest PostgreSQL of {first} is {wanted}, that of {name} {version}: install the same on all nodes"
+                "the newest PostgreSQL is {wanted} on {first}, but on {name} it is {version}: install the same \
+                 version on all nodes"
             );
         }
     }
-    Ok(common.context("the status names no node")?.1)
+    Ok(common.context("the status lists no nodes")?.1)
 }
 
 /// A standby takes over and upgrades its copy. Until a quorum holds that, the others have the database as it was.
@@ -82,7 +84,10 @@ async fn through_standby(config: &NodeConfig, admin: &AdminClient, status: &Valu
         .as_ref()
         .and_then(|rule| before.successor(rule.primary));
     let Some(successor) = successor else {
-        bail!("no standby can take over: join further nodes, or stop the only node of the cluster and run this again");
+        bail!(
+            "no standby can take over: join more nodes, or, in a single-node cluster, stop the node and run this \
+             again"
+        );
     };
     let order = DatabaseCommand::Upgrade {
         to: successor.id,
@@ -92,7 +97,7 @@ async fn through_standby(config: &NodeConfig, admin: &AdminClient, status: &Valu
     if settled(admin).await?.database.system_id == before.database.system_id {
         let why = failure(config, &successor.name).await;
         bail!(
-            "{} could not upgrade the database, which serves on as it was: {why}",
+            "{} failed to upgrade the database, which keeps running unchanged: {why}",
             successor.name
         );
     }
@@ -108,7 +113,10 @@ async fn settled(admin: &AdminClient) -> Result<Inspection> {
             Ok(seen) if seen.database.change.is_none() => return Ok(seen),
             Ok(_) => answered = Instant::now(),
             Err(error) if answered.elapsed() > ANSWER_DEADLINE => {
-                return Err(error).context("the upgrade goes on without this command: see `conclave cluster status`");
+                return Err(error).context(
+                    "lost contact with the cluster; the upgrade continues in the background: see `conclave cluster \
+                     status`",
+                );
             }
             Err(_between_leaders) => {}
         }
@@ -129,7 +137,7 @@ async fn alone(config: &NodeConfig) -> Result<(u32, String)> {
     let _folder = take_stopped(config).await?;
     let stopped = StoppedNode::open(&config.data_dir).await?;
     if !stopped.others().is_empty() {
-        bail!("this node is one of several: start it, and run this while the cluster is healthy");
+        bail!("this node is part of a multi-node cluster: start it, and run this while the cluster is healthy");
     }
     let account = Account::for_children(&config.accounts.postgres)?;
     let mut place = StoppedDatabase::open(&config.data_dir, config.postgres_bin_dir.as_deref(), account)?;
@@ -156,7 +164,7 @@ mod tests {
         };
         assert_eq!(asked(json!(17), true), Ok(17));
         assert!(asked(json!(17), false).unwrap_err().contains("two is not healthy"));
-        assert!(asked(json!(16), true).unwrap_err().contains("that of two 16"));
-        assert!(asked(Value::Null, true).unwrap_err().contains("two knows of no newer"));
+        assert!(asked(json!(16), true).unwrap_err().contains("on two it is 16"));
+        assert!(asked(Value::Null, true).unwrap_err().contains("two has no newer"));
     }
 }
