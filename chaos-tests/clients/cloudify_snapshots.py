@@ -162,8 +162,8 @@ check()
 assert Nodes(cluster, username='ada', password='of-old').next.deployments.get('bed').site_name == 'park'
 refused(401, 'unauthorized_error', Nodes(cluster, username='ada', password='of-new').next.deployments.list)
 for damaged, said in [
-    (as_tables(lambda dump: dump[:-3]), 'ends amid the rows of agents'),
-    (as_tables(lambda dump: dump.replace(RUN, 'no-uuid')), 'does not fit'),
+    (as_tables(lambda dump: dump[:-3]), 'ends in the middle of the rows of agents'),
+    (as_tables(lambda dump: dump.replace(RUN, 'no-uuid')), 'invalid object'),
     (zipped({'metadata.json': {'snapshot_version': '3.4.0'}}), '4.x to 7.x'),
     (zipped({'metadata.json': {'snapshot_version': '7.0.5'}}), 'neither pg_data'),
     (as_tables(lambda dump: ''), 'no rows'),

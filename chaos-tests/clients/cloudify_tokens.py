@@ -42,7 +42,7 @@ def main(cluster):
     shown = admin.next.tokens.get(made.id)
     assert shown == dict(made, value=f"ctok-{made.id}-********"), shown
     past = refused(400, "bad_parameters_error", lambda: admin.next.tokens.create(expiration="2001-01-01 00:00"))
-    assert "has passed" in str(past), past
+    assert "is in the past" in str(past), past
     for bad in ({"expiration_date": "tomorrow"}, {"expiration_date": 7}, {"description": []}, {"description": "a\0b"}):
         refused(400, "bad_parameters_error", lambda: admin.next.tokens.api.post("/tokens", data=bad))
 

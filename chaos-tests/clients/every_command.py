@@ -1,6 +1,6 @@
 """Every command of the unmodified cfy, each at the next node. every_command.py CLUSTER; it ends the first node's manager half-way.
 
-docs/api.md has to say what came of them; CONCLAVE_WRITE=1 writes it anew.
+docs/reference/cfy.md has to say what came of them; CONCLAVE_WRITE=1 writes it anew.
 """
 import itertools
 import json
@@ -23,8 +23,8 @@ from cloudify_rest_client.exceptions import CloudifyClientError
 HERE = pathlib.Path(__file__).resolve().parent
 LOCAL = ('init', 'profiles', 'blueprints create-requirements', 'blueprints package', 'blueprints validate', 'plugins validate')
 NOT_RUN = {
-    **dict.fromkeys(['agents install', 'agents validate'], 'served; tested with [hosts](agents.md)'),
-    'ldap set': 'served; tested with [slapd](ldap.md)',
+    **dict.fromkeys(['agents install', 'agents validate'], 'served; tested with [hosts](../agents.md)'),
+    'ldap set': 'served; tested with [slapd](../ldap.md)',
     'certificates replace': 'runs Cloudify\'s installer over SSH: use `conclave cluster certificates rotate`',
 }
 preload()
@@ -98,7 +98,7 @@ def modify():
 def logs():
     with zipfile.ZipFile('logs.zip') as bundle:
         for node in ('node2', 'node3'):
-            assert b'node starts' in bundle.read(f'{node}/manager.log') and b'database system' in bundle.read(f'{node}/postgres/postgres.log')
+            assert b'starting node' in bundle.read(f'{node}/manager.log') and b'database system' in bundle.read(f'{node}/postgres/postgres.log')
 
 
 def bundle():
@@ -137,11 +137,11 @@ assert not failures, failures
 rows = {}
 for name in known:
     group, _, others = name.partition(' ')
-    rows.setdefault((group, 'work of the client' if name.startswith(LOCAL) else outcomes[name]), []).append(others)
+    rows.setdefault((group, 'runs in the client' if name.startswith(LOCAL) else outcomes[name]), []).append(others)
 table = ''.join(f'| `{group}` | {", ".join(others)} | {outcome} |\n' for (group, outcome), others in rows.items())
-page = HERE / '../../docs/api.md'
+page = HERE / '../../docs/reference/cfy.md'
 before, head, written = page.read_text().partition('| --- | --- | --- |\n')
 if 'CONCLAVE_WRITE' in os.environ:
     page.write_text(before + head + table)
 else:
-    assert written == table, 'docs/api.md is not up to date: write it anew with CONCLAVE_WRITE=1'
+    assert written == table, 'docs/reference/cfy.md is not up to date: write it anew with CONCLAVE_WRITE=1'

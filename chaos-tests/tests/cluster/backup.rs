@@ -95,7 +95,7 @@ async fn a_database_comes_back_to_a_point_between_two_writes() {
     assert!(present.contains("--replace-database"), "{present}");
     let meant = ["restore", "--give-up-other-nodes", "--replace-database", "--to-lsn"];
     let beyond = backup(&test, &[&meant[..], &["7F/0"]].concat()).unwrap_err();
-    assert!(beyond.contains("the archive has no log"), "{beyond}");
+    assert!(beyond.contains("the archive has no WAL"), "{beyond}");
     let restored = backup(&test, &[&meant[..], &[&shown(third)]].concat()).unwrap_or_else(|error| test.fail(&error));
     assert_eq!(
         restored["given_up"],
@@ -150,7 +150,7 @@ async fn a_database_comes_back_to_a_point_between_two_writes() {
     assert!(refused.contains("conclave backup claim"), "{refused}");
     let said = || async {
         let status = drill(&["cluster", "status"]).ok()?;
-        status["causes"].to_string().contains("only reads them").then_some(())
+        status["causes"].to_string().contains("can only read it").then_some(())
     };
     wait_for("the reason why nothing is archived", LONG, said).await;
     assert_eq!(

@@ -277,7 +277,7 @@ async fn refusals(client: &RestClient) {
         options,
         400,
         illegal,
-        "conclave manager",
+        "configuration file",
     )
     .await;
     good(client, "PATCH", &path("node2"), json!({})).await;

@@ -171,7 +171,7 @@ async fn a_full_disk(test: &TestCluster) {
     let degraded = || async {
         let status = test.conclave(1, &["cluster", "status"]).unwrap();
         let causes = status["causes"].to_string();
-        let is_told = causes.contains("bytes free") && causes.contains("no metrics are stored");
+        let is_told = causes.contains("bytes free") && causes.contains("metrics are being dropped");
         (status["status"] == "degraded" && is_told).then_some(())
     };
     wait_for("the cluster to say so", SOON, degraded).await;
@@ -225,7 +225,7 @@ async fn more_events_than_the_system_keeps(test: &TestCluster) {
         });
     }
     let log = std::fs::read_to_string(test.cluster.layout().node(2).log_file()).unwrap();
-    assert!(log.contains("everything is looked through"), "events were lost");
+    assert!(log.contains("scanning all files"), "events were lost");
     // What was not told of is watched now.
     std::fs::write(unseen.join("later"), "later").unwrap();
     let later = resources(test, 3).join("global-resources/burst/unseen/below/later");

@@ -131,7 +131,7 @@ async fn nodes_are_removed_and_leave() {
     })
     .await;
     let refused = cluster(&test, 1, &["nodes"]).unwrap_err();
-    assert!(refused.contains("no leader answered"), "{refused}");
+    assert!(refused.contains("timed out waiting for a leader"), "{refused}");
     let (active, other) = match test.leader(2).await {
         Some(2) => (2, "node3"),
         _ => (3, "node2"),
@@ -157,5 +157,5 @@ async fn nodes_are_removed_and_leave() {
     let nodes = cluster(&test, active, &["nodes"]).unwrap();
     assert_eq!(nodes["nodes"].as_array().unwrap().len(), 1);
     let last = cluster(&test, active, &["leave"]).unwrap_err();
-    assert!(last.contains("no other can take over"), "{last}");
+    assert!(last.contains("no other node can take over"), "{last}");
 }

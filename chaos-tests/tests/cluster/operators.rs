@@ -159,7 +159,7 @@ async fn a_drill_reports_what_users_saw_and_leaves_nothing(test: &TestCluster) {
         command.args(plan).output().unwrap()
     };
     let manager = test.cluster.manager(1);
-    for (step, why) in [("burn:primary", "is no step"), ("kill:node7", "no such node")] {
+    for (step, why) in [("burn:primary", "is not a valid step"), ("kill:node7", "no such node")] {
         let said = String::from_utf8(drill(&["kill:node1", step]).stderr).unwrap();
         assert!(said.contains(why) && test.cluster.manager(1) == manager, "{said}");
     }

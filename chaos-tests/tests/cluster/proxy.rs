@@ -108,7 +108,7 @@ fn people_come_over_tls(test: &TestCluster, access: &Access) {
     refused(&anna("require", "DELETE FROM deployments"), "read-only");
     refused(&anna("disable", "SELECT 1"), "sslmode=require");
     let own = ask(conclave_postgres::SUPERUSER, &access.password(), "require", "SELECT 1");
-    refused(&own, "for the cluster itself");
+    refused(&own, "reserved for the cluster");
     let listed = test.conclave(2, &["database", "login", "list"]).unwrap();
     assert_eq!(listed, serde_json::json!([{"name": "anna", "writes": false}]));
     test.conclave(3, &["database", "login", "remove", "anna"]).unwrap();
@@ -206,18 +206,14 @@ async fn a_failover_is_a_pause(hosts: &Hosts, access: &Access) {
         let error = access.through(deposed).await.err()?;
         let said = error.as_db_error()?.message().to_owned();
         let code = error.code().cloned();
-        said.contains("cut off from the majority")
-            .then_some((code, asked.elapsed()))
+        said.contains("has no quorum").then_some((code, asked.elapsed()))
     });
     let (code, took) = refused.await.expect("a node that is cut off says so");
     assert_eq!(code, Some(SqlState::CANNOT_CONNECT_NOW));
     eprintln!("the node that is alone refuses after {} ms", took.as_millis());
     let shown = client(access, deposed, "psql", &["--no-psqlrc", "--command=SELECT 1"]);
     let said = String::from_utf8_lossy(&shown.stderr);
-    assert!(
-        said.contains("FATAL:  this node is cut off from the majority"),
-        "{said}"
-    );
+    assert!(said.contains("FATAL:  this node has no quorum"), "{said}");
     hosts.mend();
 }
 

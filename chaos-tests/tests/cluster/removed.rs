@@ -71,7 +71,10 @@ fn passwords_of_the_database_are_of_no_use(removed: &NodeIdentity, host: &str) {
         psql.env_clear().env("PGPASSWORD", password).current_dir("/");
         let said = psql.uid(NOBODY).gid(NOBODY).output().unwrap().stderr;
         let said = String::from_utf8_lossy(&said);
-        assert!(said.contains("this login is for the cluster itself"), "{user}: {said}");
+        assert!(
+            said.contains("this login is reserved for the cluster"),
+            "{user}: {said}"
+        );
     }
 }
 

@@ -78,11 +78,11 @@ async fn a_rolling_restart_loses_nothing() {
     let wrong = test
         .conclave(1, &["cluster", "settings", "set", "fsync", "off"])
         .unwrap_err();
-    assert!(wrong.contains("cannot be set here"), "{wrong}");
+    assert!(wrong.contains("cannot be set"), "{wrong}");
     let wrong = test
         .conclave(1, &["cluster", "settings", "set", "work_mem", "16Mx"])
         .unwrap_err();
-    assert!(wrong.contains("PostgreSQL does not take"), "{wrong}");
+    assert!(wrong.contains("PostgreSQL rejected"), "{wrong}");
 
     // Higher: standbys first, and no client notices. Lower: the primary first, in place.
     for (round, (name, value)) in ROUNDS.into_iter().enumerate() {
@@ -150,7 +150,7 @@ async fn a_rolling_restart_loses_nothing() {
     for number in 1..=3 {
         // The settings that a manager reads at its start hold the orders of before, which it has obeyed.
         let log = std::fs::read_to_string(test.cluster.layout().node(number).log_file()).unwrap();
-        let starts = log.lines().filter(|line| line.contains("node starts")).count();
+        let starts = log.lines().filter(|line| line.contains("starting node")).count();
         assert_eq!(starts, 2, "node{number} restarts once:\n{log}");
     }
     let rows = database.run("SELECT n FROM r").await.unwrap();

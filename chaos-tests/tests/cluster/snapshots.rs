@@ -159,7 +159,7 @@ async fn a_snapshot_brings_everything_back() {
     std::fs::write(&no_snapshot, "a note").unwrap();
     one.refuses(
         &["snapshots", "upload", no_snapshot.to_str().unwrap(), "-s", "note"],
-        "the file is no snapshot",
+        "the file is not a snapshot",
     );
     three.shows(&["snapshots", "delete", "first"], &["deleted successfully"]);
     two.refuses(&["snapshots", "download", "first"], "404");
@@ -252,7 +252,7 @@ async fn restore_elsewhere(archive: &Path, secrets: &Path, login: &Admin, then: 
     let client = RestClient::new(&node.rest, &node.status, &test.cluster.ca_file(), login).unwrap();
     assert_same(&listings(&client).await, then);
     let cfy = Cfy::connect(&test, "mover", 1, &["-u", &login.username, "-p", &login.password]);
-    cfy.refuses(&["secrets", "get", "phrase"], "sealed by another cluster");
+    cfy.refuses(&["secrets", "get", "phrase"], "encrypted by another cluster");
     let import = [
         "secrets",
         "import",

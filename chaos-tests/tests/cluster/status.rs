@@ -130,7 +130,7 @@ async fn monitoring_sees_a_loss_and_a_return() {
         let (code, body) = consul.get("/health/ready").await?;
         let said: Value = serde_json::from_str(&body).ok()?;
         let why = said["causes"].to_string();
-        (code == 503 && said["minority"] == true && why.contains("cut off")).then_some(())
+        (code == 503 && said["minority"] == true && why.contains("no quorum")).then_some(())
     })
     .await;
     assert_eq!(codes(&test, &[witness], "/health/live").await, [Some(200)]);

@@ -151,7 +151,7 @@ async fn the_database_is_upgraded_through_a_standby_or_stays_as_it_was() {
             upgrade_database(&test)
                 .await
                 .unwrap_err()
-                .contains("node2 knows of no newer")
+                .contains("node2 has no newer")
         );
         install_newer_postgres(&test, 2).await;
         install_newer_postgres(&test, 3).await;
@@ -161,7 +161,7 @@ async fn the_database_is_upgraded_through_a_standby_or_stays_as_it_was() {
         test.database(1).run("CREATE TABLE odd (name regproc)").await.unwrap();
         let refused = upgrade_database(&test).await.unwrap_err();
         assert!(
-            refused.contains("serves on as it was") && refused.contains("reg*"),
+            refused.contains("keeps running unchanged") && refused.contains("reg*"),
             "{refused}"
         );
         assert!(!serves_with(&test, &version).await);
@@ -180,7 +180,7 @@ async fn the_database_is_upgraded_through_a_standby_or_stays_as_it_was() {
                 test.cluster.manager(2).unwrap().kill().await.unwrap();
             };
             let (interrupted, ()) = tokio::join!(upgrade_database(&test), kill);
-            assert!(interrupted.unwrap_err().contains("serves on as it was"));
+            assert!(interrupted.unwrap_err().contains("keeps running unchanged"));
             start(&test, 2).await;
             assert!(!serves_with(&test, &version).await && !postgres.join("upgrade").exists());
         }
@@ -209,7 +209,7 @@ async fn the_database_of_a_single_node_is_upgraded_while_that_is_stopped() {
         upgrade_database(&test)
             .await
             .unwrap_err()
-            .contains("stop the only node")
+            .contains("in a single-node cluster")
     );
     test.stop(1).await;
     upgrade_database(&test).await.unwrap();

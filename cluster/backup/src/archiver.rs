@@ -74,7 +74,7 @@ pub fn start_archiver(depot: Depot, owner: Owner, database: Database, tasks: &Ta
         slot_dropped: false,
         gap: None,
     };
-    tasks.spawn("log archiver", task.run(tasks.shutdown()));
+    tasks.spawn("WAL archiver", task.run(tasks.shutdown()));
     shown
 }
 
@@ -121,7 +121,7 @@ impl Task {
                     (self.link, self.known) = (None, None);
                     let text = error.to_string();
                     if self.status.borrow().trouble.as_ref() != Some(&text) {
-                        tracing::warn!(error = text, "the log is not archived; it is tried again");
+                        tracing::warn!(error = text, "failed to archive WAL; retrying");
                     }
                     self.report(|status| status.trouble = Some(text));
                 }
@@ -186,7 +186,9 @@ impl Task {
                 return Ok(());
             };
             let sql = "SELECT pg_current_wal_flush_lsn()::text";
-            let row = self.query("read the end of the log", link.query_one(sql, &[])).await?;
+            let row = self
+                .query("read the current WAL position", link.query_one(sql, &[]))
+                .await?;
             let flushed = parse_lsn(row.get(0))?;
             let folder = self.server.data.join("pg_wal");
             let present = segments_in(&folder)?;
@@ -208,7 +210,7 @@ impl Task {
                 .await;
             if let Err(error) = advanced {
                 // It was invalidated while the archive could not be reached.
-                tracing::info!(%error, "the archive's slot is made anew");
+                tracing::info!(%error, "recreating the archiver's replication slot");
                 self.renew_slot().await?;
             }
             self.archived(next.segment, next.lost);
@@ -228,7 +230,7 @@ impl Task {
         if let Some(lost) = &lost {
             tracing::warn!(
                 lost,
-                "log was removed before it was archived; a new backup is needed to restore to any later point"
+                "WAL was removed before it was archived; create a new backup to be able to restore to a later point"
             );
         }
         let timeline = known.history.timeline;
@@ -287,7 +289,7 @@ impl Task {
         let sql = "SELECT (SELECT system_identifier::text FROM pg_control_system()),
             ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int,
             (SELECT wal_status FROM pg_replication_slots WHERE slot_name = $1)";
-        let row = self.query("look at the log", link.query_one(sql, &[&SLOT])).await?;
+        let row = self.query("inspect the WAL", link.query_one(sql, &[&SLOT])).await?;
         let (system_id, timeline): (String, i32) = (row.get(0), row.get(1));
         let slot: Option<String> = row.get(2);
         if let Err(refused) = self.depot.claim(&system_id, &(self.owner)()).await {
@@ -390,7 +392,7 @@ async fn connect(server: &LocalServer) -> Result<Client, BackupError> {
         .await
         .map_err(|_| BackupError::Timeout("connecting to the server"))?
         .map_err(BackupError::query("connect"))?;
-    Tasks::new("log archiver").spawn("archiver session", async move {
+    Tasks::new("WAL archiver").spawn("archiver session", async move {
         if let Err(error) = connection.await {
             tracing::debug!(%error, "the archiver's session has ended");
         }

@@ -164,7 +164,7 @@ fn range(data: &Path) -> Result<(u32, Lsn, Lsn), BackupError> {
     // More than one when the copy was made of a standby whose primary changed meanwhile.
     match (manifest.ranges.first(), manifest.ranges.last()) {
         (Some(first), Some(last)) => Ok((last.timeline, lsn(&first.start)?, lsn(&last.end)?)),
-        _ => Err(malformed("it names no log".into())),
+        _ => Err(malformed("it does not name a WAL position".into())),
     }
 }
 
@@ -173,7 +173,7 @@ fn name(at: jiff::Timestamp) -> String {
 }
 
 fn size(path: &Path) -> Result<u64, BackupError> {
-    let meta = path.symlink_metadata().map_err(BackupError::file("look at", path))?;
+    let meta = path.symlink_metadata().map_err(BackupError::file("inspect", path))?;
     if !meta.is_dir() {
         return Ok(meta.len());
     }

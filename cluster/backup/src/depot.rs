@@ -122,7 +122,7 @@ impl Depot {
             match self.store.head(&path).await {
                 Ok(_) => return Ok(false),
                 Err(object_store::Error::NotFound { .. }) => tokio::time::sleep(CONFLICT_PAUSE).await,
-                Err(error) => return Err(self.failed("look at", name)(error)),
+                Err(error) => return Err(self.failed("inspect", name)(error)),
             }
         }
         Err(self.conflict(name))
@@ -160,7 +160,7 @@ impl Depot {
     async fn need(&self, name: &str) -> Result<Bytes, BackupError> {
         self.get(name).await?.ok_or_else(|| BackupError::Damaged {
             what: name.to_owned(),
-            reason: "it is gone".into(),
+            reason: "the object no longer exists".into(),
         })
     }
 

@@ -19,8 +19,8 @@ pub enum BackupError {
     },
     /// Something of that name and with other content is there: it is never overwritten.
     #[error(
-        "{name} is in {place} already, with other content: two databases archive to one place, or what is there is damaged. \
-         Give this cluster a backup.target of its own"
+        "{name} already exists in {place} with different content: either two databases archive to the same target, \
+         or the object is damaged. Give this cluster its own backup.target"
     )]
     Conflict {
         /// Its name.
@@ -30,8 +30,8 @@ pub enum BackupError {
     },
     /// Another cluster archives there.
     #[error(
-        "{place} is where cluster {owner} keeps its backups, and this one only reads them: give it a backup.target of its own, or, if that \
-         other one is gone for ever, take them over by `conclave backup claim`"
+        "{place} is the backup target of cluster {owner}, so this cluster can only read it. Give this cluster its \
+         own backup.target, or run `conclave backup claim` if the other cluster is permanently gone"
     )]
     Claimed {
         /// Where.
@@ -48,7 +48,7 @@ pub enum BackupError {
         reason: String,
     },
     /// A file operation on this node failed.
-    #[error("{what} {path}: {source}", path = path.display())]
+    #[error("failed to {what} {path}: {source}", path = path.display())]
     File {
         /// What was tried.
         what: &'static str,
@@ -86,8 +86,8 @@ pub enum BackupError {
     Nothing(String),
     /// Log that is needed is not in the archive.
     #[error(
-        "the archive has no log from {from} on (segment {segment}), which {wanted} needs; from this backup the database can be \
-         restored up to {from}: `--to-lsn {from}`"
+        "the archive has no WAL from {from} on (segment {segment}), which is needed to reach {wanted}; this backup \
+         can be restored up to {from} with `--to-lsn {from}`"
     )]
     MissingLog {
         /// The end of what is there.
@@ -98,10 +98,10 @@ pub enum BackupError {
         wanted: String,
     },
     /// The recovery ended before the point that was asked for.
-    #[error("the recovery did not reach the wanted point: {0}")]
+    #[error("recovery did not reach the requested point: {0}")]
     NotReached(String),
     /// It took too long.
-    #[error("{0} took too long")]
+    #[error("{0} timed out")]
     Timeout(&'static str),
     /// The account of the server cannot be used.
     #[error(transparent)]

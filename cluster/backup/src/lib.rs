@@ -2,7 +2,7 @@
 //!
 //! Knows nothing of what the database holds. [`create`] makes a backup, [`start_archiver`] archives the primary's log, [`Depot`] is
 //! where both are kept, [`plan`] says what to restore from and [`restore`] does it, in a folder of its own: nothing here replaces
-//! a database that is in use. `docs/operations.md` explains it to operators, `docs/decisions/0020` why it is as it is.
+//! a database that is in use. See docs/operations/backup.md for usage, and decision 20 for the design.
 
 mod archiver;
 mod claim;

@@ -53,7 +53,10 @@ pub struct Part {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
     /// A newer program made it.
-    #[error("a newer conclave made it (version {0} of its manifest, and this one reads {VERSION}): use that one")]
+    #[error(
+        "it was created by a newer conclave (manifest version {0}; this program reads version {VERSION}). Use the \
+         newer program"
+    )]
     Newer(u32),
     /// Its manifest is not what was written.
     #[error("its manifest is damaged: {0}")]

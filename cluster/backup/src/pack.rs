@@ -54,7 +54,7 @@ async fn fetch(depot: &Depot, manifest: &Manifest, pieces: Option<mpsc::Sender<B
         if content.len() as u64 != part.bytes || sha256(&content) != part.sha256 {
             return Err(BackupError::Damaged {
                 what: format!("backup {}", manifest.id),
-                reason: format!("the checksum of {} is another one", part.name),
+                reason: format!("the checksum of {} does not match", part.name),
             });
         }
         if let Some(pieces) = &pieces

@@ -114,7 +114,7 @@ impl Inventory {
             Some(id) => {
                 let Some(backup) = self.backups.get(id) else {
                     return nothing(format!(
-                        "there is no whole backup {id}: `conclave backup list` shows those that there are"
+                        "there is no complete backup {id}: `conclave backup list` shows the available backups"
                     ));
                 };
                 if !before(&backup) {
@@ -124,7 +124,7 @@ impl Inventory {
                     ));
                 }
                 if !on_line(&backup) {
-                    return nothing(format!("backup {id} is not part of the timeline that is asked for"));
+                    return nothing(format!("backup {id} is not part of the requested timeline"));
                 }
                 backup
             }
@@ -136,11 +136,11 @@ impl Inventory {
             {
                 Some(backup) => backup,
                 None if self.backups.is_empty() => {
-                    return nothing("there is no whole backup: make one with `conclave backup create`".to_owned());
+                    return nothing("there is no complete backup: create one with `conclave backup create`".to_owned());
                 }
                 None => {
                     return nothing(format!(
-                        "no backup was complete before {target}: `conclave backup list` shows what there is"
+                        "no backup was completed before {target}: `conclave backup list` shows the available backups"
                     ));
                 }
             },
@@ -298,14 +298,17 @@ mod tests {
         let plan = inventory().plan(Target::Latest, None, Some(1)).unwrap();
         assert_eq!((plan.backup.as_str(), plan.timeline, plan.until), ("b", 1, lsn(7, 0)));
         let error = inventory().plan(Target::Latest, Some("c"), Some(1)).unwrap_err();
-        assert!(error.to_string().contains("not part of the timeline"), "{error}");
+        assert!(
+            error.to_string().contains("not part of the requested timeline"),
+            "{error}"
+        );
     }
 
     #[test]
     fn what_cannot_be_restored_is_said_with_what_can() {
         let mut inventory = inventory();
         let none = inventory.plan(Target::Time(at(50)), None, None).unwrap_err();
-        assert!(none.to_string().contains("no backup was complete before"), "{none}");
+        assert!(none.to_string().contains("no backup was completed before"), "{none}");
         inventory.segments.remove(&Segment { number: 9, timeline: 3 });
         let gap = inventory.plan(Target::Latest, None, None).unwrap_err();
         assert!(gap.to_string().contains("--to-lsn 0/9000000"), "{gap}");

@@ -236,8 +236,9 @@ async fn wait_recovered(server: &mut Child, options: &RestoreOptions, said: &Pat
             let output = tail(&std::fs::read(said).unwrap_or_default());
             return Err(if output.contains("before configured recovery target was reached") {
                 BackupError::NotReached(format!(
-                    "the archive holds no commit after {}, so that nothing tells that all before it is there. Without --to-time and \
-                     --to-lsn all that there is comes back. PostgreSQL says: {output}",
+                    "the archive has no commit after {}, so recovery cannot confirm that it is complete up to that \
+                     point. Omit --to-time and --to-lsn to restore everything that is archived. PostgreSQL \
+                     reported: {output}",
                     options.target
                 ))
             } else {
@@ -272,7 +273,7 @@ async fn connect(options: &RestoreOptions) -> Result<Client, BackupError> {
 
 /// The roles get the passwords of the cluster that takes the database over.
 async fn take_over(client: &Client, data: &Path, options: &RestoreOptions) -> Result<Restored, BackupError> {
-    let query = BackupError::query("look at the restored database");
+    let query = BackupError::query("inspect the restored database");
     let sql = "SELECT ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int,
         coalesce(pg_last_wal_replay_lsn(), pg_current_wal_lsn())::text,
         (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000000)::bigint";
@@ -288,7 +289,7 @@ async fn take_over(client: &Client, data: &Path, options: &RestoreOptions) -> Re
         let (role, password) = (role.replace('"', "\"\""), password.replace('\'', "''"));
         let sql = format!("ALTER ROLE \"{role}\" PASSWORD '{password}'");
         let altering = client.batch_execute(&sql).await;
-        altering.map_err(BackupError::query("give the restored database its passwords"))?;
+        altering.map_err(BackupError::query("set the passwords of the restored database"))?;
     }
     let slots = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_type = 'physical'";
     let dropping = client.batch_execute(slots).await;

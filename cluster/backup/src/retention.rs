@@ -23,7 +23,7 @@ pub struct Pruned {
 /// When nothing would be kept, another cluster's backups are kept there, a newer program's are among them, or the place refuses. What has been removed by then is whole: a backup goes before its log.
 pub async fn prune(depot: &Depot, system_id: &str, owner: &str, keep: usize) -> Result<Pruned, BackupError> {
     if keep == 0 {
-        return Err(BackupError::Nothing("at least one backup has to be kept".into()));
+        return Err(BackupError::Nothing("at least one backup must be kept".into()));
     }
     depot.claim(system_id, owner).await?;
     let contents = depot.contents(system_id).await?;
@@ -31,7 +31,7 @@ pub async fn prune(depot: &Depot, system_id: &str, owner: &str, keep: usize) -> 
     if let Some((id, newer)) = contents.unusable.iter().find(newer) {
         // It may need log that nothing else does.
         return Err(BackupError::Nothing(format!(
-            "nothing is removed because of backup {id}: {newer}"
+            "nothing was removed because of backup {id}: {newer}"
         )));
     }
     let newest = contents.inventory.backups.keys().next_back();

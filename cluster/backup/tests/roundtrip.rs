@@ -397,7 +397,7 @@ async fn what_is_half_or_damaged_is_never_taken_for_a_backup() {
     assert_eq!(contents.inventory.backups.len(), 0);
     assert_eq!(contents.incomplete, std::slice::from_ref(&manifest.id));
     let error = contents.inventory.plan(Target::Latest, None, None).unwrap_err();
-    assert!(error.to_string().contains("there is no whole backup"), "{error}");
+    assert!(error.to_string().contains("there is no complete backup"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -18,7 +18,7 @@ pub struct Lsn(pub u64);
 
 /// The text is no LSN.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no LSN; one looks like 16/B374D848")]
+#[error("{0:?} is not a valid LSN; expected a value such as 16/B374D848")]
 pub struct MalformedLsn(pub String);
 
 impl std::fmt::Display for Lsn {
@@ -212,7 +212,7 @@ pub enum DatabaseRefusal {
     #[error("the database has not been bootstrapped yet")]
     NotBootstrapped,
     /// Somebody else claimed an epoch meanwhile.
-    #[error("epoch {given} does not fit: the highest claimed one is {known}")]
+    #[error("epoch {given} is not valid: the highest reserved epoch is {known}")]
     Superseded {
         /// What the command carried.
         given: u64,
@@ -220,13 +220,13 @@ pub enum DatabaseRefusal {
         known: u64,
     },
     /// A planned change waits until an unplanned one is over.
-    #[error("a change of the rule is under way in epoch {0}: wait until it is over, then try again")]
+    #[error("a replication change is in progress in epoch {0}: wait until it finishes, then try again")]
     ChangeUnderWay(u64),
     /// Only a standby that acknowledges commits can be made primary.
-    #[error("node {0} is no standby of the cohort: see `conclave cluster status`")]
+    #[error("node {0} is not a standby in the synchronous quorum: see `conclave cluster status`")]
     NoStandby(NodeId),
     /// The step does not belong to the kind of change, or comes too early.
-    #[error("step {step} does not fit the change that is under way in epoch {epoch}")]
+    #[error("step {step} does not match the replication change in progress in epoch {epoch}")]
     OutOfOrder {
         /// Which step.
         step: String,

@@ -148,10 +148,10 @@ pub enum Response {
 pub enum Refusal {
     /// The request was repeated after its first answer had been forgotten, if there was one: whether it was carried out is
     /// unknown.
-    #[error("the request came so late that it is unknown whether it was carried out before; look, and ask again")]
+    #[error("the request is too old to detect whether it was already applied; check the result before you retry")]
     TooLate,
     /// The verdict of a leader that leads no longer.
-    #[error("decided in term {decided}, and it is term {now} now")]
+    #[error("the decision was made in term {decided}, but the current term is {now}")]
     OtherTerm {
         /// When it was decided.
         decided: u64,
@@ -159,16 +159,16 @@ pub enum Refusal {
         now: u64,
     },
     /// A second [`Command::Found`].
-    #[error("the cluster has been founded already, as {0}")]
+    #[error("the cluster has already been initialized as {0}")]
     AlreadyFounded(String),
     /// No such token: never made, consumed, or revoked.
-    #[error("join token {0} is unknown: it was never made, has been used, or was revoked; make a new one")]
+    #[error("join token {0} is unknown: it does not exist, has been used, or was revoked; create a new one")]
     UnknownToken(String),
     /// The secret half does not match.
     #[error("join token {0}: wrong secret")]
     WrongSecret(String),
     /// Too late.
-    #[error("join token {0} expired at {1}; make a new one")]
+    #[error("join token {0} expired at {1}; create a new one")]
     ExpiredToken(String, jiff::Timestamp),
     /// Another node has the name.
     #[error("a node named {0:?} is in the cluster already; choose another name, or remove that node first")]
@@ -178,14 +178,15 @@ pub enum Refusal {
     UnknownNode(NodeId),
     /// The node's PostgreSQL is the primary of the rule in force.
     #[error(
-        "node {0} holds the primary database: move it first with `conclave cluster set-active`, or wait for the failover if the node is lost"
+        "node {0} runs the primary database: move the primary with `conclave cluster set-active`, or wait for the \
+         failover if the node is down"
     )]
     HoldsPrimary(NodeId),
     /// A cluster without nodes is none.
-    #[error("node {0} is the only one of the cluster")]
+    #[error("node {0} is the only node of the cluster")]
     LastNode(NodeId),
     /// The change of the PostgreSQL rule came too late or does not fit.
-    #[error("database rule: {0}")]
+    #[error("replication configuration: {0}")]
     Database(DatabaseRefusal),
     /// The change of the manifest does not fit.
     #[error("files: {0}")]

@@ -66,8 +66,8 @@ impl AdminClient {
             return Ok(());
         }
         Err(ConsensusError::NotMoved(format!(
-            "PostgreSQL's primary did not move to {}: its standby could not take over in time, and another node serves; \
-             `conclave cluster status` shows what is wrong with it",
+            "failed to move the PostgreSQL primary to {}: its standby did not take over in time, and another node \
+             is primary; `conclave cluster status` shows the cause",
             wanted.name
         )))
     }
@@ -100,13 +100,13 @@ impl AdminClient {
         loop {
             let last = match self.inspect().await {
                 Ok(seen) if done(&seen) => return Ok(seen),
-                Ok(_) => "it is not done yet".to_owned(),
+                Ok(_) => "the change has not finished yet".to_owned(),
                 Err(ConsensusError::Unavailable(why)) => why,
                 Err(error) => return Err(error),
             };
             if Instant::now() >= end {
                 let limit = MOVE_DEADLINE.as_secs();
-                return Err(ConsensusError::NotMoved(format!("not done within {limit} s: {last}")));
+                return Err(ConsensusError::NotMoved(format!("timed out after {limit} s: {last}")));
             }
             tokio::time::sleep(POLL).await;
         }

@@ -27,7 +27,7 @@ impl Service {
         let looking = self.look_at_token(&id, &secret_hash);
         let state = tokio::time::timeout(LOOK_LIMIT, looking)
             .await
-            .map_err(|_| Status::unavailable("no leader says in time whether the token holds; try again"))??;
+            .map_err(|_| Status::unavailable("timed out waiting for the leader to validate the token; try again"))??;
         let peer_port = ports.peer;
         if let Some(conflict) = conflict(state.nodes().values(), &request.node_name, &request.address, peer_port) {
             return Err(Status::already_exists(conflict));
@@ -41,7 +41,7 @@ impl Service {
         };
         let node_id = match self.member.consensus.propose(command).await {
             Ok(Response::Registered(id)) => id,
-            Ok(other) => return Err(internal(format!("unexpected answer: {other:?}"))),
+            Ok(other) => return Err(internal(format!("unexpected response: {other:?}"))),
             Err(ConsensusError::Refused(refusal)) => return Err(unauthenticated(&refusal)),
             Err(error) => return Err(Status::unavailable(error.to_string())),
         };
@@ -52,7 +52,7 @@ impl Service {
             let removed = self.member.consensus.propose(Command::RemoveNode(node_id)).await;
             removed.map_err(|error| Status::unavailable(error.to_string()))?;
             return Err(Status::already_exists(format!(
-                "{conflict}. The token is spent: make another one"
+                "{conflict}. The token has been used: create a new one"
             )));
         }
         let signed = Signed::new(&self.identity.cluster_key, &state, node_id, &request.csr)
@@ -74,7 +74,8 @@ impl Service {
         let mut state = self.member.consensus.state();
         let registered = state.wait_for(|state| state.nodes().contains_key(&node));
         let heard = tokio::time::timeout(LOOK_LIMIT, registered).await;
-        let heard = heard.map_err(|_| Status::unavailable("this member has not heard of the new node in time"))?;
+        let heard =
+            heard.map_err(|_| Status::unavailable("timed out waiting for this member to learn about the new node"))?;
         heard.map(|state| Arc::clone(&state)).map_err(internal)
     }
 
@@ -91,7 +92,7 @@ impl Service {
         let now = loop {
             match self.member.consensus.linearizable().await {
                 Ok(state) => break state,
-                Err(error) => tracing::debug!(%error, "a join waits for the leader"),
+                Err(error) => tracing::debug!(%error, "a join request is waiting for a leader"),
             }
             tokio::time::sleep(backoff.next_delay()).await;
         };
@@ -112,7 +113,8 @@ fn conflict<'a>(
     address: &str,
     peer_port: u16,
 ) -> Option<String> {
-    let remove = |name: &str| format!("if it is gone for good, take it out first: `conclave cluster remove {name}`");
+    let remove =
+        |name: &str| format!("if that node is permanently gone, remove it first: `conclave cluster remove {name}`");
     nodes.find_map(|node| {
         if node.name == name {
             return Some(format!(

@@ -73,7 +73,10 @@ pub fn read_backup(file: &Path) -> Result<Backup, ConsensusError> {
         let file = OsDisk.open(file)?;
         let (about, state): (BackupAbout, ClusterState) = snapshot::read(&*file)?;
         if about.version != VERSION {
-            let why = format!("it is of version {}, this program reads {VERSION}", about.version);
+            let why = format!(
+                "its format version is {}, but this program reads version {VERSION}",
+                about.version
+            );
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
         Ok(Backup { about, state })
@@ -134,7 +137,7 @@ impl AdminClient {
     /// When the node does not run, is cut off from the majority, or stops sending; what has been written then is no backup.
     pub async fn backup(&self, out: &mut (impl AsyncWrite + Unpin)) -> Result<u64, ConsensusError> {
         let unavailable = |status: Status| ConsensusError::Unavailable(status.message().to_owned());
-        let silent = |_| ConsensusError::Unavailable("the node has stopped sending".into());
+        let silent = |_| ConsensusError::Unavailable("the node stopped sending data".into());
         let mut client = OperatorClient::new(self.channel.clone());
         let answer = tokio::time::timeout(FIRST_PIECE_TIMEOUT, client.backup(BackupRequest {})).await;
         let mut pieces = answer.map_err(silent)?.map_err(unavailable)?.into_inner();

@@ -53,7 +53,7 @@ impl Renewal {
             }
             let pause = step.unwrap_or_else(|error| {
                 tracing::error!(%error, expires = %self.identity.credentials.validity().until,
-                    "the certificates could not be renewed; it is tried again");
+                    "failed to renew the certificates; retrying");
                 RETRY_PERIOD
             });
             tokio::select! {
@@ -95,19 +95,19 @@ impl Renewal {
                 ..self.identity.clone()
             })
             .await?;
-            tracing::info!("the members' former keys open nothing any more");
+            tracing::info!("the previous member keys are no longer accepted");
             // Whatever has waited for that is in the state already.
             return Ok(Duration::ZERO);
         } else if state.is_users_authority_due() {
             self.propose_as_leader(
                 state,
                 generations::sign_for_users,
-                "users see certificates of another authority",
+                "client-facing certificates are now signed by the new CA",
             )
             .await?;
             return Ok(BEGIN_PERIOD);
         } else if state.is_generation_due() {
-            self.propose_as_leader(state, generations::next, "the members get new keys")
+            self.propose_as_leader(state, generations::next, "rotating the member keys")
                 .await?;
             return Ok(BEGIN_PERIOD);
         }
@@ -129,7 +129,7 @@ impl Renewal {
                 ..self.identity.clone()
             })
             .await?;
-            tracing::info!("the former authority is trusted no more");
+            tracing::info!("the previous CA is no longer trusted");
             return Ok(LOOK_PERIOD);
         }
         Ok(left)
@@ -198,7 +198,7 @@ impl Renewal {
         match beginning.await {
             Ok(_) => tracing::info!("{what}"),
             // Whoever leads next looks by itself.
-            Err(error) => tracing::warn!(%error, "not yet: {what}"),
+            Err(error) => tracing::warn!(%error, "not available yet: {what}"),
         }
         Ok(())
     }

@@ -55,7 +55,7 @@ impl Policy {
 pub(crate) async fn run(policy: Policy, raft: Raft, log: LogStore, snapshots: SnapshotStore, shutdown: Shutdown) {
     while shutdown.sleep(PERIOD).await {
         if let Err(error) = step(policy, &raft, &log, &snapshots).await {
-            tracing::warn!(error, "the raft log could not be compacted");
+            tracing::warn!(error, "failed to compact the Raft log");
         }
     }
 }

@@ -6,7 +6,7 @@ use conclave_catalog::{NodeId, Refusal};
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ConsensusError {
     /// No leader was found, or none answered, within the deadline. The outcome of a proposal is unknown.
-    #[error("no leader answered within the deadline: {0}")]
+    #[error("timed out waiting for a leader: {0}")]
     Unavailable(String),
     /// The state machine refused the command; nothing was changed.
     #[error(transparent)]
@@ -29,10 +29,10 @@ pub enum ConsensusError {
     },
     /// The log or the state on disk is not what was written.
     #[error(
-        "the cluster's state on this node cannot be used: {0}. It must not go on with what is left of it. Start it again while all other \
-         nodes run, and it fetches the state from them; or take it out (`conclave cluster remove` on one of them), wipe its data_dir and let \
-         it join anew. If it was the only one, wipe its data_dir and bring it back from backups: `conclave cluster restore`, then `conclave \
-         backup restore`"
+        "this node's Raft state is unusable: {0}. The node cannot start with it. Restart the node while all other \
+         nodes are running, and it will fetch the state from them; or remove it (`conclave cluster remove` on \
+         another node), wipe its data_dir and join it again. If it was the only node, wipe its data_dir and \
+         restore from backups with `conclave cluster restore`, then `conclave backup restore`"
     )]
     Damaged(String),
     /// A planned move did not come to its end; what moved stays where it is now.

@@ -89,10 +89,10 @@ pub fn found(options: &FoundOptions) -> Result<Founded, ConsensusError> {
         settings: options.settings.clone(),
     };
     let dir = identity_dir(&options.data_dir);
-    std::fs::create_dir_all(&dir).map_err(ConsensusError::storage("create the identity folder"))?;
-    let text = to_json(&command).map_err(ConsensusError::storage("write down the founding"))?;
+    std::fs::create_dir_all(&dir).map_err(ConsensusError::storage("create the identity directory"))?;
+    let text = to_json(&command).map_err(ConsensusError::storage("write the cluster initialization file"))?;
     std::fs::write(founding_file(&options.data_dir), text)
-        .map_err(ConsensusError::storage("write down the founding"))?;
+        .map_err(ConsensusError::storage("write the cluster initialization file"))?;
     let ca_certificate = authority.certificate_pem().to_owned();
     let authorities = Authorities::new(&ca_certificate)?;
     let credentials = Credentials::new(certificate_pem, key_pem, &ca_certificate)?;
@@ -121,7 +121,7 @@ pub async fn join(options: &JoinOptions) -> Result<NodeIdentity, ConsensusError>
     refuse_second_identity(&options.data_dir)?;
     let token = JoinSecret::parse(&options.token)?;
     let (key_pem, csr) = new_key_and_request(&options.node_name)?;
-    let ports = to_json(&options.ports).map_err(ConsensusError::storage("write down the ports"))?;
+    let ports = to_json(&options.ports).map_err(ConsensusError::storage("write the ports file"))?;
     let request = JoinRequest {
         token: options.token.trim().to_owned(),
         node_name: options.node_name.clone(),
@@ -133,7 +133,7 @@ pub async fn join(options: &JoinOptions) -> Result<NodeIdentity, ConsensusError>
     let refused = |why: String| ConsensusError::Setup(format!("{} did not admit this node: {why}", options.peer));
     let answer = tokio::time::timeout(JOIN_TIMEOUT, client.join(request))
         .await
-        .map_err(|_| refused("no answer in time".into()))?
+        .map_err(|_| refused("timed out waiting for a response".into()))?
         .map_err(|status| refused(describe(&status)))?
         .into_inner();
     let cluster_key = ClusterKey::from_bytes(&answer.cluster_key)?;
@@ -183,7 +183,7 @@ pub(crate) fn refuse_second_identity(data_dir: &Path) -> Result<(), ConsensusErr
     }
     let identity = NodeIdentity::load(&dir)?;
     Err(ConsensusError::Setup(format!(
-        "{} belongs to node {} of cluster {} already; wipe the folder first if that is meant",
+        "{} already belongs to node {} of cluster {}; wipe the directory first to reuse it",
         data_dir.display(),
         identity.node_id,
         identity.cluster_id
@@ -193,14 +193,16 @@ pub(crate) fn refuse_second_identity(data_dir: &Path) -> Result<(), ConsensusErr
 /// The founding that the next start has to carry out. Its request id comes from the cluster's: a restart in mid-founding repeats the
 /// same request.
 pub(crate) fn pending(data_dir: &Path) -> Result<Option<Proposal>, ConsensusError> {
-    let failed = ConsensusError::storage("read the founding");
+    let failed = ConsensusError::storage("read the cluster initialization file");
     let command = match std::fs::read(founding_file(data_dir)) {
         Ok(text) => serde_json::from_slice(&text).map_err(|error| failed(error.into()))?,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(failed(error)),
     };
     let Command::Found { cluster_id, .. } = &command else {
-        return Err(ConsensusError::Setup("what is to be founded is no cluster".into()));
+        return Err(ConsensusError::Setup(
+            "the cluster initialization file does not describe a cluster".into(),
+        ));
     };
     let request = RequestId(cluster_id.parse().unwrap_or_default());
     Ok(Some(Proposal::new(request, clock::now(), command)))
@@ -209,6 +211,6 @@ pub(crate) fn pending(data_dir: &Path) -> Result<Option<Proposal>, ConsensusErro
 /// Forgets the founding once the cluster exists.
 pub(crate) fn done(data_dir: &Path) {
     if let Err(error) = std::fs::remove_file(founding_file(data_dir)) {
-        tracing::warn!(%error, "the founding file could not be removed; the next start finds it done");
+        tracing::warn!(%error, "failed to remove the cluster initialization file; the next start will ignore it");
     }
 }

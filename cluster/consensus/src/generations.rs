@@ -81,7 +81,7 @@ pub(crate) fn authorities(cluster_key: &ClusterKey, state: &ClusterState) -> Res
 
 /// The command by which the latest generation's authority signs what users see.
 pub(crate) fn sign_for_users(cluster_key: &ClusterKey, state: &ClusterState) -> Result<Command, ConsensusError> {
-    let missing = || ConsensusError::Setup("there is no other authority than the founding's".into());
+    let missing = || ConsensusError::Setup("the cluster has only its original CA".into());
     let agreed = latest(cluster_key, state)?.ok_or_else(missing)?;
     let authority = UsersAuthority {
         id: agreed.generations.current.id,
@@ -160,7 +160,7 @@ fn load(
 }
 
 fn facts(state: &ClusterState) -> Result<&ClusterFacts, ConsensusError> {
-    let unfounded = || ConsensusError::Setup("the cluster has not been founded".into());
+    let unfounded = || ConsensusError::Setup("the cluster has not been initialized".into());
     state.facts().ok_or_else(unfounded)
 }
 

@@ -88,7 +88,7 @@ pub async fn start(options: StartOptions, tasks: &Tasks) -> Result<(Consensus, R
         names: None,
     };
     let noting = healing::note_members(member.consensus.clone(), options.data_dir.clone(), tasks.shutdown());
-    tasks.spawn("note of the members", noting);
+    tasks.spawn("member list writer", noting);
     tasks.spawn("certificate renewal", renewal.run(tasks.shutdown()));
     let rule = MembersOnly::new(&options.identity.cluster_id, member.consensus.state());
     let consensus = member.consensus.clone();
@@ -115,8 +115,8 @@ async fn open_or_heal(options: &StartOptions) -> Result<Storage, ConsensusError>
         opened => return opened,
     };
     let aside = healing::begin_anew(&options.data_dir, &options.identity).await;
-    let aside = aside.map_err(|why| ConsensusError::Damaged(format!("{damage}; it was not healed ({why})")))?;
-    tracing::warn!(damage, aside = %aside.display(), "the cluster's state on this node is damaged: it is fetched anew from the others");
+    let aside = aside.map_err(|why| ConsensusError::Damaged(format!("{damage}; automatic repair failed ({why})")))?;
+    tracing::warn!(damage, aside = %aside.display(), "this node's Raft state is damaged; fetching a fresh copy from the other nodes");
     open_storage(dir).await
 }
 
@@ -189,7 +189,7 @@ async fn found_if_asked(member: &Member, options: &StartOptions, tasks: &Tasks) 
         return Ok(());
     };
     let storage = |reason: String| ConsensusError::Storage {
-        what: "found the cluster",
+        what: "initialize the cluster",
         reason,
     };
     if !raft
@@ -206,7 +206,7 @@ async fn found_if_asked(member: &Member, options: &StartOptions, tasks: &Tasks) 
     tasks.spawn("founding", async move {
         match consensus.propose_request(&proposal).await {
             Ok(_) | Err(ConsensusError::Refused(_)) => founding::done(&data_dir),
-            Err(error) => tracing::error!(%error, "the cluster could not be founded; the next start tries again"),
+            Err(error) => tracing::error!(%error, "failed to initialize the cluster; the next start will retry"),
         }
     });
     Ok(())

@@ -84,7 +84,7 @@ async fn run(raft: Raft, mut waiting: mpsc::Receiver<Waiting>, shutdown: Shutdow
 async fn commit(raft: Raft, group: Vec<Waiting>) {
     let (proposals, mut answers): (Vec<_>, VecDeque<_>) =
         group.into_iter().map(|one| (one.proposal, one.answer)).unzip();
-    let mut failure = "raft gave no outcome".to_owned();
+    let mut failure = "Raft returned no result".to_owned();
     match raft.client_write_many(proposals).await {
         Ok(mut results) => {
             while let Some(result) = results.next().await {

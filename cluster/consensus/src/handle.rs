@@ -237,7 +237,7 @@ impl Consensus {
             let reading = self.raft.get_read_linearizer(ReadPolicy::ReadIndex);
             let linearizer = tokio::time::timeout(CALL_TIMEOUT, reading)
                 .await
-                .map_err(|_| unavailable("the majority does not answer".into()))?
+                .map_err(|_| unavailable("a majority of the nodes is not responding".into()))?
                 .map_err(|error| unavailable(error.to_string()))?;
             linearizer.read_log_id().index()
         } else {
@@ -274,7 +274,7 @@ impl Consensus {
         let state = self.state.borrow();
         let record = state.nodes().get(&node).ok_or_else(|| ConsensusError::Peer {
             node,
-            reason: "it is not in the cluster".into(),
+            reason: "the node is not in the cluster".into(),
         })?;
         Ok(Peer {
             id: node.0,
@@ -305,7 +305,7 @@ impl Consensus {
         let mut client = MembershipClient::new(self.channel(node)?);
         let answer = tokio::time::timeout(CALL_TIMEOUT, client.report(ReportRequest {}))
             .await
-            .map_err(|_| peer("no answer in time".into()))?
+            .map_err(|_| peer("timed out waiting for a response".into()))?
             .map_err(|status| peer(status.message().into()))?;
         serde_json::from_slice(&answer.into_inner().body).map_err(|error| peer(error.to_string()))
     }
@@ -335,11 +335,13 @@ impl Consensus {
                 !leads
                     || matched.is_some_and(|log_id| log_id.index + TRANSFER_LAG >= metrics.last_log_index.unwrap_or(0))
             },
-            "the target of a transfer catches up",
+            "the leadership transfer target catches up",
         );
-        let metrics = near.await.map_err(|_| peer("its log is too far behind to lead"))?;
+        let metrics = near
+            .await
+            .map_err(|_| peer("its Raft log is too far behind to become leader"))?;
         if metrics.state != ServerState::Leader {
-            return Err(ConsensusError::Unavailable("this node does not lead".into()));
+            return Err(ConsensusError::Unavailable("this node is not the leader".into()));
         }
         if !metrics
             .membership_config
@@ -347,7 +349,7 @@ impl Consensus {
             .voter_ids()
             .any(|id| id == node.0)
         {
-            return Err(peer("it does not vote"));
+            return Err(peer("the node is not a voter"));
         }
         self.raft
             .trigger()
@@ -358,7 +360,7 @@ impl Consensus {
             .wait(Some(TRANSFER_TIMEOUT))
             .metrics(
                 |metrics| metrics.current_leader == Some(node.0),
-                "the target of a transfer leads",
+                "the leadership transfer target becomes leader",
             )
             .await
             .map_err(|error| ConsensusError::Unavailable(error.to_string()))?;
@@ -370,7 +372,7 @@ impl Consensus {
         if let Some(heir) = self.heir()
             && let Err(error) = self.transfer_leader(heir).await
         {
-            tracing::info!(%error, "leadership was not handed over before the stop");
+            tracing::info!(%error, "failed to transfer leadership before shutdown");
         }
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "raft did not stop cleanly");

@@ -37,7 +37,7 @@ pub(crate) async fn note_members(consensus: Consensus, data_dir: PathBuf, shutdo
         if members != noted {
             match tokio::fs::write(data_dir.join(MEMBERS_FILE), serde_json::json!(members).to_string()).await {
                 Ok(()) => noted = members,
-                Err(error) => tracing::warn!(%error, "{MEMBERS_FILE} is not up to date"),
+                Err(error) => tracing::warn!(%error, "failed to update {MEMBERS_FILE}"),
             }
         }
         if !matches!(shutdown.run_until(roles.changed()).await, Some(Ok(()))) {
@@ -53,7 +53,7 @@ pub(crate) async fn begin_anew(data_dir: &Path, identity: &NodeIdentity) -> Resu
     let noted = text.and_then(|text| Ok(serde_json::from_slice::<Members>(&text)?));
     let mut noted = noted.map_err(ConsensusError::storage("look up the other nodes"))?;
     noted.remove(&identity.node_id);
-    let mut seen = Err(ConsensusError::Setup("it knows no other node".into()));
+    let mut seen = Err(ConsensusError::Setup("this node knows no other nodes".into()));
     for (id, (host, port)) in noted {
         let other = reach(id, &host, port)?;
         let mark = Command::PutSetting {
@@ -71,7 +71,7 @@ pub(crate) async fn begin_anew(data_dir: &Path, identity: &NodeIdentity) -> Resu
     let seen = seen?;
     for node in seen.nodes.iter().filter(|node| node.id.0 != identity.node_id) {
         if reach(node.id.0, &node.address, node.ports.peer)?.inspect().await?.term != seen.term {
-            return Err(ConsensusError::Setup("the others are holding an election".into()));
+            return Err(ConsensusError::Setup("the other nodes are holding an election".into()));
         }
     }
     let aside = data_dir.join(SET_ASIDE);
@@ -79,6 +79,6 @@ pub(crate) async fn begin_anew(data_dir: &Path, identity: &NodeIdentity) -> Resu
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => tokio::fs::rename(data_dir.join("raft"), &aside).await,
     };
-    moved.map_err(ConsensusError::storage("set the damaged state aside"))?;
+    moved.map_err(ConsensusError::storage("move the damaged state aside"))?;
     Ok(aside)
 }

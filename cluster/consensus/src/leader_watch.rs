@@ -115,7 +115,7 @@ impl LeaderWatch {
         let asked = others.map(|peer| async {
             let answer = self.peers.confirm_loss(peer, situation.vote, last).await;
             if let Err(why) = &answer {
-                tracing::debug!(peer = peer.id, why, "the loss of the leader is not confirmed");
+                tracing::debug!(peer = peer.id, why, "the leader's failure was not confirmed");
             }
             answer.is_ok()
         });
@@ -131,30 +131,30 @@ impl LeaderWatch {
         tracing::info!(
             leader = situation.leader.id,
             confirmed,
-            "the leader's process is gone; standing for election"
+            "the leader's process has exited; starting an election"
         );
         let request = TransferLeaderRequest::new(situation.vote, *me, None);
         match self.raft.handle_transfer_leader(request).await {
             Ok(Ok(())) => {
                 #[cfg(test)]
-                crate::simulation::count("stood since the leader's process was gone");
+                crate::simulation::count("started an election because the leader's process exited");
             }
-            Ok(Err(refused)) => tracing::info!(%refused, "no election is called"),
+            Ok(Err(refused)) => tracing::info!(%refused, "no election was started"),
             Err(error) => tracing::warn!(%error, "raft has stopped"),
         }
     }
 
     /// Answers another voter's question. The reason is for its log.
     pub(crate) async fn confirm(&self, leader: Vote, last: Option<LogId>) -> Result<(), &'static str> {
-        let situation = self.situation().ok_or("it follows no leader, or leads")?;
+        let situation = self.situation().ok_or("it has no leader, or is the leader itself")?;
         if situation.vote != leader {
             return Err("it follows another leader");
         }
         if self.log.last_log_id() > last {
-            return Err("its log is longer");
+            return Err("its Raft log is longer");
         }
         if !self.peers.is_gone(&situation.leader).await {
-            return Err("the leader's process is there");
+            return Err("the leader's process is still running");
         }
         Ok(())
     }

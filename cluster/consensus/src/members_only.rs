@@ -51,7 +51,7 @@ pub(crate) async fn members_only(
                     who,
                     path,
                     reason,
-                    "a peer is refused; this is said again in ten minutes, if it goes on"
+                    "rejected a peer connection; this message is logged at most every ten minutes"
                 );
             }
             Status::permission_denied(reason)
@@ -71,7 +71,7 @@ impl MembersOnly {
     }
 
     fn judge(&self, peer: Option<&PeerIdentity>) -> Result<(), &'static str> {
-        let peer = peer.ok_or("no certificate was shown")?;
+        let peer = peer.ok_or("the peer presented no certificate")?;
         if peer.cluster_id != self.cluster_id {
             return Err("the certificate belongs to another cluster");
         }

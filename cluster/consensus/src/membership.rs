@@ -154,7 +154,7 @@ impl Reconciler {
             let alive = silence < DEAD_AFTER;
             let certain = !alive || heartbeats.get(&node.id.0).is_none_or(Option::is_some);
             if alive != node.alive && certain {
-                tracing::info!(node = %node.id, name = node.name, alive, "node declared");
+                tracing::info!(node = %node.id, name = node.name, alive, "node liveness changed");
                 let command = Command::DeclareNode {
                     node: NodeId(node.id.0),
                     alive,
@@ -164,7 +164,7 @@ impl Reconciler {
                     .consensus
                     .propose_in_term(metrics.current_term, command, PROPOSE_DEADLINE);
                 if let Err(error) = declared.await {
-                    tracing::warn!(%error, "a node's life could not be declared");
+                    tracing::warn!(%error, "failed to commit node liveness change");
                 }
             }
         }
@@ -176,8 +176,8 @@ impl Reconciler {
         let outcome = tokio::time::timeout(STEP_TIMEOUT, self.carry_out(step)).await;
         match outcome {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(error, "membership step failed; it is tried again"),
-            Err(_) => tracing::warn!("membership step took too long; it is tried again"),
+            Ok(Err(error)) => tracing::warn!(error, "membership change failed; retrying"),
+            Err(_) => tracing::warn!("membership change timed out; retrying"),
         }
     }
 
@@ -223,7 +223,7 @@ impl Reconciler {
         let changed = match step {
             Step::AddLearner(id) => {
                 let state = self.consensus.state().borrow().clone();
-                let node = state.nodes().get(&NodeId(id)).ok_or("it has left meanwhile")?;
+                let node = state.nodes().get(&NodeId(id)).ok_or("the node has left the cluster")?;
                 let node = BasicNode::new(format!("{}:{}", node.address, node.ports.peer));
                 self.raft.add_learner(id, node, false).await
             }

@@ -32,7 +32,7 @@ impl Offload {
                 })?;
                 outcome
                     .await
-                    .map_err(|_| io::Error::other("the thread that did the work panicked"))?
+                    .map_err(|_| io::Error::other("the worker thread panicked"))?
             }
         }
     }

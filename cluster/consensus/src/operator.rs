@@ -80,7 +80,7 @@ impl Inspection {
     pub fn node(&self, name: &str) -> Result<&NodeRecord, ConsensusError> {
         self.nodes.iter().find(|node| node.name == name).ok_or_else(|| {
             let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
-            ConsensusError::Setup(format!("no node is named {name:?}; there are {}", names.join(", ")))
+            ConsensusError::Setup(format!("no node is named {name:?}; the nodes are {}", names.join(", ")))
         })
     }
 }
@@ -133,7 +133,7 @@ impl Operator for OperatorService {
             return Ok(Response::new(TransferLeadershipReply {}));
         }
         if !self.consensus.voters().is_some_and(|voters| voters.contains(&node)) {
-            return Err(Status::failed_precondition(format!("node {node} does not vote")));
+            return Err(Status::failed_precondition(format!("node {node} is not a voter")));
         }
         if leader == self.consensus.me() {
             self.consensus.transfer_leader(node).await.map_err(cause)?;
@@ -146,7 +146,7 @@ impl Operator for OperatorService {
             OperatorClient::new(channel).transfer_leadership(forwarded),
         )
         .await
-        .map_err(|_| unavailable("the leader does not answer"))?
+        .map_err(|_| unavailable("the leader is not responding"))?
     }
 }
 
@@ -157,7 +157,7 @@ impl AdminClient {
     {
         let answer = tokio::time::timeout(CALL_TIMEOUT, call)
             .await
-            .map_err(|_| ConsensusError::Unavailable(format!("no answer within {} s", CALL_TIMEOUT.as_secs())))?;
+            .map_err(|_| ConsensusError::Unavailable(format!("timed out after {} s", CALL_TIMEOUT.as_secs())))?;
         answer
             .map(Response::into_inner)
             .map_err(|status| ConsensusError::Unavailable(status.message().to_owned()))
@@ -170,8 +170,7 @@ impl AdminClient {
     pub async fn inspect(&self) -> Result<Inspection, ConsensusError> {
         let mut client = OperatorClient::new(self.channel.clone());
         let reply = self.call(client.inspect(InspectRequest {})).await?;
-        serde_json::from_slice(&reply.json)
-            .map_err(|error| ConsensusError::Setup(format!("unreadable answer: {error}")))
+        serde_json::from_slice(&reply.json).map_err(|error| ConsensusError::Setup(format!("invalid response: {error}")))
     }
 
     /// Hands the leadership of the Raft group to a node. When it returns, the order has been given, not yet carried out.

@@ -89,7 +89,7 @@ impl Peers for Remote {
         let mut client = MembershipClient::new(self.channel(leader)?);
         let answer = tokio::time::timeout(CALL_TIMEOUT, client.read_index(ReadIndexRequest {}))
             .await
-            .map_err(|_| "the leader does not answer".to_owned())?
+            .map_err(|_| "the leader is not responding".to_owned())?
             .map_err(|status| status.message().to_owned())?;
         Ok(answer.into_inner().index)
     }
@@ -118,7 +118,7 @@ impl Peers for Remote {
         };
         let answer = tokio::time::timeout(CALL_TIMEOUT, client.confirm_loss(request))
             .await
-            .map_err(|_| "no answer in time".to_owned())?
+            .map_err(|_| "timed out waiting for a response".to_owned())?
             .map_err(|status| status.message().to_owned())?
             .into_inner();
         if answer.confirmed { Ok(()) } else { Err(answer.reason) }

@@ -58,13 +58,13 @@ impl ProposeLane {
                 to_leader_only,
                 answer,
             };
-            let ended = || "the connection to the node has been given up".to_owned();
+            let ended = || "the connection to the node was closed".to_owned();
             self.queue.send(outgoing).await.map_err(|_| ended())?;
             outcome.await.map_err(|_| ended())?
         };
         tokio::time::timeout(limit, exchange)
             .await
-            .map_err(|_| format!("no answer within {} ms", limit.as_millis()))?
+            .map_err(|_| format!("timed out after {} ms", limit.as_millis()))?
     }
 }
 
@@ -103,11 +103,11 @@ async fn session(
             to_leader_only: outgoing.to_leader_only,
         }
     };
-    let broken = || "the stream of proposals broke off".to_owned();
+    let broken = || "the proposal stream was interrupted".to_owned();
     requests.send(send(first, pending)).await.map_err(|_| broken())?;
     let mut answers = tokio::time::timeout(OPEN_TIMEOUT, client.propose(ReceiverStream::new(stream)))
         .await
-        .map_err(|_| "no connection in time".to_owned())?
+        .map_err(|_| "timed out connecting".to_owned())?
         .map_err(|status| status.message().to_owned())?
         .into_inner();
     loop {
@@ -134,6 +134,6 @@ fn outcome(answer: ProposeResponse) -> Answer {
             .map_err(|error| error.to_string()),
         Some(Outcome::NotLeader(_)) => Ok(Forwarded::NotLeader),
         Some(Outcome::Failed(why)) => Ok(Forwarded::Failed(why)),
-        None => Err("an answer without an outcome".into()),
+        None => Err("the response contains no result".into()),
     }
 }

@@ -41,9 +41,11 @@ impl RaftService for Service {
         let result = match self.member.raft.append_entries(request).await.map_err(internal)? {
             AppendEntriesResponse::Success => Ok(last),
             AppendEntriesResponse::PartialSuccess(matched) => Ok(matched),
-            AppendEntriesResponse::Conflict => Err(StreamAppendError::Conflict(
-                previous.ok_or_else(|| internal("a conflict before the log's beginning"))?,
-            )),
+            AppendEntriesResponse::Conflict => {
+                Err(StreamAppendError::Conflict(previous.ok_or_else(|| {
+                    internal("a conflict before the start of the Raft log")
+                })?))
+            }
             AppendEntriesResponse::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote)),
         };
         if result.is_ok() {
@@ -62,7 +64,7 @@ impl RaftService for Service {
             match next.and_then(|next| next.map(append_in).transpose().map_err(|error| error.to_string())) {
                 Ok(next) => next.map(|next| (next, requests)),
                 Err(error) => {
-                    tracing::debug!(error, "an append stream broke off");
+                    tracing::debug!(error, "an append stream was interrupted");
                     None
                 }
             }
@@ -119,7 +121,7 @@ impl RaftService for Service {
             loop {
                 let next = tokio::time::timeout(PIECE_TIMEOUT, frames.message())
                     .await
-                    .map_err(|_| Status::deadline_exceeded("the snapshot stream stands still"))??;
+                    .map_err(|_| Status::deadline_exceeded("the snapshot stream has stalled"))??;
                 let Some(piece) = next else { return Ok::<(), Status>(()) };
                 if pieces.send(piece.body).await.is_err() {
                     // The writer has given up and says why.
@@ -131,9 +133,7 @@ impl RaftService for Service {
         fed?;
         let (found, snapshot) = written.map_err(internal)?;
         if found != meta {
-            return Err(Status::invalid_argument(
-                "the snapshot is not the one that was announced",
-            ));
+            return Err(Status::invalid_argument("the snapshot does not match its announcement"));
         }
         tracing::info!(bytes = snapshot.bytes(), "snapshot received");
         let installing = self
@@ -155,7 +155,7 @@ impl RaftService for Service {
         let request = request.into_inner();
         let leader = request
             .leader
-            .ok_or_else(|| Status::invalid_argument("a question without a leader"))?;
+            .ok_or_else(|| Status::invalid_argument("the request names no leader"))?;
         let outcome = self
             .member
             .watch

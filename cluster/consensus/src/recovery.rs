@@ -63,7 +63,8 @@ pub async fn recover_alone(data_dir: &Path, peer_address: &str) -> Result<Recove
     let index = applied.map_or(0, |applied| applied.index);
     if !state.carry_on_alone(me, index) {
         return Err(ConsensusError::Setup(format!(
-            "what {} holds does not have this node in it: it has never caught up, or was removed; use another node's",
+            "the state in {} does not list this node as a member: it never caught up, or was removed; use another \
+             node",
             data_dir.display()
         )));
     }
@@ -133,7 +134,7 @@ impl StoppedNode {
         let index = self.applied.map_or(0, |applied| applied.index);
         if !self.state.carry_on_alone(self.me, index) {
             return Err(ConsensusError::Setup(
-                "what this node holds does not have it in it: it has never caught up, or was removed; use another node's"
+                "this node's state does not list it as a member: it never caught up, or was removed; use another node"
                     .into(),
             ));
         }
@@ -167,7 +168,7 @@ pub async fn restore(
     // Left by a restore that was interrupted: without an identity nobody has used it.
     match std::fs::remove_dir_all(&raft_dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            return Err(ConsensusError::storage("clear the raft folder")(error));
+            return Err(ConsensusError::storage("clear the Raft directory")(error));
         }
         _ => {}
     }
@@ -219,7 +220,7 @@ fn refuse_other_address(state: &ClusterState, me: NodeId, peer_address: &str) ->
         .map_or(peer_address, |(address, _)| address);
     match state.nodes().get(&me) {
         Some(known) if known.address != address => Err(ConsensusError::Setup(format!(
-            "the cluster knows {} at {}, and node.address is {address}: correct node.address",
+            "the cluster knows {} at {}, but node.address is {address}: correct node.address",
             known.name, known.address
         ))),
         _ => Ok(()),

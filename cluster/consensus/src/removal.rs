@@ -28,7 +28,7 @@ impl AdminClient {
         {
             Ok(_) => self.propose(Command::RemoveNode(node.id)).await.map(drop),
             Err(ConsensusError::NotMoved(_)) => Err(ConsensusError::Setup(format!(
-                "without {} no majority would be left: start the nodes that are down, or remove those first",
+                "removing {} would leave no majority: start the nodes that are down, or remove them first",
                 node.name
             ))),
             Err(error) => Err(error),

@@ -89,7 +89,7 @@ pub(crate) fn append_in(request: proto::AppendRequest) -> io::Result<AppendEntri
         let found = entry.index;
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            format!("an append with entry {found} in the place of entry {wanted}"),
+            format!("an append request has entry {found} where entry {wanted} was expected"),
         ));
     }
     Ok(AppendEntriesRequest {

@@ -80,7 +80,7 @@ pub(crate) enum CutError {
     #[error("it has more than {LISTS_MAX} times {LISTED_MAX} chunks")]
     TooLarge,
     /// Whoever takes the chunks takes no more.
-    #[error("the transfer was given up")]
+    #[error("the transfer was cancelled")]
     GivenUp,
 }
 

@@ -13,10 +13,10 @@ pub enum FileSyncError {
     #[error("file {0} was not found")]
     NotFound(String),
     /// The name, or what is there, cannot be stored.
-    #[error("file {0:?} is refused: {1}")]
+    #[error("file {0:?} was rejected: {1}")]
     Refused(String, &'static str),
     /// The path is none.
-    #[error("{path:?} is no path of the resource tree: {fault}")]
+    #[error("{path:?} is not a valid resource path: {fault}")]
     Path {
         /// As it was given.
         path: String,
@@ -27,10 +27,10 @@ pub enum FileSyncError {
     #[error("{0}")]
     Conflict(FilesRefusal),
     /// The file changed while it was read.
-    #[error("{0} changes while it is read; try again when nobody writes to it")]
+    #[error("{0} changed while it was being read; try again when it is not being written")]
     Unsettled(FilePath),
     /// Too few nodes could take the contents.
-    #[error("the contents could be stored on {stored} of {wanted} nodes only: {last}; nothing was changed, try again")]
+    #[error("the contents were stored on only {stored} of {wanted} nodes: {last}; nothing was changed, try again")]
     TooFewCopies {
         /// How many took them.
         stored: usize,
@@ -41,7 +41,8 @@ pub enum FileSyncError {
     },
     /// Too little of the disk would stay free.
     #[error(
-        "the disk of {path} has {free} bytes free, of which {reserve} are kept for the database and Raft: free some, then it goes on by itself",
+        "the disk of {path} has {free} bytes free, of which {reserve} are reserved for the database and Raft: free \
+         some space, and replication resumes automatically",
         path = path.display()
     )]
     DiskFull {
@@ -54,7 +55,8 @@ pub enum FileSyncError {
     },
     /// The folder of the resources is not the one that this node wrote to.
     #[error(
-        "{path} is not the folder of this node's resources: is its disk mounted? If it is lost, remove {marker} and the node makes it anew",
+        "{path} is not this node's resource directory: check that its disk is mounted. If the directory is lost, \
+         remove {marker} and the node will rebuild it",
         path = path.display(), marker = marker.display()
     )]
     ForeignRoot {
@@ -64,13 +66,13 @@ pub enum FileSyncError {
         marker: PathBuf,
     },
     /// The change could not be committed.
-    #[error("the change of the files could not be committed: {0}")]
+    #[error("failed to commit the file change: {0}")]
     Consensus(ConsensusError),
     /// The content is known and no node that can be reached has it.
-    #[error("the content of {0} is on no node that can be reached")]
+    #[error("no reachable node has the content of {0}")]
     ContentMissing(String),
     /// The system refused.
-    #[error("{what} {path}: {source}", path = path.display())]
+    #[error("failed to {what} {path}: {source}", path = path.display())]
     System {
         /// What was tried.
         what: &'static str,
@@ -86,7 +88,7 @@ pub enum FileSyncError {
     #[error(transparent)]
     Net(#[from] conclave_net::NetError),
     /// The work was cut off: the node is stopping, or a thread was lost (the log says why).
-    #[error("the work was cut off: the node is stopping, or its log says what happened")]
+    #[error("the operation was interrupted: the node is stopping, or its log has the cause")]
     CutOff,
 }
 

@@ -178,8 +178,8 @@ impl FileSync {
             tasks: tasks.clone(),
         };
         tasks.spawn("file tree", keeper.run());
-        tasks.spawn("recent chunks", recent.let_go(tasks.shutdown()));
-        tasks.spawn("file upkeep", upkeep.run(tasks.shutdown()));
+        tasks.spawn("chunk cache", recent.let_go(tasks.shutdown()));
+        tasks.spawn("file maintenance", upkeep.run(tasks.shutdown()));
         Ok(files)
     }
 
@@ -359,7 +359,8 @@ impl FileSync {
     /// # Errors
     /// [`FileSyncError::Remote`] when the tree lags, or no majority can be reached.
     pub async fn barrier(&self, limit: Duration) -> Result<(), FileSyncError> {
-        let late = || FileSyncError::Remote("this node's files are behind; try again, or ask another node".into());
+        let late =
+            || FileSyncError::Remote("this node's files are not up to date; try again, or use another node".into());
         let wait = async {
             let version = self.consensus.linearizable().await?.files().version();
             let mut status = self.status.subscribe();
@@ -431,7 +432,10 @@ impl FileSync {
         let reader = self.open(path.as_ref()).await?;
         if reader.size() > READ_BYTES_MAX {
             let name = String::from_utf8_lossy(path.as_ref()).into_owned();
-            return Err(FileSyncError::Refused(name, "it is too large to be read at once"));
+            return Err(FileSyncError::Refused(
+                name,
+                "the file is too large to read into memory",
+            ));
         }
         let mut pieces = std::pin::pin!(reader.read_all());
         let mut whole = BytesMut::new();

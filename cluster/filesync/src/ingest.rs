@@ -88,7 +88,10 @@ pub(crate) async fn ingest<T: Send + 'static>(
 pub(crate) fn too_large(path: &FilePath, error: CutError) -> FileSyncError {
     match error {
         CutError::Read(source) => FileSyncError::system("read", path.to_string())(source),
-        CutError::TooLarge => FileSyncError::Refused(path.to_string(), "it is larger than 455 GiB and cut too finely"),
+        CutError::TooLarge => FileSyncError::Refused(
+            path.to_string(),
+            "the file is larger than 455 GiB and has too many chunks",
+        ),
         CutError::GivenUp => FileSyncError::CutOff,
     }
 }
@@ -99,7 +102,7 @@ pub(crate) fn bytes_within(outside: &Path) -> Result<u64, FileSyncError> {
     while let Some(place) = open.pop() {
         let metadata = place
             .symlink_metadata()
-            .map_err(FileSyncError::system("look at", &place))?;
+            .map_err(FileSyncError::system("inspect", &place))?;
         if metadata.is_dir() {
             let children = std::fs::read_dir(&place).map_err(FileSyncError::system("list", &place))?;
             for child in children {
@@ -123,7 +126,7 @@ pub(crate) fn collect(
     while let Some((place, path)) = open.pop() {
         let metadata = place
             .symlink_metadata()
-            .map_err(FileSyncError::system("look at", &place))?;
+            .map_err(FileSyncError::system("inspect", &place))?;
         let mode = metadata.mode() & 0o777;
         let entry = if metadata.is_symlink() {
             let target = std::fs::read_link(&place).map_err(FileSyncError::system("read the link", &place))?;
@@ -155,7 +158,7 @@ pub(crate) fn collect(
             }
             Entry::Directory { mode }
         } else {
-            let what = "it is no file, folder or symbolic link";
+            let what = "it is not a regular file, directory or symbolic link";
             return Err(FileSyncError::Refused(path.to_string(), what));
         };
         if let Entry::Symlink { target } = &entry
@@ -196,7 +199,7 @@ async fn propose(consensus: &Consensus, command: FilesCommand) -> Result<u64, Fi
     match consensus.propose(Command::Files(command)).await? {
         Response::FilesChanged(version) => Ok(version),
         _ => Err(FileSyncError::Remote(
-            "the leader is of an older version: it answers without the manifest's version".into(),
+            "the leader runs an older version, which does not return the manifest version".into(),
         )),
     }
 }

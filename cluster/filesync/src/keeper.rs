@@ -108,7 +108,7 @@ impl Keeper {
             let kept = self.keep(&shutdown, &mut backoff).await;
             self.disk.send_replace(None);
             if let Err(error) = kept {
-                tracing::warn!(%error, "the resource files cannot be kept; trying again");
+                tracing::warn!(%error, "failed to sync the resource files; retrying");
                 self.status.send_modify(|status| status.error = Some(error.to_string()));
             }
             shutdown.sleep(backoff.next_delay()).await;
@@ -127,7 +127,7 @@ impl Keeper {
                 if matches!(error, FileSyncError::ForeignRoot { .. } | FileSyncError::CutOff) {
                     return Err(error);
                 }
-                tracing::warn!(%error, "the resource tree could not be brought up to date; trying again");
+                tracing::warn!(%error, "failed to update the resource directory; retrying");
                 retry = Some(Instant::now() + backoff.next_delay());
             } else {
                 backoff.reset();
@@ -197,7 +197,7 @@ impl Keeper {
             match state.await.ok_or(FileSyncError::CutOff)? {
                 Ok(state) => return Ok(state.files().clone()),
                 Err(error) => {
-                    let why = format!("the resource files wait for the cluster: {error}");
+                    let why = format!("file replication is waiting for the cluster: {error}");
                     self.status.send_modify(|status| status.error = Some(why));
                 }
             }
@@ -234,7 +234,7 @@ impl Keeper {
             Err(reason) => (None, Some(reason)),
         };
         if let Some(reason) = &blind {
-            tracing::warn!(reason, "changes on disk are not noticed at once");
+            tracing::warn!(reason, "file watching is unavailable; using periodic scans");
         }
         Ok(Tree {
             hands: Some(hands),
@@ -298,7 +298,7 @@ impl Keeper {
             .refused
             .iter()
             .next()
-            .map(|(path, why)| format!("{path} is not taken up: {why}"));
+            .map(|(path, why)| format!("{path} was not replicated: {why}"));
         self.publish_status(tree, |status| {
             status.seen = wanted.version();
             let first = pass.waiting.first();
@@ -350,20 +350,18 @@ impl Keeper {
                 let (over, took) = tree.last_scan;
                 let soon = (over + took * SCAN_SHARE).max(Instant::now());
                 if soon < tree.next_scan {
-                    tracing::warn!(
-                        "more has changed on disk than the system tells of at once; everything is looked through"
-                    );
+                    tracing::warn!("the inotify queue overflowed; scanning all files");
                     tree.next_scan = soon;
                 }
             }
             Some(Event::Blind(reason)) => {
-                tracing::warn!(reason, "changes on disk are not noticed at once");
+                tracing::warn!(reason, "file watching is unavailable; using periodic scans");
                 tree.blind = Some(reason);
                 tree.next_scan = tree.next_scan.min(Instant::now() + SCAN_BLIND);
                 self.publish_status(tree, |_| {});
             }
             Some(Event::Sighted) => {
-                tracing::info!("changes on disk are noticed at once again");
+                tracing::info!("file watching has resumed");
                 tree.blind = None;
                 // What came where nothing was watched.
                 tree.next_scan = Instant::now();
@@ -371,7 +369,7 @@ impl Keeper {
             }
             None => {
                 tree.watch = None;
-                tree.blind.get_or_insert("the system's events have ended".into());
+                tree.blind.get_or_insert("the inotify event stream was closed".into());
                 tree.next_scan = tree.next_scan.min(Instant::now() + SCAN_BLIND);
             }
         }
@@ -434,7 +432,7 @@ impl Keeper {
                 tree.settling.again(now, path);
             }
             Published::Refused(path, why) => {
-                tracing::warn!(%path, why, "a change on disk is not taken up");
+                tracing::warn!(%path, why, "a local change was not replicated");
                 tree.refused.insert(path, why);
             }
         }
@@ -548,7 +546,7 @@ impl Keeper {
         if vanished > 0 && !may_go(tree, files, now).await? {
             tracing::warn!(
                 vanished,
-                "so many files vanished from disk at once that they are not taken for deleted"
+                "many files disappeared at once; the mass-delete guard did not replicate the deletions"
             );
             let gone = |edit: &Edit| matches!(edit, Edit::Gone(..));
             tree.held
@@ -559,7 +557,7 @@ impl Keeper {
         if !edits.is_empty() {
             tree.capturing.extend(edits.iter().map(|edit| edit.path().clone()));
             let (publisher, orders) = (self.publisher.clone(), self.own_orders.clone());
-            self.tasks.spawn("edits of files", async move {
+            self.tasks.spawn("local file changes", async move {
                 let published = publisher.publish(disk, edits).await;
                 // The keeper is gone when the node stops.
                 let _stopping = orders.send(Order::Published(published)).await;
@@ -586,8 +584,8 @@ async fn may_go(tree: &mut Tree, gone: Vec<FilePath>, now: Duration) -> Result<b
 fn held(tree: &Tree) -> Option<String> {
     (!tree.held.is_empty()).then(|| {
         format!(
-            "{} files vanished from disk at once and were not taken for deleted: `conclave files scrub` brings them back, \
-             `conclave files rm` removes them everywhere",
+            "{} files disappeared from disk at once, and the deletions were not replicated: `conclave files scrub` \
+             restores the files, `conclave files rm` deletes them on all nodes",
             tree.held.len()
         )
     })

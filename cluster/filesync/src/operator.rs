@@ -158,7 +158,9 @@ impl Operator for OperatorService {
                 .map(|found| Shown::of(&at, &found.entry, found.version, None)),
         );
         if shown.is_empty() {
-            return Err(Status::not_found(format!("{at} was not found, nor any version of it")));
+            return Err(Status::not_found(format!(
+                "{at} was not found and has no previous versions"
+            )));
         }
         json(&shown)
     }
@@ -181,7 +183,7 @@ impl Operator for OperatorService {
         let first = pieces.message().await?.unwrap_or_default();
         let header = first
             .header
-            .ok_or_else(|| Status::invalid_argument("the first piece has no header"))?;
+            .ok_or_else(|| Status::invalid_argument("the first message has no header"))?;
         self.files.check_room(header.size).map_err(refused)?;
         let (sender, receiver) = mpsc::channel(WAITING);
         let source = Incoming {
@@ -288,10 +290,10 @@ impl FilesClient {
         T: DeserializeOwned,
         F: Future<Output = Result<Response<proto::JsonReply>, Status>>,
     {
-        let late = || FileSyncError::Remote(format!("the node did not answer within {} s", limit.as_secs()));
+        let late = || FileSyncError::Remote(format!("the node did not respond within {} s", limit.as_secs()));
         let answer = tokio::time::timeout(limit, call).await.map_err(|_| late())?;
         let json = answer.map_err(|status| said(&status))?.into_inner().json;
-        serde_json::from_slice(&json).map_err(|error| FileSyncError::Remote(format!("unreadable answer: {error}")))
+        serde_json::from_slice(&json).map_err(|error| FileSyncError::Remote(format!("invalid response: {error}")))
     }
 
     /// How far the node's tree is.
@@ -339,7 +341,7 @@ impl FilesClient {
             path: Bytes::copy_from_slice(path.as_bytes()),
             version: version.unwrap_or_default(),
         };
-        let late = |_| FileSyncError::Remote("the node did not answer in time".into());
+        let late = |_| FileSyncError::Remote("timed out waiting for the node".into());
         let answer = tokio::time::timeout(CALL_TIMEOUT, client.read(request))
             .await
             .map_err(late)?;
@@ -466,7 +468,7 @@ fn said(status: &Status) -> FileSyncError {
         tonic::Code::Unavailable
             if status.message().contains("tcp connect error") || status.message().contains("transport") =>
         {
-            format!("the node does not answer; does it run? ({})", status.message())
+            format!("the node is not responding; is it running? ({})", status.message())
         }
         _ => status.message().to_owned(),
     })

@@ -72,7 +72,7 @@ impl Publisher {
             Ok(published) => published,
             Err(error) => {
                 let why = error.to_string();
-                tracing::warn!(%error, count = all.len(), "changes on disk could not be taken up; they are tried again");
+                tracing::warn!(%error, count = all.len(), "failed to replicate local changes; retrying");
                 all.into_iter()
                     .map(|path| Published::Later(path, Some(why.clone())))
                     .collect()

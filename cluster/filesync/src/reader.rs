@@ -80,7 +80,7 @@ impl Sources {
         let kept = blocking(keep).await;
         if let Err(error) = kept {
             // It can be read all the same.
-            tracing::debug!(%error, "a chunk that was read from a peer is not kept");
+            tracing::debug!(%error, "failed to store a chunk that was read from a peer");
         }
         Some(bytes)
     }

@@ -27,13 +27,13 @@ pub struct Budget {
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
     /// The sender has stopped.
-    #[error("the upload broke off: {0}")]
+    #[error("the upload was interrupted: {0}")]
     BrokenOff(String),
     /// It is larger than it may be.
-    #[error("the upload has more than {0} bytes, which is the most")]
+    #[error("the upload exceeds the limit of {0} bytes")]
     TooLarge(u64),
     /// It takes longer than it may.
-    #[error("the upload was not there after {} s, which is the longest", .0.as_secs())]
+    #[error("the upload timed out after {} s", .0.as_secs())]
     TooSlow(Duration),
     /// This node's disk does not take it.
     #[error(transparent)]
@@ -62,7 +62,7 @@ impl FileSync {
         into: &Path,
         most: u64,
     ) -> Result<(), ReceiveError> {
-        let failed = || FileSyncError::system("keep an upload in", into);
+        let failed = || FileSyncError::system("store an upload in", into);
         let mut file = tokio::fs::File::create(into).await.map_err(failed())?;
         let (mut came, mut looked_at, mut pace) = (0, 0, Pace::default());
         while let Some(piece) = body.next().await {

@@ -107,7 +107,7 @@ impl Upkeep {
             };
             match shutdown.run_until(done).await {
                 None => return,
-                Some(Err(error)) => tracing::warn!(%error, "the chunk store could not be looked after"),
+                Some(Err(error)) => tracing::warn!(%error, "chunk store maintenance failed"),
                 Some(Ok(())) => {}
             }
         }
@@ -132,11 +132,7 @@ impl Upkeep {
             })
             .await?;
             if swept.0 > 0 {
-                tracing::info!(
-                    chunks = swept.0,
-                    bytes = swept.1,
-                    "chunks that nothing names were removed"
-                );
+                tracing::info!(chunks = swept.0, bytes = swept.1, "removed unreferenced chunks");
             }
             if named.missing.is_empty() {
                 return Ok((missed, swept.0));
@@ -147,7 +143,7 @@ impl Upkeep {
             let store = self.store.clone();
             if let Err(error) = blocking(move || store.check_room(bytes)).await {
                 // What the tree has to show comes first, and takes what room there is.
-                tracing::warn!(%error, chunks = missed, "missing chunks are not fetched");
+                tracing::warn!(%error, chunks = missed, "failed to fetch missing chunks");
                 return Ok((missed, swept.0));
             }
             self.fetching.want(named.missing).await;
@@ -194,7 +190,7 @@ impl Upkeep {
     async fn scrub_files(&self, report: &mut ScrubReport, pause: Duration) -> Result<(), FileSyncError> {
         let Some(disk) = self.disk.borrow().clone() else {
             return Err(FileSyncError::Remote(
-                "the resource tree is not open; the status says why".into(),
+                "the resource directory is not open; the status shows the cause".into(),
             ));
         };
         let manifest = self.consensus.state().borrow().files().clone();
@@ -221,7 +217,7 @@ impl Upkeep {
         if damaged.is_empty() {
             return Ok(());
         }
-        tracing::warn!(count = damaged.len(), first = %damaged[0], "files of the tree are damaged; they are made anew");
+        tracing::warn!(count = damaged.len(), first = %damaged[0], "some resource files are damaged; restoring them");
         report.damaged_files = damaged.iter().map(ToString::to_string).collect();
         let (done, mended) = oneshot::channel();
         self.order(Order::Mend(damaged, done), mended).await

@@ -114,7 +114,11 @@ impl Watch {
 fn explain(error: impl Into<io::Error>) -> String {
     let error = error.into();
     match Errno::from_io_error(&error) {
-        Some(Errno::MFILE) => "the system allows no more watchers: raise fs.inotify.max_user_instances; until then changes are found by scans".into(),
+        Some(Errno::MFILE) => {
+            "the inotify instance limit was reached: raise fs.inotify.max_user_instances; until then, changes are \
+             found by scans"
+                .into()
+        }
         _ => format!("{error}; changes are found by scans"),
     }
 }
@@ -122,7 +126,9 @@ fn explain(error: impl Into<io::Error>) -> String {
 fn explain_watch(error: notify::Error) -> String {
     match error.kind {
         notify::ErrorKind::MaxFilesWatch => {
-            "the system allows no more watches: raise fs.inotify.max_user_watches; until then changes are found by scans".into()
+            "the inotify watch limit was reached: raise fs.inotify.max_user_watches; until then, changes are found \
+             by scans"
+                .into()
         }
         notify::ErrorKind::Io(error) => explain(error),
         _ => format!("{error}; changes are found by scans"),
@@ -300,7 +306,7 @@ impl Watcher {
         self.watched = 0;
         match self.add(None) {
             Ok(Some(_)) => {}
-            Ok(None) => self.blind = Some("the tree's root is gone; changes are found by scans".into()),
+            Ok(None) => self.blind = Some("the resource directory is missing; changes are found by scans".into()),
             Err(reason) => self.blind = Some(reason),
         }
         for area in EDITABLE {

@@ -17,12 +17,12 @@ pub enum GossipError {
     #[error(transparent)]
     Net(#[from] conclave_net::NetError),
     /// The text is no beat.
-    #[error("a beat cannot be read: {0}")]
+    #[error("invalid heartbeat: {0}")]
     Malformed(#[from] prost::DecodeError),
     /// A connection of a peer broke.
-    #[error("exchange of beats over TCP: {0}")]
+    #[error("heartbeat exchange over TCP: {0}")]
     Exchange(#[from] std::io::Error),
     /// A peer says that it is about to send more than a beat can be.
-    #[error("a beat of {0} bytes is announced, at most {1} are taken")]
+    #[error("a heartbeat of {0} bytes exceeds the limit of {1}")]
     TooLong(usize, usize),
 }

@@ -83,7 +83,7 @@ impl Gossip {
             async move { shared.answer(stream, &peer).await }
         });
         tasks.spawn(
-            "gossip beats",
+            "gossip heartbeats",
             beats(Arc::clone(&shared), options.facts, tasks.shutdown()),
         );
         tasks.spawn("gossip datagrams", datagrams(Arc::clone(&shared), tasks.shutdown()));
@@ -132,7 +132,7 @@ impl Shared {
         };
         if let Err(error) = sent {
             // As good as lost on the way, and told in the same manner: the other side does not hear us.
-            tracing::debug!(to = %beat.to, %error, "beat not sent");
+            tracing::debug!(to = %beat.to, %error, "failed to send a heartbeat");
         }
     }
 
@@ -153,7 +153,7 @@ impl Shared {
             Ok(Ok(answer)) => Answer::Beat(answer),
             Ok(Err(GossipError::Net(NetError::Refused { .. }))) => Answer::Refused,
             Ok(Err(error)) => {
-                tracing::debug!(peer = %beat.to, %error, "a silent peer does not answer over TCP");
+                tracing::debug!(peer = %beat.to, %error, "a silent peer does not respond over TCP");
                 Answer::Nothing
             }
             Err(_) => Answer::Nothing,
@@ -175,8 +175,8 @@ impl Shared {
         };
         match tokio::time::timeout(ASK_TIMEOUT, exchange).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::debug!(peer = peer.node_id, %error, "question over TCP not answered"),
-            Err(_) => tracing::debug!(peer = peer.node_id, "question over TCP not finished in time"),
+            Ok(Err(error)) => tracing::debug!(peer = peer.node_id, %error, "failed to respond to a TCP probe"),
+            Err(_) => tracing::debug!(peer = peer.node_id, "a TCP probe timed out"),
         }
     }
 }
@@ -202,7 +202,7 @@ async fn beats(shared: Arc<Shared>, facts: Arc<dyn Fn() -> Facts + Send + Sync>,
                 Output::Send(beat) => shared.send(&beat).await,
                 Output::Ask(beat) => {
                     let asking = Arc::clone(&shared);
-                    shared.tasks.spawn("gossip question", async move {
+                    shared.tasks.spawn("gossip TCP probe", async move {
                         let peer = beat.to;
                         let answer = asking.ask(&beat).await;
                         asking.step(Input::Answered { peer, answer });

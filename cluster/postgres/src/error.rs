@@ -11,7 +11,7 @@ pub enum DatabaseError {
     )]
     NotInstalled(PathBuf),
     /// A file operation failed.
-    #[error("{what} {path}: {source}", path = path.display())]
+    #[error("failed to {what} {path}: {source}", path = path.display())]
     File {
         /// What was tried.
         what: &'static str,
@@ -37,7 +37,7 @@ pub enum DatabaseError {
         reason: String,
     },
     /// It took too long.
-    #[error("{0} took too long")]
+    #[error("{0} timed out")]
     Timeout(&'static str),
     /// The server is not what the rule says it should be.
     #[error("{0}")]

@@ -101,7 +101,7 @@ impl ExternalDatabase {
             version: None,
             writable: false,
             latency_ms: None,
-            cause: Some("it has not been asked yet".into()),
+            cause: Some("it has not been checked yet".into()),
         });
         let address = proxy
             .local_addr()
@@ -155,7 +155,7 @@ impl Way {
             stream.write_all(&SSL_REQUEST).await.map_err(failed)?;
             if stream.read_u8().await.map_err(failed)? != YES {
                 return Err(format!(
-                    "{}:{} does not speak TLS, and a CA is configured",
+                    "{}:{} does not support TLS, but a CA is configured",
                     self.host, self.port
                 ));
             }
@@ -165,7 +165,7 @@ impl Way {
         };
         tokio::time::timeout(CONNECT_TIMEOUT, reaching)
             .await
-            .unwrap_or_else(|_| Err(format!("{}:{} does not answer", self.host, self.port)))
+            .unwrap_or_else(|_| Err(format!("{}:{} is not responding", self.host, self.port)))
     }
 }
 
@@ -206,7 +206,9 @@ async fn lead((door, way): (&Door, &Way), client: TcpStream, clients: &Clients, 
                     Ok(Ok(talk)) => talk,
                     // One side has left, as the server does after a request to cancel: the other one sees the same.
                     Ok(Err(_)) => return,
-                    Err(_) => return tell_refused(&mut client, "the database did not answer the greeting").await,
+                    Err(_) => {
+                        return tell_refused(&mut client, "the database did not respond to the startup message").await;
+                    }
                 };
                 let talk = (&mut client, talk);
                 let leaves = serve(talk, &mut server, clients, None, never, shutdown).await;
@@ -242,16 +244,21 @@ impl Watcher {
             else {
                 return;
             };
-            let seen = seen.unwrap_or_else(|_| Err("it does not answer".into()));
+            let seen = seen.unwrap_or_else(|_| Err("it is not responding".into()));
             if seen.is_err() {
                 self.link = None;
             }
             self.status.send_modify(|status| match seen {
                 Ok((version, number, writable, latency)) => {
                     status.cause = if !writable {
-                        Some("it takes no writes: the address leads to a standby, or it is read-only".into())
+                        Some(
+                            "it does not accept writes: the address points to a standby, or the database is read-only"
+                                .into(),
+                        )
                     } else if number < VERSION_MIN {
-                        Some(format!("version {version} is older than 14, the oldest that works"))
+                        Some(format!(
+                            "version {version} is not supported; PostgreSQL 14 or newer is required"
+                        ))
                     } else {
                         None
                     };

@@ -196,7 +196,7 @@ impl Database {
         };
         tasks.spawn("database coordinator", Shell::new(drivers).run(tasks.shutdown()));
         tasks.spawn(
-            "database rule check",
+            "replication configuration check",
             confirm_rule(consensus.clone(), driver.clone(), tasks.shutdown()),
         );
         let router = service::router(driver.clone());
@@ -247,7 +247,7 @@ impl Database {
         let (publish, holds) = watch::channel(false);
         let (driver, shutdown) = (self.driver.clone(), tasks.shutdown());
         let (mut state, mut held) = (self.consensus.state(), self.driver.held());
-        tasks.spawn("planned change of the primary", async move {
+        tasks.spawn("planned switchover", async move {
             loop {
                 state.mark_unchanged();
                 held.mark_unchanged();
@@ -279,15 +279,16 @@ impl Database {
         let wrong = match (rule, is_primary) {
             (None, _) => Some("the cluster has no database yet".to_owned()),
             (Some(rule), Some(true)) if observation.serving < Some(rule.epoch) => {
-                Some("it is to be primary and does not serve yet".to_owned())
+                Some("it is becoming primary and does not accept clients yet".to_owned())
             }
             (Some(_), Some(true)) => None,
-            _ if observation.role != Role::Standby => {
-                Some(format!("it is to be a standby and is {:?}", observation.role))
-            }
-            _ if !observation.streaming => Some("it does not receive from the primary".to_owned()),
+            _ if observation.role != Role::Standby => Some(format!(
+                "it should be a standby, but its state is {:?}",
+                observation.role
+            )),
+            _ if !observation.streaming => Some("it is not receiving WAL from the primary".to_owned()),
             (Some(rule), _) if observation.timeline < rule.timeline => Some(format!(
-                "it is on timeline {} and the primary on {}",
+                "it is on timeline {}, but the primary is on timeline {}",
                 observation.timeline, rule.timeline
             )),
             _ => None,
@@ -297,8 +298,8 @@ impl Database {
             .database()
             .change
             .is_some()
-            .then(|| "a change of the rule is under way".to_owned());
-        let waiting = outside.then(|| "it is not in the cohort that acknowledges commits yet".to_owned());
+            .then(|| "a replication change is in progress".to_owned());
+        let waiting = outside.then(|| "it has not joined the synchronous quorum yet".to_owned());
         let cause = wrong.map(|wrong| trouble.map_or(wrong.clone(), |trouble| format!("{wrong}: {trouble}")));
         let cause = cause.or(grouping).or(waiting).or_else(|| self.driver.concern());
         DatabaseStatus {

@@ -71,7 +71,8 @@ impl Logins {
         let known = |letter: u8| matches!(letter, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-' | b'.');
         if reserved || name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(known) {
             return Err(DatabaseError::Unexpected(format!(
-                "{name:?} cannot be a login: take up to {NAME_BYTES_MAX} of a-z, 0-9, `_`, `-` and `.`, and begin neither with `conclave` nor with `pg_`"
+                "{name:?} is not a valid login name: use up to {NAME_BYTES_MAX} of a-z, 0-9, `_`, `-` and `.`, and \
+                 do not begin with `conclave` or `pg_`"
             )));
         }
         let (roles, read_only) = if login.writes {
@@ -85,7 +86,7 @@ impl Logins {
              ALTER ROLE \"{name}\" SET default_transaction_read_only = {read_only}"
         );
         let made = self.0.batch_execute(&statements).await;
-        made.map_err(DatabaseError::query("make the login"))
+        made.map_err(DatabaseError::query("create the login"))
     }
 
     /// Removes one, and ends its connections.
@@ -102,7 +103,7 @@ impl Logins {
         locked.map_err(DatabaseError::query("lock the login"))?;
         let end = "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE usename = $1";
         let ended = self.0.execute(end, &[&name]).await;
-        ended.map_err(DatabaseError::query("end its connections"))?;
+        ended.map_err(DatabaseError::query("close the login's connections"))?;
         let removed = self.0.batch_execute(&format!("DROP ROLE \"{quoted}\"")).await;
         removed.map_err(DatabaseError::query("remove the login"))
     }

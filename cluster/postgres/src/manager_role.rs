@@ -50,8 +50,8 @@ impl ManagerRole {
         let password = self.password.replace('\'', "''");
         let statements = format!("{ADMIT} ALTER ROLE conclave_manager PASSWORD '{password}';");
         tokio::select! {
-            done = superuser.execute("admit the manager's role", &statements) => done,
-            () = ended => Err(DatabaseError::Timeout("admitting the manager's role")),
+            done = superuser.execute("set up the manager's role", &statements) => done,
+            () = ended => Err(DatabaseError::Timeout("setting up the manager's role")),
         }
     }
 }

@@ -38,7 +38,7 @@ impl StoppedDatabase {
         };
         if let Some(server) = programs.postmaster() {
             return Err(DatabaseError::Unexpected(format!(
-                "PostgreSQL runs on {} (process {}): stop this node's manager, which stops it",
+                "PostgreSQL is running on {} (process {}): stop this node's manager first",
                 programs.layout.data.display(),
                 server.pid
             )));
@@ -75,7 +75,7 @@ impl StoppedDatabase {
         let old = &self.programs;
         let version = old.layout.installed.newer(&old.layout.data).ok_or_else(|| {
             DatabaseError::Unexpected(
-                "there is no newer PostgreSQL: install one, or name it in postgres_bin_dir".into(),
+                "no newer PostgreSQL was found: install one, or add it to postgres_bin_dir".into(),
             )
         })?;
         let new = old.upgraded(version).await?;

@@ -77,7 +77,7 @@ pub const PARAMETERS: [Parameter; 25] = [
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParameterError {
     /// It is none, or one that the driver needs as it is.
-    #[error("{0} cannot be set here: it is unknown, or the driver needs it as it is. There are: {list}", list = names())]
+    #[error("{0} cannot be set: it is unknown, or Conclave manages it. The supported parameters are: {list}", list = names())]
     NotSettable(String),
     /// The value cannot be one.
     #[error("{name} = {value:?}: {reason}")]
@@ -118,19 +118,19 @@ pub fn check(name: &str, value: &str) -> Result<(), ParameterError> {
     };
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
     if value.is_empty() || value.len() > 40 || !value.chars().all(plain) {
-        return refused("a number with a unit, or a word, is expected".into());
+        return refused("expected a number with an optional unit, or a keyword".into());
     }
     if parameter.bound.is_some() {
         match value.parse::<u64>() {
             Ok(number) if number < parameter.least => {
-                return refused(format!("the managers themselves need {}", parameter.least));
+                return refused(format!("the managers alone need {}", parameter.least));
             }
             Ok(_) => {}
-            Err(_) => return refused("a whole number is expected".into()),
+            Err(_) => return refused("expected an integer".into()),
         }
     }
     if name == "max_slot_wal_keep_size" && value.starts_with('-') {
-        return refused("without a limit a dead standby's slot fills the disk".into());
+        return refused("without a limit, an unused replication slot would fill the disk".into());
     }
     Ok(())
 }

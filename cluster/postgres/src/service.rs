@@ -112,7 +112,7 @@ impl Drivers {
         let call = client.order(OrderRequest { body: body.into() });
         let answer = tokio::time::timeout(ORDER_TIMEOUT, call)
             .await
-            .map_err(|_| "no answer in time".to_owned())?;
+            .map_err(|_| "timed out waiting for a response".to_owned())?;
         answer.map(drop).map_err(|status| status.message().to_owned())
     }
 }

@@ -203,17 +203,19 @@ impl Shell {
 async fn carry_out(drivers: &Drivers, action: &Action) {
     match action {
         Action::Propose(command) => {
-            tracing::info!(?command, "database rule step");
+            tracing::info!(?command, "replication change step");
             match drivers.consensus.propose(Command::Database(command.clone())).await {
                 Ok(_) => {}
                 // Somebody else took the step, or another one, first: the next look shows it.
-                Err(ConsensusError::Refused(refusal)) => tracing::info!(%refusal, "rule step was too late"),
-                Err(error) => tracing::warn!(%error, "rule step failed; it is tried again"),
+                Err(ConsensusError::Refused(refusal)) => {
+                    tracing::info!(%refusal, "a replication change step was outdated")
+                }
+                Err(error) => tracing::warn!(%error, "a replication change step failed; retrying"),
             }
         }
         Action::Order(node, order) => {
             if let Err(error) = drivers.order(*node, order).await {
-                tracing::debug!(%node, ?order, error, "order not taken; it is repeated");
+                tracing::debug!(%node, ?order, error, "a node did not accept a database command; retrying");
             }
         }
     }

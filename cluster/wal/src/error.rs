@@ -28,7 +28,7 @@ pub enum WalError {
         reason: String,
     },
     /// An earlier write or sync failed; what is on disk since then is unknown.
-    #[error("the log refuses writes since an earlier one failed")]
+    #[error("the log rejects writes because an earlier write failed")]
     Poisoned,
     /// The payload is larger than a frame may be.
     #[error("a frame of {0} bytes is too large")]

@@ -228,7 +228,9 @@ impl MemoryFile {
     fn writable(&self) -> io::Result<()> {
         let inner = lock(&self.disk.inner);
         if inner.incarnation != self.incarnation {
-            return Err(io::Error::other("the machine that had the file open is gone"));
+            return Err(io::Error::other(
+                "the simulated machine that opened the file has crashed",
+            ));
         }
         if inner.fail_writes {
             return Err(io::ErrorKind::StorageFull.into());

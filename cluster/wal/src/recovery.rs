@@ -110,7 +110,7 @@ impl Segment<'_> {
             let begins = header.flags & FIRST_OF_EPOCH != 0;
             if header.epoch > epoch + 1 || (header.epoch == epoch + 1 && begins) {
                 let reason = format!(
-                    "an invalid frame after epoch {epoch}, with epoch {} at byte {found} behind it",
+                    "an invalid frame after epoch {epoch}, followed by epoch {} at byte {found}",
                     header.epoch
                 );
                 return Err(self.corrupt(offset, reason));

@@ -58,7 +58,8 @@ impl Wal {
         options: Options,
         visit: &mut dyn FnMut(Frame) -> io::Result<()>,
     ) -> Result<(Self, Recovery), WalError> {
-        disk.create_dir(dir).map_err(WalError::io("make the folder", dir))?;
+        disk.create_dir(dir)
+            .map_err(WalError::io("create the directory", dir))?;
         let mut numbers = segments(&*disk, dir)?;
         let mut recovery = Recovery::default();
         let mut epoch = 0;
@@ -82,7 +83,8 @@ impl Wal {
                 break;
             };
             if position > 0 && before != epoch {
-                let reason = format!("the segment follows epoch {before}, and the one before ends with {epoch}");
+                let reason =
+                    format!("the segment follows epoch {before}, but the previous segment ends with epoch {epoch}");
                 return Err(segment.corrupt(0, reason));
             }
             let scanned = segment.scan(before, visit)?;
@@ -101,10 +103,11 @@ impl Wal {
             }
         };
         let path = segment_path(dir, current);
-        file.set_len(end).map_err(WalError::io("cut the torn tail of", &path))?;
+        file.set_len(end)
+            .map_err(WalError::io("truncate the incomplete tail of", &path))?;
         // What came back may have been in the kernel's memory alone: someone will now rely on it.
         file.sync().map_err(WalError::io("sync", &path))?;
-        disk.sync_dir(dir).map_err(WalError::io("sync the folder", dir))?;
+        disk.sync_dir(dir).map_err(WalError::io("sync the directory", dir))?;
         let wal = Self {
             disk,
             dir: dir.to_owned(),
@@ -243,7 +246,7 @@ impl Wal {
         }
         self.disk
             .sync_dir(&self.dir)
-            .map_err(WalError::io("sync the folder", &self.dir))
+            .map_err(WalError::io("sync the directory", &self.dir))
     }
 }
 
@@ -264,7 +267,7 @@ fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, WalError> {
             return Err(WalError::Corrupt {
                 path: segment_path(dir, pair[0] + 1),
                 offset: 0,
-                reason: format!("the segment is missing, and segment {} is there", pair[1]),
+                reason: format!("the segment is missing, although segment {} exists", pair[1]),
             });
         }
     }
@@ -278,7 +281,7 @@ fn new_segment(disk: &dyn Disk, dir: &Path, number: u64, epoch: u64) -> Result<B
     file.write_at(0, &frame::encode_segment_header(number, epoch))
         .map_err(WalError::io("write", &path))?;
     file.sync().map_err(WalError::io("sync", &path))?;
-    disk.sync_dir(dir).map_err(WalError::io("sync the folder", dir))?;
+    disk.sync_dir(dir).map_err(WalError::io("sync the directory", dir))?;
     Ok(file)
 }
 

@@ -119,7 +119,7 @@ impl Subject for Conclave {
         let said = since(&self.log(node), from);
         if said.contains("cloning the primary") {
             Return::Copy
-        } else if said.contains("undoing what it does not hold") {
+        } else if said.contains("running pg_rewind") {
             Return::Rewind
         } else {
             Return::Plain

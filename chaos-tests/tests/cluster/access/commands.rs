@@ -44,12 +44,12 @@ fn arguments(help: &str, file: &str, token: &str) -> Vec<String> {
     needed.chain(consent).map(value).map(str::to_owned).collect()
 }
 
-/// Holds them against the table of docs/security.md: what takes a node's configuration is refused to all but who runs the manager.
+/// Holds them against the table of docs/permissions.md: what takes a node's configuration is refused to all but who runs the manager.
 pub async fn are_for_operators(test: &TestCluster) {
     if !Uid::effective().is_root() {
         return;
     }
-    let page = std::fs::read_to_string(package_dir().join("../docs/security.md")).unwrap();
+    let page = std::fs::read_to_string(package_dir().join("../docs/permissions.md")).unwrap();
     let table = page.split_once("\n## Commands\n").unwrap().1;
     let (conclave, config) = (test.dir().join("conclave"), test.dir().join("node.yaml"));
     std::fs::copy(program(), &conclave).unwrap();
@@ -66,7 +66,7 @@ pub async fn are_for_operators(test: &TestCluster) {
         let group = format!("`{}`", words.split(' ').next().unwrap());
         let row = table.lines().find(|row| row.starts_with('|') && row.contains(&group));
         let is_open = row
-            .unwrap_or_else(|| panic!("docs/security.md has no row for {group}"))
+            .unwrap_or_else(|| panic!("docs/permissions.md has no row for {group}"))
             .ends_with("✓ | ✓ |");
         assert_eq!(is_open, !help.contains("CONCLAVE_CONFIG"), "{words}");
         for name in ACCOUNTS.iter().filter(|_| !is_open) {
@@ -83,7 +83,7 @@ pub async fn are_for_operators(test: &TestCluster) {
     asked.retain_mut(|(what, command)| refusal(what, command, &["already in use"]).contains("already in use"));
     test.stop(1).await;
     for (what, command) in &mut asked {
-        refusal(what, command, &["is restored on a new node"]);
+        refusal(what, command, &["must be restored on a new node"]);
     }
 }
 

@@ -166,7 +166,7 @@ fn an_agent_follows_its_cluster_and_moves_to_another() {
             &ca,
         ];
         site.cfy
-            .refuses(&transfer, "has to have restored a snapshot with this agent");
+            .refuses(&transfer, "must first restore a snapshot that contains this agent");
         let file = other.dir().join("all.zip").display().to_string();
         site.ends(
             &text(&site.ask("PUT", "snapshots/all", json!({})).await["id"]),
@@ -189,7 +189,7 @@ fn an_agent_follows_its_cluster_and_moves_to_another() {
         };
         site.until("the restored agent", async || first("agents?state=restored").await)
             .await;
-        site.cfy.shows(&transfer, &["works for the cluster of"]);
+        site.cfy.shows(&transfer, &["has moved to the cluster at"]);
         (1..=2).for_each(|number| site.test.cluster.kill(number));
         let run = json!({"deployment_id": "moved", "workflow_id": "execute_operation", "parameters": again()});
         let ended = format!(

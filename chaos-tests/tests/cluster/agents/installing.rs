@@ -24,7 +24,7 @@ pub(super) async fn by_proxy(site: &Site) {
 pub(super) async fn refusals(site: &Site, address: &str) {
     let of_manager = site.test.cluster.node(1).data_dir.join("rabbitmq/certificate.pem");
     let cases = [
-        (json!({"install_method": "none"}), "where no agent runs"),
+        (json!({"install_method": "none"}), "no agent is running there"),
         (
             json!({"install_method": "remote", "user": "root"}),
             "needs agent_config.key or agent_config.password",
@@ -35,7 +35,7 @@ pub(super) async fn refusals(site: &Site, address: &str) {
         ),
         (
             json!({"install_method": "remote", "user": "root", "password": "x", "extra": {"host_key": "SHA256:other"}}),
-            "the host shows the key SHA256:",
+            "the host key is SHA256:",
         ),
     ];
     for (number, (agent, said)) in cases.into_iter().enumerate() {
@@ -80,7 +80,7 @@ pub(super) async fn provided(site: &Site, address: &str) {
         agent_of(site, "provided").await,
         site.instance("provided", "host").await["id"]
     );
-    assert!(machine.run(&fetch).contains("set up already"));
+    assert!(machine.run(&fetch).contains("already set up"));
     site.run("provided", "uninstall").await;
     site.is_clean(address).await;
 }

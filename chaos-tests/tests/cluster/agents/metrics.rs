@@ -249,10 +249,13 @@ pub(super) async fn managers_measure_themselves(site: &Site) {
         let form = [("query", query.as_str()), ("time", &earlier)];
         let (_, answer) = curl(site, 1, &format!("{rest}/api/v3.1/metrics/api/v1/query"), &form);
         assert_eq!(answer["data"]["result"][0]["value"][1], "3", "{query}: {answer}");
-        assert_eq!(answer["infos"], json!(["a long time is read as one sample in 360 s"]));
+        assert_eq!(
+            answer["infos"],
+            json!(["this long time range was downsampled to one sample per 360 s"])
+        );
     }
     let refusal = get("query?query=hour()").await.unwrap_err();
-    assert!(refusal.contains("the function hour is not served"), "{refusal}");
+    assert!(refusal.contains("the function hour is not supported"), "{refusal}");
 }
 
 pub(super) fn a_program_is_no_policy(site: &Site) {
@@ -272,6 +275,6 @@ pub(super) fn a_program_is_no_policy(site: &Site) {
             "policy",
             folder.join("blueprint.yaml").to_str().unwrap(),
         ],
-        "groups.g.policies.p: own.clj: line 2: `throttle` is not translated here. Give the type one of",
+        "groups.g.policies.p: own.clj: line 2: `throttle` is not supported. Set the type's source to",
     );
 }

@@ -119,7 +119,7 @@ async fn workflows_do_what_they_say() {
     assert_eq!(
         garden.states("bed").await,
         ["uninitialized"],
-        "a dry run changes nothing"
+        "a dry run cannot make changes"
     );
     assert_eq!(garden.run("install", json!({})).await, ok());
     assert_eq!(garden.states("bed").await, ["started"]);
@@ -194,7 +194,7 @@ async fn workflows_do_what_they_say() {
     let shed = Deployment::new(&client, "shed", format!("{BLUEPRINT}{HOSTED}")).await;
     let (status, error) = shed.run("install", json!({})).await;
     assert!(
-        status == "failed" && error.contains("belongs on its host vm_"),
+        status == "failed" && error.contains("must run on its host vm_"),
         "{error}"
     );
 }

@@ -73,7 +73,7 @@ pub async fn things_are_looked_for_and_findings_counted(client: &RestClient) {
         let mut wrong = inputs.clone();
         wrong[name] = "fence".into();
         let refused = create(wrong).await.unwrap_err();
-        assert!(refused.contains("there is none such"), "{name}: {refused}");
+        assert!(refused.contains("no such resource exists"), "{name}: {refused}");
     }
     create(inputs).await.unwrap();
     run(client, "install", json!({})).await;

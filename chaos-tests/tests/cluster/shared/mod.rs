@@ -3,3 +3,4 @@
 mod cfy;
 mod console;
 mod consul;
+mod metrics;

@@ -84,7 +84,7 @@ pub async fn run(test: &TestCluster, cfy: &Cfy, folder: &Path) {
     assert_eq!(
         done(&client).await,
         [Value::Null, Value::Null],
-        "a dry run changes nothing"
+        "a dry run cannot make changes"
     );
 
     cfy.shows(&start("steps"), &["Finished executing workflow steps"]);

@@ -246,6 +246,6 @@ pub enum DirectoryRefusal {
     #[error("ServiceID {0:?} does not exist")]
     UnknownService(String),
     /// What every member has goes with the member alone.
-    #[error("{0:?} belongs to a member of the cluster and stays as long as the member does")]
+    #[error("{0:?} belongs to a cluster member and cannot be removed while that node is a member")]
     OfMember(String),
 }

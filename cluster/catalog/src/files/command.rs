@@ -106,7 +106,7 @@ pub(super) const STAGED_SETS_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum FilesRefusal {
     /// Something else is there than was expected.
-    #[error("{path} is not as expected: {found}; look at it and try again")]
+    #[error("{path} is not at the expected version: {found}; check it and try again")]
     Unexpected {
         /// Where.
         path: FilePath,
@@ -114,10 +114,10 @@ pub enum FilesRefusal {
         found: Found,
     },
     /// There is nothing to rename.
-    #[error("{0} is not there")]
+    #[error("{0} does not exist")]
     Missing(FilePath),
     /// A folder of the path is none.
-    #[error("{path} cannot be in {parent}, which is no directory")]
+    #[error("{path} cannot be created in {parent}, which is not a directory")]
     NoDirectory {
         /// What was to be put.
         path: FilePath,
@@ -136,7 +136,7 @@ pub enum FilesRefusal {
     #[error("the symbolic link {0} points out of the resource tree; links must be relative and stay inside")]
     LinkEscapes(FilePath),
     /// A folder cannot be moved into itself.
-    #[error("{from} cannot be renamed to {to}: that is inside of it, or its names would become too long")]
+    #[error("cannot rename {from} to {to}: the destination is inside the source, or the resulting paths are too long")]
     IntoItself {
         /// From where.
         from: FilePath,
@@ -144,13 +144,13 @@ pub enum FilesRefusal {
         to: FilePath,
     },
     /// Special permission bits.
-    #[error("{0} has other mode bits than the nine permissions")]
+    #[error("{0} has mode bits other than the nine permission bits")]
     Mode(FilePath),
     /// The set was never brought in, was used, or took too long.
-    #[error("the set of files is not known: it took too long, or parts of it were lost; try again")]
+    #[error("the staged set of files is unknown: it expired, or parts of it were lost; try again")]
     UnknownSet,
     /// Too many at once.
-    #[error("{STAGED_SETS_MAX} large sets of files are underway at once; try again later")]
+    #[error("{STAGED_SETS_MAX} large sets of files are already being uploaded; try again later")]
     TooManySets,
 }
 
@@ -158,12 +158,12 @@ pub enum FilesRefusal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Found {
     /// Nothing.
-    #[error("there is nothing")]
+    #[error("it does not exist")]
     Nothing,
     /// What was put there in this version.
-    #[error("it is of version {0}")]
+    #[error("its current version is {0}")]
     Version(u64),
     /// Something in it.
-    #[error("there is something in it")]
+    #[error("it is not empty")]
     Children,
 }

@@ -54,10 +54,12 @@ impl<'de> Deserialize<'de> for ContentHash {
         use serde::de::Error;
         if deserializer.is_human_readable() {
             let text = String::deserialize(deserializer)?;
-            return Self::from_text(&text).ok_or_else(|| D::Error::custom("a hash has 64 hexadecimal digits"));
+            return Self::from_text(&text).ok_or_else(|| D::Error::custom("a hash must have 64 hexadecimal digits"));
         }
         let bytes = deserialize_bytes(deserializer)?;
-        let hash = bytes.try_into().map_err(|_| D::Error::custom("a hash has 32 bytes"))?;
+        let hash = bytes
+            .try_into()
+            .map_err(|_| D::Error::custom("a hash must have 32 bytes"))?;
         Ok(Self(hash))
     }
 }

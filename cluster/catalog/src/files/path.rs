@@ -22,25 +22,28 @@ pub struct FilePath(Arc<[u8]>);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PathFault {
     /// Nothing, `//`, or a slash at an end.
-    #[error("a part of it is empty: give a path relative to the tree, without a slash at its ends")]
+    #[error(
+        "it has an empty component: use a path relative to the resource directory, without a leading or trailing \
+         slash"
+    )]
     Empty,
     /// `.` or `..`.
-    #[error("it contains `.` or `..`: name the place itself")]
+    #[error("it contains a `.` or `..` component")]
     Dots,
     /// A zero byte.
     #[error("it contains a zero byte")]
     Zero,
     /// A part that no file system takes.
-    #[error("a part of it is longer than {COMPONENT_BYTES_MAX} bytes")]
+    #[error("a component is longer than {COMPONENT_BYTES_MAX} bytes")]
     LongPart,
     /// The whole is too long.
     #[error("it is longer than {PATH_BYTES_MAX} bytes")]
     Long,
     /// One of the manager's own names.
-    #[error("names that begin with `.conclave-` are the manager's own")]
+    #[error("names that begin with `.conclave-` are reserved")]
     Reserved,
     /// An escape that is none.
-    #[error("a backslash is written `\\\\`, another byte `\\xNN`")]
+    #[error("write a backslash as `\\\\` and any other byte as `\\xNN`")]
     Escape,
 }
 

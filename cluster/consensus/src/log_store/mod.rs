@@ -125,7 +125,7 @@ impl LogStore {
         self.writer
             .send(write)
             .await
-            .map_err(|_| io::Error::other("the log's writer has ended"))
+            .map_err(|_| io::Error::other("the Raft log writer has stopped"))
     }
 
     async fn write_and_wait(&self, make: impl FnOnce(writer::Done) -> Write) -> io::Result<()> {
@@ -133,7 +133,7 @@ impl LogStore {
         self.enqueue(make(done)).await?;
         outcome
             .await
-            .map_err(|_| io::Error::other("the log's writer has ended"))?
+            .map_err(|_| io::Error::other("the Raft log writer has stopped"))?
             .map_err(io::Error::other)
     }
 }

@@ -105,10 +105,10 @@ impl Writer {
         let (wal, recovery) = Wal::open(disk, dir, options, &mut |frame| replay.frame(frame))?;
         if recovery.torn_bytes > 0 {
             #[cfg(test)]
-            crate::simulation::count("torn tail cut off");
+            crate::simulation::count("incomplete tail truncated");
             tracing::info!(
                 bytes = recovery.torn_bytes,
-                "the end of the raft log was torn by a crash and has been cut off"
+                "a crash left an incomplete entry at the end of the Raft log; it has been truncated"
             );
         }
         let (cache, head, mut segments) = replay.finish()?;
@@ -177,7 +177,7 @@ impl Writer {
     fn acknowledge(&mut self, group: Batch) {
         let outcome = group.outcome;
         if let Err(error) = &outcome {
-            tracing::error!(%error, "the raft log cannot be written; this node cannot vote or acknowledge");
+            tracing::error!(%error, "failed to write the Raft log; this node cannot vote or acknowledge entries");
         }
         for write in group.writes {
             match write {
@@ -246,7 +246,7 @@ impl Writer {
         }
         if let Err(error) = self.rotate() {
             // The log has poisoned itself: the next write is refused, and Raft hears of it there.
-            tracing::error!(error = describe(&error), "the raft log could not begin a new segment");
+            tracing::error!(error = describe(&error), "failed to start a new Raft log segment");
         }
     }
 
@@ -283,7 +283,7 @@ impl Writer {
         {
             tracing::warn!(
                 error = describe(&io::Error::from(error)),
-                "old segments of the raft log could not be removed; they are removed later"
+                "failed to remove old Raft log segments; will retry later"
             );
         }
     }

@@ -55,7 +55,7 @@ where
         .map(append_out)
         .take_while(|request| {
             if let Err(error) = request {
-                tracing::error!(%error, "an append could not be encoded; this is a defect");
+                tracing::error!(%error, "failed to encode an append request; this is a bug");
             }
             std::future::ready(request.is_ok())
         })
@@ -71,7 +71,7 @@ where
             tokio::time::sleep(if is_refused { REFUSED_PAUSE } else { RETRY_PAUSE }).await;
             return Err(unreachable(status.message()).into());
         }
-        Err(_) => return Err(unreachable("the append stream was not opened in time").into()),
+        Err(_) => return Err(unreachable("timed out opening the append stream").into()),
     };
     let state = Some(Progress {
         answers,
@@ -118,7 +118,7 @@ impl Progress {
             let Ok(answer) = tokio::time::timeout(ANSWER_TIMEOUT, self.answers.message()).await else {
                 if waiting {
                     return Err(unreachable(format!(
-                        "an append was not answered within {} ms",
+                        "an append request timed out after {} ms",
                         ANSWER_TIMEOUT.as_millis()
                     )));
                 }

@@ -39,18 +39,18 @@ impl Standing {
         let opening = client.append_stream(ReceiverStream::new(stream));
         let answers = tokio::time::timeout(TIMEOUT, opening)
             .await
-            .map_err(|_| unreachable("the stream of heartbeats was not opened in time"))?
+            .map_err(|_| unreachable("timed out opening the heartbeat stream"))?
             .map_err(|status| unreachable(status.message()))?
             .into_inner();
         Ok(Self { requests, answers })
     }
 
     async fn beat(&mut self, request: AppendRequest) -> Result<StreamAppendResult<Group>, Unreachable<Group>> {
-        let ended = || unreachable("the stream of heartbeats has ended");
+        let ended = || unreachable("the heartbeat stream was closed");
         self.requests.send(request).await.map_err(|_| ended())?;
         let answer = tokio::time::timeout(TIMEOUT, self.answers.message())
             .await
-            .map_err(|_| unreachable("a heartbeat was not answered in time"))?
+            .map_err(|_| unreachable("a heartbeat timed out"))?
             .map_err(|status| unreachable(status.message()))?
             .ok_or_else(ended)?;
         result_in(answer).map_err(unreachable)

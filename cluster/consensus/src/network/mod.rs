@@ -76,7 +76,7 @@ impl Channels {
         }
         let malformed = || conclave_net::NetError::Connect {
             peer: address.into(),
-            reason: "no host:port".into(),
+            reason: "the address is not of the form host:port".into(),
         };
         let (host, port) = address.rsplit_once(':').ok_or_else(malformed)?;
         let channel = self
@@ -181,7 +181,7 @@ async fn within<A>(
 ) -> Result<A, Unreachable<Group>> {
     let answer = tokio::time::timeout(limit, call)
         .await
-        .map_err(|_| unreachable(format!("no answer within {} ms", limit.as_millis())))?
+        .map_err(|_| unreachable(format!("timed out after {} ms", limit.as_millis())))?
         .map_err(|status| unreachable(status.message()))?;
     Ok(answer.into_inner())
 }

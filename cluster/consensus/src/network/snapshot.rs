@@ -46,7 +46,7 @@ pub(super) async fn send(
         .spawn(move || {
             // The stream tells what the receiver missed; here it only ends.
             if let Err(error) = read(&file, head, &frames, &progress) {
-                tracing::warn!(%error, "a snapshot could not be read to its end");
+                tracing::warn!(%error, "failed to read the whole snapshot");
             }
         })
         .map_err(unreachable)?;
@@ -55,7 +55,7 @@ pub(super) async fn send(
         biased;
         closed = cancel => return Err(closed.into()),
         answer = sending => answer,
-        () = stalled(&sent) => return Err(unreachable("the snapshot is not taken").into()),
+        () = stalled(&sent) => return Err(unreachable("the peer rejected the snapshot").into()),
     };
     let frame = answer.map_err(|status| unreachable(status.message()))?;
     tracing::info!(bytes, "snapshot sent");

@@ -48,9 +48,9 @@ mod tests {
     /// What has to happen in some run: a simulation that never gets there proves nothing.
     const SOMETIMES: [&str; 10] = [
         "leader elected",
-        "stood since the leader's process was gone",
+        "started an election because the leader's process exited",
         "log truncated",
-        "torn tail cut off",
+        "incomplete tail truncated",
         "snapshot installed",
         "crash",
         "one-way cut",

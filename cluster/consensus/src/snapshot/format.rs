@@ -139,7 +139,7 @@ impl<'a> BlockReader<'a> {
     pub(super) fn open(file: &'a dyn DiskFile) -> io::Result<(Self, Vec<u8>)> {
         let mut magic = [0; MAGIC.len()];
         if file.read_at(0, &mut magic)? < magic.len() || &magic != MAGIC {
-            return Err(damaged("it does not begin as one of this version does"));
+            return Err(damaged("its header does not match this format version"));
         }
         let mut reader = Self {
             file,
@@ -188,7 +188,7 @@ impl<'a> BlockReader<'a> {
     pub(super) fn finish(mut self) -> io::Result<()> {
         let mut rest = [0; 1];
         if self.read(&mut rest)? > 0 {
-            return Err(damaged("something follows the state"));
+            return Err(damaged("there is trailing data after the state"));
         }
         Ok(())
     }
@@ -204,7 +204,7 @@ impl Read for BlockReader<'_> {
                 Kind::End => {
                     if self.block != before.to_le_bytes() {
                         return Err(damaged(format!(
-                            "{before} blocks were read, and the end tells of others"
+                            "{before} blocks were read, but the trailer records a different number"
                         )));
                     }
                     self.ended = true;

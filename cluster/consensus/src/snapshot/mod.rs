@@ -281,7 +281,7 @@ impl Drop for Receiving {
         if let Some(path) = self.path.take()
             && let Err(error) = self.store.disk.remove(&path)
         {
-            tracing::debug!(%error, "an unfinished snapshot could not be removed; the next start does it");
+            tracing::debug!(%error, "failed to remove an unfinished snapshot; the next start will remove it");
         }
     }
 }

@@ -365,7 +365,7 @@ fn tokens_admit_once_and_only_in_their_cluster_and_time() {
         "a token admits once"
     );
     assert!(refused("node4", &one.token(Duration::ZERO)).contains("expired"));
-    assert!(refused("node5", &other.token(Duration::from_secs(60))).contains("certificate authority"));
+    assert!(refused("node5", &other.token(Duration::from_secs(60))).contains("does not match the fingerprint"));
     assert!(refused("node7", "nonsense").contains("three parts"));
     drop(node2);
 }

@@ -84,7 +84,7 @@ fn primary_serves(report: Option<&NodeReport>) -> bool {
 async fn report(consensus: &Consensus, record: &NodeRecord) -> Result<NodeReport, String> {
     let answer = tokio::time::timeout(REPORT_TIMEOUT, consensus.report_of(record.id))
         .await
-        .map_err(|_| format!("does not answer within {} ms", REPORT_TIMEOUT.as_millis()))?
+        .map_err(|_| format!("did not respond within {} ms", REPORT_TIMEOUT.as_millis()))?
         .map_err(|error| error.to_string())?;
     serde_json::from_value(answer).map_err(|error| format!("its report cannot be read: {error}"))
 }

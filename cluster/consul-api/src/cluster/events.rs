@@ -110,12 +110,12 @@ fn of_database(state: &ClusterState, old: &DatabaseState, new: &DatabaseState) -
         .filter(|change| old.change.as_ref() != Some(*change))
     {
         let what = match (&change.kind, &change.candidate) {
-            (ChangeKind::Failover, None) => "another primary is looked for".to_owned(),
-            (ChangeKind::Switchover(to), None) => format!("{} is to take over as primary", name(state, *to)),
+            (ChangeKind::Failover, None) => "electing a new primary".to_owned(),
+            (ChangeKind::Switchover(to), None) => format!("{} is taking over as primary", name(state, *to)),
             (ChangeKind::Failover | ChangeKind::Switchover(_), Some(candidate)) => {
                 format!("{} was chosen as the next primary", name(state, candidate.node))
             }
-            (ChangeKind::Cohort(cohort), _) => format!("the cohort is to be of {} nodes", cohort.len()),
+            (ChangeKind::Cohort(cohort), _) => format!("the synchronous quorum is changing to {} nodes", cohort.len()),
         };
         let upgrade = change.upgrade.map(|version| format!(", with version {version}"));
         let text = format!(
@@ -128,7 +128,7 @@ fn of_database(state: &ClusterState, old: &DatabaseState, new: &DatabaseState) -
     if let Some(rule) = new.rule.as_ref().filter(|rule| old.rule.as_ref() != Some(*rule)) {
         let primary = name(state, rule.primary);
         let text = format!(
-            "PostgreSQL, epoch {}: {primary} is primary on timeline {}, with a cohort of {}",
+            "PostgreSQL, epoch {}: {primary} is primary on timeline {}, with {} quorum members",
             rule.epoch,
             rule.timeline,
             rule.cohort.len()
@@ -177,7 +177,7 @@ pub(super) fn of_leadership(state: &ClusterState, old: &Leadership, new: &Leader
     if old.leader != new.leader {
         let leader = new.leader.map(|id| name(state, id));
         let text = match &leader {
-            Some(leader) => format!("{leader} leads in term {}", new.term),
+            Some(leader) => format!("{leader} is the leader in term {}", new.term),
             None => format!("no leader is known in term {}", new.term),
         };
         happened.push(Happened::new(
@@ -189,9 +189,9 @@ pub(super) fn of_leadership(state: &ClusterState, old: &Leadership, new: &Leader
     }
     if old.has_quorum != new.has_quorum {
         let text = if new.has_quorum {
-            "this node is in touch with the majority"
+            "this node is connected to a majority"
         } else {
-            "this node is cut off from the majority; it refuses writes until it is back"
+            "this node has no quorum; it rejects writes until it reconnects to a majority"
         };
         happened.push(Happened::new(
             "quorum",
@@ -264,7 +264,7 @@ mod tests {
             .collect();
         assert_eq!(
             texts,
-            ["node1 leads in term 3", "this node is in touch with the majority"]
+            ["node1 is the leader in term 3", "this node is connected to a majority"]
         );
     }
 }

@@ -49,7 +49,7 @@ pub(super) fn describe(skew: SignedDuration) -> String {
         skew.abs().as_secs_f64(),
         if skew.is_positive() { "ahead of" } else { "behind" },
     );
-    format!("its clock is {seconds:.1} s {way} those of the others: let all follow one source of time (NTP)")
+    format!("its clock is {seconds:.1} s {way} the other nodes' clocks: synchronize all nodes with NTP")
 }
 
 #[cfg(test)]

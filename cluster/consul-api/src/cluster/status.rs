@@ -120,7 +120,7 @@ impl NodeStatus {
         if !record.alive && report.is_some() && !is_me {
             causes.push(Cause {
                 what: record.name.clone(),
-                why: "the leader holds it for dead although it answers".into(),
+                why: "the leader has marked it as down, although it responds".into(),
                 since: record.down_since,
             });
         }
@@ -154,7 +154,7 @@ fn cause(node: &str, part: &str, state: &Part) -> Option<Cause> {
     let why = state
         .cause
         .clone()
-        .unwrap_or_else(|| "not healthy; the node gives no cause".into());
+        .unwrap_or_else(|| "unhealthy; the node reports no cause".into());
     Some(Cause {
         what: format!("{node}/{part}"),
         why,
@@ -176,13 +176,13 @@ impl ClusterStatus {
     pub(crate) fn judge_whole(&mut self, has_primary: bool) {
         let mut own = Vec::new();
         if self.minority {
-            own.push("this node is cut off from the majority; it refuses writes until it is back");
+            own.push("this node has no quorum; it rejects writes until it reconnects to a majority");
         }
         if self.leader.is_none() {
-            own.push("no leader is known; an election is under way or there is no majority");
+            own.push("there is no leader; an election is in progress, or the cluster has no quorum");
         }
         if !has_primary {
-            own.push("PostgreSQL has no primary that serves");
+            own.push("no PostgreSQL primary is available");
         }
         self.causes = own
             .iter()

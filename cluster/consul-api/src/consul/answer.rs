@@ -93,7 +93,7 @@ fn gzip(bytes: &[u8]) -> std::io::Result<Vec<u8>> {
 impl Call {
     /// A JSON body; `?pretty` indents it by four spaces.
     pub(super) fn json(&self, value: &impl Serialize) -> Result<Answer, ApiError> {
-        let unwritable = |error: serde_json::Error| ApiError::Failed(format!("the answer cannot be written: {error}"));
+        let unwritable = |error: serde_json::Error| ApiError::Failed(format!("failed to encode the response: {error}"));
         let mut body = Vec::new();
         if self.has("pretty") {
             let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");

@@ -69,7 +69,7 @@ impl Call {
             if too_large {
                 ApiError::BodyTooLarge(limit as u64 + 1, limit)
             } else {
-                ApiError::BadRequest(format!("the body broke off: {error}"))
+                ApiError::BadRequest(format!("failed to read the request body: {error}"))
             }
         })?;
         let rest = percent_decode_str(rest)

@@ -108,7 +108,7 @@ impl<'a> Fields<'a> {
             value
                 .as_str()
                 .map(str::to_owned)
-                .ok_or_else(|| Self::wrong(name, "a list of texts"))
+                .ok_or_else(|| Self::wrong(name, "a list of strings"))
         };
         let texts = |list: &Vec<Value>| list.iter().map(text).collect();
         self.list(name)?.map(texts).transpose()
@@ -131,7 +131,7 @@ impl<'a> Fields<'a> {
     pub(super) fn text_map(&self, name: &str) -> Result<BTreeMap<String, String>, ApiError> {
         self.map(name, |value| {
             let text = value.as_str().map(str::to_owned);
-            text.ok_or_else(|| Self::wrong(name, "an object of texts"))
+            text.ok_or_else(|| Self::wrong(name, "an object with string values"))
         })
     }
 }

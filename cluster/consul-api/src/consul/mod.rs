@@ -96,7 +96,7 @@ impl Api {
             return Directory::default();
         }
         if self.barrier.pass().await.is_err() {
-            tracing::debug!("answered from this node's own state: there is no leader");
+            tracing::debug!("served from this node's local state because there is no leader");
         }
         self.state().directory().clone()
     }
@@ -104,7 +104,7 @@ impl Api {
     async fn propose(&self, command: DirectoryCommand) -> Result<DirectoryAnswer, ApiError> {
         match self.propose_any(Command::Directory(command)).await? {
             Response::Directory(answer) => Ok(answer),
-            other => Err(ApiError::Failed(format!("unexpected answer: {other:?}"))),
+            other => Err(ApiError::Failed(format!("unexpected response: {other:?}"))),
         }
     }
 

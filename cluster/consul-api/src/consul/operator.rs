@@ -105,7 +105,7 @@ pub(super) async fn remove_peer(api: &Api, call: &Call) -> Result<Answer, ApiErr
     // What remains must be able to decide without those that are dead already.
     if others.is_empty() || alive < others.len() / 2 + 1 {
         return Err(ApiError::Failed(format!(
-            "{} is not removed: the remaining servers would have no quorum",
+            "cannot remove {}: the remaining servers would have no quorum",
             node.name
         )));
     }
@@ -116,7 +116,9 @@ pub(super) async fn remove_peer(api: &Api, call: &Call) -> Result<Answer, ApiErr
 pub(super) async fn transfer_leader(api: &Api, call: &Call) -> Result<Answer, ApiError> {
     let leadership = api.consensus.leadership().borrow().clone();
     if !leadership.is_leader {
-        return Err(ApiError::Failed("ask the leader itself to hand leadership over".into()));
+        return Err(ApiError::Failed(
+            "send the leadership transfer request to the leader".into(),
+        ));
     }
     let target = if call.has("id") || call.has("address") {
         find(api, call)?.id

@@ -34,7 +34,7 @@ fn bad(text: impl Into<String>) -> ApiError {
 
 fn port(fields: &Fields<'_>, name: &str) -> Result<u16, ApiError> {
     let number = fields.number(name)?.unwrap_or(0);
-    u16::try_from(number).map_err(|_| bad(format!("Invalid {name}: {number} is no port")))
+    u16::try_from(number).map_err(|_| bad(format!("Invalid {name}: {number} is not a port number")))
 }
 
 fn millis(duration: Duration) -> u64 {
@@ -191,14 +191,14 @@ fn check(fields: &Fields<'_>) -> Result<CheckSpec, ApiError> {
     let text = |name: &str| fields.text(name).map(|text| text.filter(|text| !text.is_empty()));
     let kind = if let Some(url) = text("HTTP")? {
         if !url.starts_with("http://") && !url.starts_with("https://") {
-            return Err(bad(format!("Invalid check: {url:?} is no URL")));
+            return Err(bad(format!("Invalid check: {url:?} is not a URL")));
         }
         let headers = fields.map("Header", |value| match value {
             Value::String(one) => Ok(vec![one.clone()]),
             other => {
                 let list = other
                     .as_array()
-                    .ok_or_else(|| bad("Invalid check: Header: lists of texts are expected"))?;
+                    .ok_or_else(|| bad("Invalid check: Header: expected lists of strings"))?;
                 Ok(list
                     .iter()
                     .filter_map(|value| value.as_str().map(str::to_owned))

@@ -109,7 +109,7 @@ fn ttl(api: &Api, text: &str) -> Result<Option<Ttl>, ApiError> {
     if text.is_empty() {
         return Ok(None);
     }
-    let malformed = || ApiError::Failed(format!("Session TTL '{text}' invalid: it is no duration"));
+    let malformed = || ApiError::Failed(format!("Session TTL '{text}' invalid: not a duration"));
     let ttl = duration::parse(text).ok_or_else(malformed)?;
     if ttl.is_zero() {
         return Ok(None);

@@ -64,7 +64,7 @@ pub(super) async fn save(api: &Api, call: &Call) -> Result<Answer, ApiError> {
     let archive = packing
         .await
         .map_err(|error| ApiError::Failed(error.to_string()))?
-        .map_err(|error| ApiError::Failed(format!("the snapshot cannot be written: {error}")))?;
+        .map_err(|error| ApiError::Failed(format!("failed to write snapshot: {error}")))?;
     let answer = Answer::of_type("application/x-gzip", archive).with_header("x-consul-index", &index.to_string());
     // It is compressed already.
     Ok(api

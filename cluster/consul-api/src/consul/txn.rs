@@ -44,9 +44,9 @@ pub(super) async fn put(api: &Api, call: &Call) -> Result<Answer, ApiError> {
     match api.propose(DirectoryCommand::Txn(operations)).await? {
         DirectoryAnswer::Txn(Ok(rows)) => show(call, Ok(&rows), None),
         DirectoryAnswer::Txn(Err(errors)) => show(call, Err(&errors), None),
-        DirectoryAnswer::Done | DirectoryAnswer::Written(_) => Err(ApiError::Failed(
-            "the transaction was answered as something else".into(),
-        )),
+        DirectoryAnswer::Done | DirectoryAnswer::Written(_) => {
+            Err(ApiError::Failed("unexpected response to a transaction".into()))
+        }
     }
 }
 
@@ -109,7 +109,7 @@ fn parse(entry: &serde_json::Value) -> Result<Result<KvOp, String>, ApiError> {
     let value = match kv.text("Value")? {
         None => Value::default(),
         Some(text) => Value::from_base64(&text)
-            .ok_or_else(|| ApiError::BadRequest("Failed to parse body: Value is no base64".into()))?,
+            .ok_or_else(|| ApiError::BadRequest("Failed to parse body: Value is not valid base64".into()))?,
     };
     let index = kv.number("Index")?.unwrap_or(0);
     let session = kv.text_or_empty("Session")?;

@@ -133,14 +133,14 @@ impl Keeper {
     /// Proposes what follows. In the term in which it was measured: whoever leads after it has renewed things since.
     async fn end(&self, term: u64, state: &Directory, ended: Vec<Timer>) {
         let proposals = commands(state, &ended).into_iter().map(|(timers, command)| async move {
-            tracing::info!(what = ?timers.first(), count = timers.len(), "time is over");
+            tracing::info!(what = ?timers.first(), count = timers.len(), "TTL expired");
             let outcome = self
                 .consensus
                 .propose_in_term(term, Command::Directory(command), PROPOSE_LIMIT)
                 .await;
             // A refusal means that it is gone already, or another's business.
             if let Err(error @ ConsensusError::Unavailable(_)) = outcome {
-                tracing::warn!(%error, "an end could not be committed; it is tried again");
+                tracing::warn!(%error, "failed to commit TTL expiry; retrying");
                 return timers;
             }
             Vec::new()

@@ -1,4 +1,4 @@
-//! The figures that Consul's dashboards know, under their names (docs/consul-api.md#for-monitoring).
+//! The figures that Consul's dashboards know, under their names (docs/reference/prometheus.md#consul-metrics).
 
 use conclave_consensus::{Consensus, Role, Spent};
 use serde_json::{Value, json};

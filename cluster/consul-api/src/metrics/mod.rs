@@ -117,14 +117,14 @@ impl Metrics {
         page.kind(
             "conclave_proposal_failures_total",
             "counter",
-            "Writes that were refused or not committed in time.",
+            "Raft writes that were rejected or timed out.",
         );
         page.line("conclave_proposal_failures_total", "", load(&self.failures));
         let name = "conclave_proposal_seconds";
         page.kind(
             name,
             "histogram",
-            "Time from a write's arrival at this node to its answer.",
+            "Time from the arrival of a Raft write at this node until its response.",
         );
         let mut sum = 0;
         for (bound, bucket) in BUCKETS_MS.iter().zip(&self.buckets) {
@@ -148,46 +148,50 @@ fn raft(page: &mut Page, consensus: &Consensus) {
         Role::Learner,
         Role::Stopped,
     ];
-    page.kind("conclave_raft_role", "gauge", "1 for the role that this node has.");
+    page.kind(
+        "conclave_raft_role",
+        "gauge",
+        "1 for the Raft role that this node has, and 0 for the other roles.",
+    );
     for role in roles {
         let is = u8::from(role == facts.role);
         page.line("conclave_raft_role", &label("role", role.as_str()), is);
     }
-    page.gauge("conclave_raft_term", "The term.", facts.term);
+    page.gauge("conclave_raft_term", "The current Raft term.", facts.term);
     page.gauge(
         "conclave_raft_is_leader",
-        "Whether this node leads.",
+        "1 if this node is the Raft leader.",
         u8::from(leadership.is_leader),
     );
     page.gauge(
         "conclave_raft_has_leader",
-        "Whether a leader is known.",
+        "1 if this node knows of a Raft leader.",
         u8::from(leadership.leader.is_some()),
     );
     page.gauge(
         "conclave_raft_has_quorum",
-        "0 on a node that is cut off from the majority.",
+        "1 if this node is connected to a majority of the cluster.",
         u8::from(leadership.has_quorum),
     );
     page.gauge(
         "conclave_raft_last_log_index",
-        "The log's last entry.",
+        "Index of the last entry in the Raft log.",
         facts.last_log_index.unwrap_or(0),
     );
     page.gauge(
         "conclave_raft_commit_index",
-        "The last committed entry.",
+        "Index of the last committed Raft entry.",
         facts.committed.unwrap_or(0),
     );
     page.gauge(
         "conclave_raft_applied_index",
-        "The last applied entry.",
+        "Index of the last Raft entry applied to the state.",
         facts.applied.unwrap_or(0),
     );
     let snapshot = facts.snapshot.map_or(0, |(index, _)| index);
     page.gauge(
         "conclave_raft_snapshot_index",
-        "The last entry in the snapshot.",
+        "Index of the last entry in the Raft snapshot.",
         snapshot,
     );
     let contact = facts
@@ -195,13 +199,13 @@ fn raft(page: &mut Page, consensus: &Consensus) {
         .map_or(f64::INFINITY, |contact| contact.as_secs_f64());
     page.gauge(
         "conclave_raft_last_contact_seconds",
-        "Since the leader was heard.",
+        "Time since the last contact with the leader.",
         format_float(contact),
     );
     page.kind(
         "conclave_node_alive",
         "gauge",
-        "Whether the leader holds the node for alive.",
+        "1 if the leader considers the node alive.",
     );
     for node in state.nodes().values() {
         page.line("conclave_node_alive", &label("node", &node.name), u8::from(node.alive));
@@ -209,18 +213,18 @@ fn raft(page: &mut Page, consensus: &Consensus) {
     if let Some(rule) = &state.database().rule {
         page.gauge(
             "conclave_database_epoch",
-            "Epoch of the PostgreSQL rule in force.",
+            "Epoch of the current PostgreSQL replication configuration.",
             rule.epoch,
         );
         page.gauge(
             "conclave_database_timeline",
-            "Timeline of the PostgreSQL rule in force.",
+            "Timeline of the current PostgreSQL primary.",
             rule.timeline,
         );
         page.kind(
             "conclave_database_primary",
             "gauge",
-            "1 for the node that the rule makes primary.",
+            "1 for the node that is the PostgreSQL primary.",
         );
         for node in state.nodes().values() {
             page.line(
@@ -237,7 +241,7 @@ fn raft(page: &mut Page, consensus: &Consensus) {
     );
     page.gauge(
         "conclave_files_entries",
-        "Paths in the file manifest.",
+        "Number of paths in the file manifest.",
         state.files().len(),
     );
 }
@@ -253,46 +257,54 @@ fn format_float(value: f64) -> String {
 fn directory(page: &mut Page, consensus: &Consensus, sessions_measured: usize, waiters: usize) {
     let state = consensus.state().borrow().clone();
     let directory = state.directory();
-    page.gauge("conclave_kv_keys", "Keys.", directory.kv().len());
-    page.gauge("conclave_kv_index", "The last change of a key.", directory.kv().index());
-    page.gauge("conclave_sessions", "Sessions.", directory.sessions().entries().len());
+    page.gauge("conclave_kv_keys", "Number of Consul keys.", directory.kv().len());
+    page.gauge(
+        "conclave_kv_index",
+        "Raft index of the last change to a Consul key.",
+        directory.kv().index(),
+    );
+    page.gauge(
+        "conclave_sessions",
+        "Number of Consul sessions.",
+        directory.sessions().entries().len(),
+    );
     page.gauge(
         "conclave_sessions_measured",
-        "Sessions whose time this node measures.",
+        "Number of Consul sessions whose TTL this node tracks.",
         sessions_measured,
     );
     page.gauge(
         "conclave_lock_delays",
-        "Lock-delays that hold.",
+        "Number of active Consul lock-delays.",
         directory.delays().entries().len(),
     );
     page.gauge(
         "conclave_services",
-        "Names of services.",
+        "Number of distinct Consul service names.",
         directory.services().by_name().len(),
     );
-    page.gauge("conclave_watchers", "Queries that wait for a change.", waiters);
+    page.gauge(
+        "conclave_watchers",
+        "Number of blocking queries that are waiting for a change.",
+        waiters,
+    );
 }
 
 /// Health of the node's parts, and every figure among their details.
 fn parts(page: &mut Page, report: &NodeReport) {
     page.gauge(
         "conclave_ready",
-        "Whether this node takes requests that write.",
+        "1 if this node accepts write requests.",
         u8::from(report.ready),
     );
-    page.kind(
-        "conclave_part_healthy",
-        "gauge",
-        "Whether a part of this node does its work.",
-    );
+    page.kind("conclave_part_healthy", "gauge", "1 if the component is healthy.");
     for (name, part) in &report.parts {
         page.line("conclave_part_healthy", &label("part", name), u8::from(part.healthy));
     }
     page.kind(
         "conclave_part_since_seconds",
         "gauge",
-        "Since when the part has been as it is, in Unix time.",
+        "Unix time at which the component's health last changed.",
     );
     for (name, part) in &report.parts {
         page.line(
@@ -301,7 +313,11 @@ fn parts(page: &mut Page, report: &NodeReport) {
             part.since.as_second(),
         );
     }
-    page.kind("conclave_part_detail", "gauge", "Figures among a part's details.");
+    page.kind(
+        "conclave_part_detail",
+        "gauge",
+        "Numeric details of a component, as in the status API.",
+    );
     for (name, part) in &report.parts {
         details(page, name, "", &part.details);
     }
@@ -342,13 +358,13 @@ fn process(page: &mut Page) {
 
 fn turns(page: &mut Page) {
     let name = "conclave_threads_held_total";
-    let text = "How often a task held a thread that serves others for more than 20 ms.";
+    let text = "Number of times that a task blocked a worker thread for more than 20 ms.";
     page.kind(name, "counter", text);
     for lane in Lane::ALL {
         page.line(name, &label("threads", lane.name()), LongTurns::of(lane).held());
     }
     let name = "conclave_threads_starved_total";
-    let text = "How often the machine kept a thread from its core in the midst of a task, for more than 20 ms with it.";
+    let text = "Number of times that a task took more than 20 ms because its thread waited for a CPU.";
     page.kind(name, "counter", text);
     for lane in Lane::ALL {
         page.line(name, &label("threads", lane.name()), LongTurns::of(lane).starved());

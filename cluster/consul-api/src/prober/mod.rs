@@ -137,6 +137,6 @@ async fn tell(consensus: &Consensus, node: &Arc<str>, id: &Arc<str>, status: Che
         .propose_within(Command::Directory(command), PROPOSE_LIMIT)
         .await
     {
-        tracing::debug!(%error, check = %id, "a check's result could not be told; the next one will be");
+        tracing::debug!(%error, check = %id, "failed to record a check result; the next result will be recorded");
     }
 }

@@ -47,10 +47,7 @@ impl Probe {
         match tokio::time::timeout(self.timeout, TcpStream::connect(address)).await {
             Ok(Ok(_)) => (CheckStatus::Passing, format!("TCP connect {address}: Success")),
             Ok(Err(error)) => (CheckStatus::Critical, format!("TCP connect {address}: {error}")),
-            Err(_) => (
-                CheckStatus::Critical,
-                format!("TCP connect {address}: no answer in time"),
-            ),
+            Err(_) => (CheckStatus::Critical, format!("TCP connect {address}: timed out")),
         }
     }
 
@@ -64,7 +61,7 @@ impl Probe {
             tls_server_name,
         } = &self.kind
         else {
-            return Err("it is no request".into());
+            return Err("the check is not a valid HTTP request".into());
         };
         let method = if method.is_empty() { "GET" } else { method };
         let mut request = http::Request::builder()

@@ -129,7 +129,7 @@ async fn every_node_answers_and_the_leader_may_die() {
         .as_array()
         .unwrap()
         .iter()
-        .find(|cause| cause["why"].as_str().unwrap().contains("cut off"))
+        .find(|cause| cause["why"].as_str().unwrap().contains("no quorum"))
         .unwrap();
     assert!(cut_off["since"].is_string(), "{cut_off}");
 }
@@ -189,7 +189,7 @@ async fn events_and_metrics_tell_what_happens() {
     // What was is told to whoever comes later.
     let events = client.listen("/v1/cluster/events", "event: voters").await;
     assert!(
-        events.contains("event: leader") && events.contains("leads in term"),
+        events.contains("event: leader") && events.contains("is the leader in term"),
         "{events}"
     );
     let setting = conclave_catalog::Command::PutSetting {

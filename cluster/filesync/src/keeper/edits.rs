@@ -22,7 +22,7 @@ pub(super) fn edits(
             continue;
         }
         let disk = &hands.disk;
-        let look_at = |path: &FilePath| disk.stamp(path).map_err(disk.system("look at", path));
+        let look_at = |path: &FilePath| disk.stamp(path).map_err(disk.system("inspect", path));
         let is_area = EDITABLE.contains(&path.as_bytes());
         match look_at(&path)? {
             None if is_area => {}
@@ -84,7 +84,7 @@ pub(super) fn renamed(hands: &Hands, gone: &[FilePath]) -> Result<usize, FileSyn
     let mut places: Vec<FilePath> = known.map(|(path, _)| path.clone()).collect();
     places.extend(scan(&hands.disk, None, &hands.stamps)?.changed);
     for path in places.iter().filter(|path| is_editable(path)) {
-        if let Some(now) = hands.disk.stamp(path).map_err(hands.disk.system("look at", path))?
+        if let Some(now) = hands.disk.stamp(path).map_err(hands.disk.system("inspect", path))?
             && sought.get(&now.inode).is_some_and(|before| before.same_bytes(&now))
         {
             sought.remove(&now.inode);

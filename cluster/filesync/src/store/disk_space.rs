@@ -8,7 +8,7 @@ use crate::FileSyncError;
 
 /// Refuses what would leave less than `reserve` bytes of the disk to the others: Raft and the database stop when it is full.
 pub(crate) fn check(folder: &Path, bytes: u64, reserve: u64) -> Result<(), FileSyncError> {
-    let free = conclave_runtime::free_bytes(folder).map_err(FileSyncError::system("look at", folder))?;
+    let free = conclave_runtime::free_bytes(folder).map_err(FileSyncError::system("inspect", folder))?;
     if free < bytes.saturating_add(reserve) {
         return Err(FileSyncError::DiskFull {
             path: folder.to_owned(),
@@ -24,7 +24,7 @@ pub(crate) fn is_same_disk(one: &Path, other: &Path) -> Result<bool, FileSyncErr
     let disk = |folder: &Path| match rustix::fs::stat(folder) {
         Ok(stat) => Ok(Some(stat.st_dev)),
         Err(Errno::NOENT) => Ok(None),
-        Err(error) => Err(FileSyncError::system("look at", folder)(error.into())),
+        Err(error) => Err(FileSyncError::system("inspect", folder)(error.into())),
     };
     let (one, other) = (disk(one)?, disk(other)?);
     Ok(one.is_none() || other.is_none() || one == other)

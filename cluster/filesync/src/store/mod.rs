@@ -243,7 +243,7 @@ impl ChunkStore {
                 .filter(|size| *size as usize <= STORED_BYTES_MAX);
             let size = size.ok_or(FileSyncError::Refused(
                 chunk.hash.to_string(),
-                "a chunk has 4 MiB at most",
+                "a chunk must not exceed 4 MiB",
             ))?;
             let number = self.inner.next.fetch_add(1, Ordering::Relaxed);
             let path = incoming.join(format!("{}.{number}", chunk.hash));
@@ -315,7 +315,7 @@ impl ChunkStore {
             Err(error) => {
                 let lost = self.lock().remove(&hash).is_some();
                 if lost {
-                    tracing::warn!(path = %path.display(), %error, "a stored chunk cannot be read; it is fetched anew");
+                    tracing::warn!(path = %path.display(), %error, "failed to read a stored chunk; fetching it again");
                     self.inner.found_damaged.fetch_add(1, Ordering::Relaxed);
                 }
                 None
@@ -327,11 +327,11 @@ impl ChunkStore {
         let aside = self.inner.damaged.join(hash.to_string());
         tracing::warn!(
             path = %path.display(), kept = %aside.display(),
-            "a stored chunk is damaged; it is set aside and fetched anew"
+            "a stored chunk is damaged; quarantining it and fetching it again"
         );
         let mut index = self.lock();
         if let Err(error) = std::fs::rename(path, &aside) {
-            tracing::warn!(path = %path.display(), %error, "the damaged chunk could not be set aside");
+            tracing::warn!(path = %path.display(), %error, "failed to quarantine a damaged chunk");
         }
         index.remove(&hash);
         self.inner.found_damaged.fetch_add(1, Ordering::Relaxed);
@@ -366,7 +366,7 @@ impl ChunkStore {
             let path = self.path(hash);
             match std::fs::remove_file(&path) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    tracing::warn!(path = %path.display(), %error, "a chunk that nothing names could not be removed");
+                    tracing::warn!(path = %path.display(), %error, "failed to remove an unreferenced chunk");
                 }
                 _ => {
                     count += 1;

@@ -163,7 +163,7 @@ impl Driver {
         let outcome = outcome.await;
         kept &= self.keep(waiting).await;
         if let Err(reason) = &outcome {
-            tracing::debug!(peer = %ask.peer, reason, "a peer did not give chunks");
+            tracing::debug!(peer = %ask.peer, reason, "failed to fetch chunks from a peer");
         }
         let ended = if outcome.is_ok() && kept {
             Input::Answered(ask.id)

@@ -26,7 +26,7 @@ fn hash_from(bytes: &[u8]) -> Result<ContentHash, Status> {
     bytes
         .try_into()
         .map(ContentHash)
-        .map_err(|_| Status::invalid_argument("a hash has 32 bytes"))
+        .map_err(|_| Status::invalid_argument("a hash must have 32 bytes"))
 }
 
 fn hash_out(hash: &ContentHash) -> Bytes {

@@ -95,7 +95,7 @@ impl Peers {
 
     fn client(&self, node: NodeId, lane: Lane) -> Result<ContentsClient<Channel>, String> {
         let state = self.consensus.state().borrow().clone();
-        let record = state.nodes().get(&node).ok_or("it has left the cluster")?;
+        let record = state.nodes().get(&node).ok_or("the node has left the cluster")?;
         let key = (node, record.address.clone(), record.ports.files, lane);
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         channels.retain(|(id, ..), _| state.nodes().contains_key(id));
@@ -130,7 +130,7 @@ impl Peers {
             };
             let missing = tokio::time::timeout(CALL_TIMEOUT, client.missing(asked))
                 .await
-                .map_err(|_| "no answer in time".to_owned())?
+                .map_err(|_| "timed out waiting for a response".to_owned())?
                 .map_err(|status| status.message().to_owned())?;
             let missing: Result<BTreeSet<_>, _> =
                 missing.into_inner().hashes.iter().map(|hash| hash_from(hash)).collect();
@@ -147,7 +147,7 @@ impl Peers {
             .sum();
         tokio::time::timeout(BATCH_TIMEOUT, client.give(stream::iter(given)))
             .await
-            .map_err(|_| "the transfer took too long".to_owned())?
+            .map_err(|_| "the transfer timed out".to_owned())?
             .map_err(|status| status.message().to_owned())?;
         count(&self.counters.bytes_sent, sent);
         Ok(())
@@ -181,7 +181,7 @@ impl Peers {
             match fetched.await {
                 Ok(Some(chunk)) => return Some(chunk),
                 Ok(None) => {}
-                Err(reason) => tracing::debug!(%node, reason, "a peer did not give a chunk"),
+                Err(reason) => tracing::debug!(%node, reason, "failed to fetch a chunk from a peer"),
             }
         }
         None
@@ -189,7 +189,7 @@ impl Peers {
 }
 
 fn late(_: tokio::time::error::Elapsed) -> String {
-    "the transfer took too long".to_owned()
+    "the transfer timed out".to_owned()
 }
 
 fn said(status: tonic::Status) -> String {
@@ -226,7 +226,7 @@ impl Answer {
                 right.push(Chunk { hash, bytes });
             } else {
                 let node = self.node;
-                tracing::warn!(%node, chunk = %named, "a peer sent wrong bytes for a chunk; it is asked of others");
+                tracing::warn!(%node, chunk = %named, "a peer sent a corrupt chunk; fetching it from another peer");
                 self.counters.wrong.fetch_add(1, Ordering::Relaxed);
                 wrong.push(ReceivedWrong(named));
             }

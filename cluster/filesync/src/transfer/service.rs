@@ -40,7 +40,7 @@ impl Members {
         if known {
             Ok(())
         } else {
-            Err(Status::permission_denied("the caller is no member of this cluster"))
+            Err(Status::permission_denied("the caller is not a member of this cluster"))
         }
     }
 }
@@ -68,7 +68,7 @@ async fn keep(store: &ChunkStore, chunks: Vec<Chunk>) -> Result<usize, Status> {
     });
     kept.await
         .map_err(refused)?
-        .map_err(|hash| Status::data_loss(format!("the bytes given for {hash} have another hash")))
+        .map_err(|hash| Status::data_loss(format!("the data sent for {hash} does not match that hash")))
 }
 
 #[tonic::async_trait]
@@ -141,7 +141,7 @@ impl Contents for Service {
         self.members.check(&request)?;
         let asked = request.into_inner().hashes;
         if asked.len() > ASKED_MAX {
-            return Err(Status::invalid_argument("too many names in one request"));
+            return Err(Status::invalid_argument("too many hashes in one request"));
         }
         let hashes = asked
             .iter()

@@ -81,7 +81,7 @@ impl Spread {
     /// Ready for the first batch.
     pub(crate) fn begin(store: &ChunkStore, peers: &Peers, tasks: &Tasks) -> Self {
         let wanted = peers.majority();
-        let last = Arc::new(Mutex::new("no other node answered".to_owned()));
+        let last = Arc::new(Mutex::new("no other node responded".to_owned()));
         let mut running = JoinSet::new();
         // More than two at a time would make this node's link the narrow place; the rest fetch from those that have it.
         let count = wanted.saturating_sub(1).max(2);
@@ -95,13 +95,18 @@ impl Spread {
                     .try_for_each(|()| std::future::ready(Ok(())));
                 let given = given.await;
                 if let Err(reason) = &given {
-                    tracing::debug!(%node, reason, "a peer did not take chunks");
+                    tracing::debug!(%node, reason, "failed to send chunks to a peer");
                     let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
                     *last = format!("node {node}: {reason}");
                 }
                 given
             });
-            running.spawn(async move { given.join().await.unwrap_or(Err("the task was lost".into())) });
+            running.spawn(async move {
+                given
+                    .join()
+                    .await
+                    .unwrap_or(Err("the task ended without a result".into()))
+            });
             Target { node, queue }
         });
         Self {

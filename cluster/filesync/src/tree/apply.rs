@@ -89,7 +89,7 @@ fn begin_to_write_out(file: &File, from: u64, bytes: u64) {
     );
     // The sync that follows writes all of it anyway, and says when that fails.
     if let Err(error) = told {
-        tracing::trace!(%error, "the system takes no advice");
+        tracing::trace!(%error, "fadvise failed");
     }
 }
 
@@ -116,7 +116,7 @@ impl Hands {
     pub(crate) fn stage(&mut self, jobs: &[Job]) -> Result<(), FileSyncError> {
         let disk = Arc::clone(&self.disk);
         for name in std::mem::take(&mut self.staged).into_values() {
-            clear(disk.staging(), &name).map_err(FileSyncError::system("clear", "the staging folder"))?;
+            clear(disk.staging(), &name).map_err(FileSyncError::system("clear", "the staging directory"))?;
         }
         let files: Vec<(&FilePath, &FileEntry)> = jobs
             .iter()
@@ -160,7 +160,7 @@ impl Hands {
             Job::Move { from, .. } => from,
             Job::Folder { path, .. } | Job::File { path, .. } | Job::Link { path, .. } => path,
         };
-        let edited = self.edits(at).map_err(self.disk.system("look at", at))?;
+        let edited = self.edits(at).map_err(self.disk.system("inspect", at))?;
         if !edited.is_empty() && is_editable(at) && !matches!(job, Job::Folder { .. }) {
             return Ok(Done::Edited(edited));
         }
@@ -241,7 +241,7 @@ impl Hands {
             return Ok(out.write_all(&first)?);
         }
         let contents = Contents::of(&self.store, file.content);
-        let contents = contents.ok_or_else(|| io::Error::other("the list of its chunks is none"))?;
+        let contents = contents.ok_or_else(|| io::Error::other("its chunk list is invalid"))?;
         if !contents.lacking.is_empty() {
             let lists = contents.lacking.into_iter();
             return Err(Fault::Lacks(lists.map(|list| (list.hash, list.bytes.into())).collect()));
@@ -544,19 +544,19 @@ impl Hands {
 
     /// Takes out of the tree what this node does not know.
     pub(crate) fn expel(&mut self, path: &FilePath) -> Result<(), FileSyncError> {
-        let refused = |error| self.disk.system("set aside", path)(error);
+        let refused = |error| self.disk.system("quarantine", path)(error);
         let place = match self.disk.place(path) {
             Err(error) if is_nothing(&error) => return Ok(()),
             other => other.map_err(refused)?,
         };
         let disk = Arc::clone(&self.disk);
-        let Some(name) = disk.take(&place).map_err(disk.system("set aside", path))? else {
+        let Some(name) = disk.take(&place).map_err(disk.system("quarantine", path))? else {
             return Ok(());
         };
         self.stamps.remove(path);
         match self.discard(&name, path) {
             Ok(()) | Err(Fault::Lacks(_)) => Ok(()),
-            Err(Fault::Io(error)) => Err(disk.system("set aside", path)(error)),
+            Err(Fault::Io(error)) => Err(disk.system("quarantine", path)(error)),
         }
     }
 
@@ -566,7 +566,7 @@ impl Hands {
             self.expel(path)?;
         }
         rustix::fs::syncfs(self.disk.staging())
-            .map_err(|error| FileSyncError::system("sync", "the tree")(error.into()))?;
+            .map_err(|error| FileSyncError::system("sync", "the resource directory")(error.into()))?;
         self.unsynced.forget()
     }
 

@@ -210,7 +210,7 @@ impl Disk {
                 Err(error) => return Err(error.into()),
             }
         }
-        Err(io::Error::other("it is made and removed all the time"))
+        Err(io::Error::other("it is repeatedly being created and removed"))
     }
 
     fn put_in_turn(&self, staged: &[u8], place: &Place) -> io::Result<bool> {
@@ -261,7 +261,7 @@ impl Disk {
         }
         tracing::warn!(
             %path, kept = %to.display(),
-            "something was found in the resource tree that the cluster does not know; it is kept outside of the tree"
+            "found an untracked entry in the resource directory; moved it to quarantine"
         );
         Ok(to)
     }

@@ -37,7 +37,7 @@ fn walk(disk: &Disk, top: Option<&FilePath>, mut each: impl FnMut(&FilePath, Sta
     while let Some(folder) = open.pop() {
         let failed = |error: std::io::Error| match &folder {
             Some(path) => disk.system("list", path)(error),
-            None => FileSyncError::system("list", "the root of the tree")(error),
+            None => FileSyncError::system("list", "the resource directory")(error),
         };
         let opened = match disk.open_at(folder.as_ref(), OFlags::RDONLY | OFlags::DIRECTORY) {
             Err(error) if is_nothing(&error) => continue,
@@ -51,7 +51,7 @@ fn walk(disk: &Disk, top: Option<&FilePath>, mut each: impl FnMut(&FilePath, Sta
             };
             // Too deep for the cluster; it stays where it is, unseen.
             let Ok(path) = path else { continue };
-            let stamp = stamp_at(opened.as_fd(), &name).map_err(disk.system("look at", &path))?;
+            let stamp = stamp_at(opened.as_fd(), &name).map_err(disk.system("inspect", &path))?;
             let Some(stamp) = stamp else { continue };
             each(&path, stamp);
             if stamp.kind == Kind::Directory {

@@ -41,7 +41,7 @@ pub(crate) fn open(root: &Root, beside: Beside, store: ChunkStore, wanted: &Mani
     let mut unwritten = Vec::new();
     for path in left.here {
         if let Err(error) = disk.sync_file(&path) {
-            tracing::warn!(%path, %error, "the file could not be synced; it is written again");
+            tracing::warn!(%path, %error, "failed to sync the file; writing it again");
             unwritten.push(path);
         }
     }
@@ -61,7 +61,7 @@ pub(crate) fn open(root: &Root, beside: Beside, store: ChunkStore, wanted: &Mani
         if wanted.get(&path).is_none() {
             // The node makes these; they are nobody's edit.
             shown.remove(&path);
-            if let Some(stamp) = disk.stamp(&path).map_err(disk.system("look at", &path))? {
+            if let Some(stamp) = disk.stamp(&path).map_err(disk.system("inspect", &path))? {
                 stamps.insert(path, stamp);
             }
         }

@@ -377,7 +377,7 @@ fn a_lost_store_is_filled_and_a_lost_tree_is_not_a_deletion() {
     // So much at once is no deletion; a person has to say so.
     fs::remove_dir_all(cluster.nodes[1].at("tenant-resources/t")).unwrap();
     wait("the brake", || cluster.nodes[1].status().held_deletions > 0);
-    assert!(cluster.nodes[1].status().error.unwrap().contains("vanished"));
+    assert!(cluster.nodes[1].status().error.unwrap().contains("disappeared"));
     assert!(cluster.nodes[0].at("tenant-resources/t/7").exists());
     cluster.nodes[1].block_on(cluster.nodes[1].files().scrub()).unwrap();
     cluster.wait_equal();

@@ -287,26 +287,26 @@ impl Memory {
                 // A promotion that died on the way has left this timeline behind. The server would take the next number, which is
                 // not allocated.
                 Some(facts) if facts.in_recovery && facts.timeline >= *timeline => Step::Fail(format!(
-                    "an earlier promotion to timeline {timeline} died; another is to be allocated"
+                    "an earlier promotion to timeline {timeline} was interrupted; a new timeline must be allocated"
                 )),
                 Some(facts) if facts.in_recovery => Step::Promote {
                     timeline: *timeline,
                     from: facts.timeline,
                 },
                 Some(facts) if facts.timeline != *timeline => Step::Fail(format!(
-                    "promoted to timeline {} where {timeline} was allocated; it does not serve",
+                    "promoted to timeline {}, but timeline {timeline} was allocated; this server will not accept clients",
                     facts.timeline
                 )),
                 Some(_) => self.towards_serving(*epoch, acknowledgers),
             },
             Goal::Primary { epoch, .. } => match look.server {
                 None if !look.has_data => Step::Fail(
-                    "the rule names this node primary, and its data directory is gone: another node must take over"
+                    "this node is the configured primary, but its data directory is missing: another node must take over"
                         .into(),
                 ),
                 None => Step::Start,
                 Some(facts) if facts.in_recovery => Step::Fail(
-                    "the rule names this node primary, and its server is in recovery: another node must take over"
+                    "this node is the configured primary, but its server is in recovery: another node must take over"
                         .into(),
                 ),
                 Some(_) => self.towards_serving(*epoch, acknowledgers),

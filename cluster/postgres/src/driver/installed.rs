@@ -44,7 +44,8 @@ impl Installed {
     /// The programs of a major version.
     pub(crate) fn of(&self, version: u32) -> Result<&Path, DatabaseError> {
         let missing = format!(
-            "PostgreSQL {version} is not installed here: install it, or name it in postgres_bin_dir, and restart this node"
+            "PostgreSQL {version} is not installed on this node: install it or set postgres_bin_dir, then restart \
+             the node"
         );
         let found = self.versions.get(&version).map(PathBuf::as_path);
         found.ok_or(DatabaseError::Unexpected(missing))

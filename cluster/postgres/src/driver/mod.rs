@@ -164,7 +164,7 @@ impl Driver {
             return Ok(());
         }
         self.shared.file.write(&next)?;
-        tracing::info!(?order, "database order taken");
+        tracing::info!(?order, "accepted a database command");
         *pledge = next;
         // The gates close here and now: from this answer on, nothing of an older epoch passes.
         let goal = pledge.goal(self.shared.facts().rule.as_ref(), self.shared.me);

@@ -70,14 +70,15 @@ impl Task {
 fn concern(room: Option<u64>, lags: &[(String, Lag)], members: &[String]) -> Option<String> {
     let full = room.filter(|room| *room < ROOM_MIN_BYTES).map(|room| {
         format!(
-            "only {} MB are left on the disk of PostgreSQL's data: make room, for without any it stops",
+            "only {} MB are free on the PostgreSQL data disk: free some space, because PostgreSQL stops when the \
+             disk is full",
             room >> 20
         )
     });
     let late = lags
         .iter()
         .filter(|(name, lag)| lag.bytes > LAG_MAX_BYTES && members.contains(name))
-        .map(|(name, lag)| format!("{name} is {} MB of log behind the primary", lag.bytes >> 20));
+        .map(|(name, lag)| format!("{name} is {} MB of WAL behind the primary", lag.bytes >> 20));
     let all: Vec<String> = full.into_iter().chain(late).collect();
     (!all.is_empty()).then(|| all.join("; "))
 }
@@ -101,7 +102,7 @@ mod tests {
         assert_eq!(concern(Some(1 << 30), &[lag("node2", 3)], &members), None);
         assert_eq!(concern(None, &[lag("a backup", 300)], &members), None);
         let told = concern(Some(7 << 20), &[lag("node2", 300), lag("node3", 1)], &members).unwrap();
-        assert!(told.starts_with("only 7 MB are left"), "{told}");
-        assert!(told.ends_with("node2 is 300 MB of log behind the primary"), "{told}");
+        assert!(told.starts_with("only 7 MB are free"), "{told}");
+        assert!(told.ends_with("node2 is 300 MB of WAL behind the primary"), "{told}");
     }
 }

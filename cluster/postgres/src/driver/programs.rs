@@ -136,9 +136,9 @@ impl Programs {
             std::fs::remove_dir_all(&old).map_err(DatabaseError::file("remove", &old))?;
         }
         if data.exists() {
-            std::fs::rename(data, &old).map_err(DatabaseError::file("set aside", data))?;
+            std::fs::rename(data, &old).map_err(DatabaseError::file("move aside", data))?;
         }
-        std::fs::rename(side, data).map_err(DatabaseError::file("put in place", side))?;
+        std::fs::rename(side, data).map_err(DatabaseError::file("move into place", side))?;
         self.forget_rewind()?;
         let base = &self.layout.base;
         std::fs::File::open(base)

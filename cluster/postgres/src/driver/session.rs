@@ -136,7 +136,7 @@ impl Session {
             .client
             .query_one(sql, &[])
             .await
-            .map_err(DatabaseError::query("ask the upstream"))?;
+            .map_err(DatabaseError::query("query the upstream server"))?;
         let (timeline, known): (Option<i32>, i32) = (row.get(0), row.get(1));
         if timeline.is_some_and(|timeline| known < timeline) {
             self.checkpoint().await?;
@@ -230,7 +230,7 @@ impl Session {
             .client
             .query_one(sql, &[])
             .await
-            .map_err(DatabaseError::query("count the clients"))?;
+            .map_err(DatabaseError::query("count client sessions"))?;
         Ok((row.get(0), row.get(1)))
     }
 
@@ -241,7 +241,7 @@ impl Session {
         self.client
             .batch_execute(sql)
             .await
-            .map_err(DatabaseError::query("end the clients"))
+            .map_err(DatabaseError::query("terminate client sessions"))
     }
 
     /// Primary: who receives, by name, and how far behind.
@@ -250,7 +250,7 @@ impl Session {
                 coalesce(extract(epoch FROM replay_lag), 0)::float8
             FROM pg_stat_replication WHERE flush_lsn IS NOT NULL ORDER BY 1";
         let rows = self.client.query(sql, &[]).await;
-        let rows = rows.map_err(DatabaseError::query("look how far the standbys are"))?;
+        let rows = rows.map_err(DatabaseError::query("read the replication lag"))?;
         Ok(rows
             .iter()
             .map(|row| {
@@ -275,7 +275,7 @@ impl Session {
         let sql = "SELECT name, setting, pending_restart, name = ANY($1) FROM pg_settings
             WHERE name = ANY($1) OR pending_restart ORDER BY name";
         let rows = self.client.query(sql, &[&names]).await;
-        let rows = rows.map_err(DatabaseError::query("look at the parameters"))?;
+        let rows = rows.map_err(DatabaseError::query("read the parameters"))?;
         let (mut running, mut pending) = (BTreeMap::new(), Vec::new());
         for row in rows {
             let (name, setting, waits, asked): (String, &str, bool, bool) =
@@ -295,7 +295,7 @@ impl Session {
             .client
             .query_one("SELECT pg_get_wal_replay_pause_state() = 'paused'", &[])
             .await
-            .map_err(DatabaseError::query("look whether the log is applied"))?;
+            .map_err(DatabaseError::query("check WAL replay"))?;
         Ok((running, pending, row.get(0)))
     }
 
@@ -305,7 +305,7 @@ impl Session {
             .client
             .query_one("SELECT pg_current_wal_flush_lsn()::text", &[])
             .await
-            .map_err(DatabaseError::query("read the end of the log"))?;
+            .map_err(DatabaseError::query("read the current WAL position"))?;
         let text: String = row.get(0);
         text.parse()
             .map_err(|error: conclave_catalog::database::MalformedLsn| DatabaseError::Unexpected(error.to_string()))
@@ -349,7 +349,7 @@ impl Session {
                     singleton boolean PRIMARY KEY DEFAULT true CHECK (singleton), epoch bigint NOT NULL)",
             )
             .await
-            .map_err(DatabaseError::query("create the marker"))?;
+            .map_err(DatabaseError::query("create the quorum probe table"))?;
         self.client
             .execute(
                 "INSERT INTO conclave_ha.marker (epoch) VALUES ($1)
@@ -357,7 +357,7 @@ impl Session {
                 &[&epoch],
             )
             .await
-            .map_err(DatabaseError::query("write the marker"))?;
+            .map_err(DatabaseError::query("write the quorum probe row"))?;
         Ok(())
     }
 }

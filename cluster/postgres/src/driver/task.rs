@@ -123,7 +123,7 @@ impl Task {
         self.shared.trouble.send_if_modified(|old| {
             let changed = *old != text;
             if changed && let Some(text) = &text {
-                tracing::warn!(error = text, "database step failed; it is tried again");
+                tracing::warn!(error = text, "database management step failed; retrying");
             }
             *old = text;
             changed
@@ -149,7 +149,7 @@ impl Task {
         match self.session.as_ref()?.facts().await {
             Ok(facts) => Some(facts),
             Err(error) => {
-                tracing::debug!(%error, "the local server does not answer");
+                tracing::debug!(%error, "the local server is not responding");
                 self.session = None;
                 None
             }
@@ -231,7 +231,7 @@ impl Task {
 
     async fn initialize(&mut self, facts: Option<&Facts>) -> Result<(), DatabaseError> {
         if !self.programs.layout.has_data() {
-            tracing::info!("making a new database cluster");
+            tracing::info!("initializing a new database cluster");
             self.programs.initdb().await?;
         }
         if facts.is_none() {
@@ -326,7 +326,7 @@ impl Task {
         // The reload reaches backends one by one; the marker must be written under the new quorum.
         while session.synchronous_standby_names().await? != acknowledgers.setting() {
             if Instant::now() >= end {
-                return Err(DatabaseError::Timeout("putting the quorum in force"));
+                return Err(DatabaseError::Timeout("applying the synchronous quorum"));
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -340,7 +340,7 @@ impl Task {
         tokio::time::timeout(MARKER_TIMEOUT, session.write_marker(epoch))
             .await
             .map_err(|_| DatabaseError::Timeout("the quorum's acknowledgement of the new primary"))??;
-        tracing::info!(epoch, "this node is primary and its quorum acknowledges");
+        tracing::info!(epoch, "this node is primary, and its quorum acknowledges commits");
         self.memory.proven(epoch, acknowledgers);
         self.open(epoch);
         self.shared.wake.notify_one();
@@ -368,7 +368,7 @@ impl Task {
         }
         if self.memory.drained.is_none() {
             self.memory.drained = Some((epoch, session.flushed().await?));
-            tracing::info!(epoch, "clients have finished; the successor may take over");
+            tracing::info!(epoch, "clients have finished; the new primary may take over");
         }
         self.shared.wake.notify_one();
         Ok(())
@@ -420,7 +420,7 @@ impl Task {
 
     /// The server itself only finds that it cannot follow.
     async fn undo(&mut self) -> Result<(), DatabaseError> {
-        tracing::info!("the log has diverged from the primary's; what it holds beyond is undone");
+        tracing::info!("this node's WAL has diverged from the primary's; rewinding it");
         self.session = None;
         self.programs.stop(Stop::Fast, Duration::from_secs(5)).await?;
         self.shared.wake.notify_one();
@@ -474,7 +474,7 @@ impl Task {
             }
             _ => {}
         }
-        tracing::info!("comparing with the primary's history and undoing what it does not hold");
+        tracing::info!("running pg_rewind against the primary");
         if let Err(error) = self.programs.rewind().await {
             self.memory.not_rewound();
             return Err(error);
@@ -493,13 +493,13 @@ impl Task {
             };
             tokio::select! {
                 prepared = source.prepare_as_source() => prepared,
-                () = ended => Err(DatabaseError::Timeout("asking the upstream")),
+                () = ended => Err(DatabaseError::Timeout("querying the upstream server")),
             }
         };
         match tokio::time::timeout(SOURCE_TIMEOUT, probe).await {
             Ok(Ok(ready)) => ready,
             Ok(Err(error)) => {
-                tracing::debug!(%error, "the upstream cannot be copied from now");
+                tracing::debug!(%error, "the upstream server cannot be cloned now");
                 None
             }
             Err(_) => None,
@@ -508,7 +508,7 @@ impl Task {
 
     /// What is there stays in use until the copy is complete: it may be needed before.
     async fn clone_primary(&mut self, source: Option<Source>) -> Result<(), DatabaseError> {
-        let source = source.ok_or(DatabaseError::Timeout("asking the upstream"))?;
+        let source = source.ok_or(DatabaseError::Timeout("querying the upstream server"))?;
         tracing::info!("cloning the primary");
         let copy = self.programs.base_backup(source.version).await?;
         self.session = None;

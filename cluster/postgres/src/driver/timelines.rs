@@ -119,7 +119,7 @@ impl Timelines<'_> {
         if is_half(&read(&new)?, &read(&old)?, origin.at) {
             tracing::info!(
                 timeline,
-                "removing the half of a segment that the parent timeline has whole"
+                "removing a partial WAL segment that is complete on the parent timeline"
             );
             std::fs::remove_file(&new).map_err(DatabaseError::file("remove", &new))?;
         }

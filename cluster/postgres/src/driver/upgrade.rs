@@ -38,7 +38,7 @@ impl Task {
         };
         let outcome = tokio::select! {
             outcome = self.replace_data(epoch, timeline, version, acknowledgers) => outcome,
-            () = superseded => Err(DatabaseError::Unexpected("another node took over meanwhile".into())),
+            () = superseded => Err(DatabaseError::Unexpected("another node has become primary".into())),
         };
         if let Err(error) = &outcome {
             shared
@@ -66,7 +66,7 @@ impl Task {
         self.programs.forget_upgrade()?;
         self.start(acknowledgers).await?;
         self.programs.analyze().await?;
-        tracing::info!(version, "the database is upgraded; standbys copy it");
+        tracing::info!(version, "the database has been upgraded; the standbys are cloning it");
         self.feed(epoch);
         // A marker that nobody acknowledges would hold a connection for each try.
         while self.programs.postmaster().is_some() {
@@ -88,7 +88,8 @@ impl Programs {
     /// A copy of the stopped database for that major version, on timeline 1. This one stays usable.
     pub(crate) async fn upgraded(&self, version: u32) -> Result<Self, DatabaseError> {
         if self.control_data("Database cluster state").await?.as_deref() != Some("shut down") {
-            let why = "the database was not stopped in order as the primary: start the node, wait until it serves, and stop it";
+            let why = "the primary database was not shut down cleanly: start the node, wait until it is ready, and stop \
+                 it again";
             return Err(DatabaseError::Unexpected(why.into()));
         }
         let base = self.side_directory(FOLDER)?;
@@ -122,7 +123,8 @@ impl Programs {
     async fn move_to_timeline(&self, timeline: u32, old: &Self) -> Result<(), DatabaseError> {
         let segment = self.control_data("Latest checkpoint's REDO WAL file").await?;
         let number = segment.as_deref().and_then(|name| name.get(8..));
-        let number = number.ok_or_else(|| DatabaseError::Unexpected("the upgraded database names no log".into()))?;
+        let number = number
+            .ok_or_else(|| DatabaseError::Unexpected("the upgraded database does not report its WAL file".into()))?;
         old.timelines().copy_histories(&self.timelines())?;
         let mut command = self.command("pg_resetwal");
         command.arg(format!("--next-wal-file={timeline:08X}{number}"));

@@ -30,10 +30,9 @@ const PROTOCOL_4: u32 = 4 << 16;
 const BYTES_MAX: u32 = 10_000;
 
 /// What clients are told who come without TLS, or by a login of the cluster's.
-const UNENCRYPTED: &str =
-    "from other machines this database takes encrypted connections alone: ask for TLS (sslmode=require or more)";
+const UNENCRYPTED: &str = "connections from other machines must use TLS: set sslmode=require or stricter";
 const OWN_USER: &str =
-    "this login is for the cluster itself: make one for people by `conclave database login create NAME`";
+    "this login is reserved for the cluster: create your own with `conclave database login create NAME`";
 
 /// Where clients come in. Cheap to clone.
 #[derive(Clone)]
@@ -88,8 +87,7 @@ impl Door {
     /// Waits for a client's whole greeting. `None` when it is no client, does not begin, or is not let in, which it is told.
     pub(crate) async fn receive(&self, stream: TcpStream) -> Option<Greeted<TcpStream>> {
         let origin = Origin::of(stream.peer_addr().ok()?, stream.local_addr().ok()?, self.server_account);
-        let unknown =
-            |error: &io::Error| tracing::warn!(%error, "a client of the database is refused: its account is not known");
+        let unknown = |error: &io::Error| tracing::warn!(%error, "rejected a database client: its operating system account could not be determined");
         self.admit(stream, origin.inspect_err(unknown).ok()?).await
     }
 

@@ -50,8 +50,7 @@ const UPSTREAM_RETRY: Duration = Duration::from_millis(15);
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a client of a node that is alone is told.
-const ALONE: &str =
-    "this node is cut off from the majority of the cluster and leads nobody to the database: use another node";
+const ALONE: &str = "this node has no quorum and cannot route connections to the database: use another node";
 
 /// What a peer connects for: the first byte on a relay connection. The answer is [`OPEN`] or the end.
 const FOR_CLIENTS: u8 = b'C';
@@ -135,19 +134,19 @@ async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
     let id = NodeId(identity.node_id);
     let mut members = paths.consensus.state();
     if !members.borrow_and_update().nodes().contains_key(&id) {
-        return Err("the peer is no member of this cluster");
+        return Err("the peer is not a member of this cluster");
     }
     let purpose = tokio::time::timeout(FIRST_BYTES_TIMEOUT, peer.read_u8()).await;
     let Ok(Ok(purpose)) = purpose else {
-        return Err("the peer did not say what it wants");
+        return Err("the peer did not send a connection request");
     };
     if purpose == FOR_CLIENTS {
         let epoch = tokio::time::timeout(FIRST_BYTES_TIMEOUT, peer.read_u64()).await;
         let Ok(Ok(epoch)) = epoch else {
-            return Err("the peer did not say by which rule it comes");
+            return Err("the peer did not send its replication epoch");
         };
         if epoch < members.borrow().database().primary_since(paths.consensus.me()) {
-            return Err("the peer comes by a rule that has been replaced");
+            return Err("the peer's replication epoch is out of date");
         }
     }
     let opens = move |gates: &Gates| match purpose {
@@ -158,16 +157,16 @@ async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
     let mut gates = paths.driver.gates();
     let before = *gates.borrow_and_update();
     if !opens(&before) {
-        return Err("this node's server is not open for that");
+        return Err("this node's server does not accept that kind of connection");
     }
     let admitted = (purpose == FOR_CLIENTS).then(|| paths.driver.admit());
     if matches!(admitted, Some(None)) {
-        return Err("this node's server is about to be closed, as planned");
+        return Err("this node's server is about to stop for a planned change");
     }
     let mut local = UnixStream::connect(&paths.local)
         .await
-        .map_err(|_| "the local server does not listen")?;
-    peer.write_u8(OPEN).await.map_err(|_| "the peer has left")?;
+        .map_err(|_| "the local server is not listening")?;
+    peer.write_u8(OPEN).await.map_err(|_| "the peer has disconnected")?;
     let closed = async {
         // A change of the serving epoch cuts nobody: it is the same primary.
         let shut = async {
@@ -344,7 +343,7 @@ async fn proxy(paths: &Paths, client: TcpStream, mut routes: watch::Receiver<Rou
     };
     let _entered = paths.clients.enter();
     let end = Instant::now() + paths.client_wait;
-    let mut last = "no primary is known: a failover is under way".to_owned();
+    let mut last = "there is no primary: a failover is in progress".to_owned();
     while Instant::now() < end && !shutdown.is_requested() {
         let route = *routes.borrow_and_update();
         if paths.clients.is_stopping() {
@@ -384,7 +383,7 @@ async fn lead<S: AsyncRead + AsyncWrite + Unpin>(
         // A lost primary does not answer, and its successor must not be kept waiting for that.
         let reached = tokio::select! {
             reached = reach(paths, primary, &wish) => reached,
-            () = &mut deposed => Err("the primary that was to be reached has been deposed".into()),
+            () = &mut deposed => Err("the target node is no longer the primary".into()),
         };
         let mut peer = reached?;
         let talk = (&mut *client, Talk::default());
@@ -397,10 +396,10 @@ async fn lead<S: AsyncRead + AsyncWrite + Unpin>(
     }
     let mut gates = paths.driver.gates();
     if gates.borrow_and_update().serving.is_none() {
-        return Err("this node is to be primary and is not open yet".into());
+        return Err("this node is becoming primary and does not accept connections yet".into());
     }
     let Some(admitted) = paths.driver.admit() else {
-        return Err("the primary is about to be closed, as planned".into());
+        return Err("the primary is about to stop for a planned change".into());
     };
     let mut local = UnixStream::connect(&paths.local)
         .await
@@ -432,11 +431,11 @@ async fn reach(paths: &Paths, node: NodeId, wish: &[u8]) -> Result<PeerStream, S
         .connect(node.0, &record.address, record.ports.database)
         .await
         .map_err(|error| error.to_string())?;
-    let refused = |_| format!("{} is not open", record.name);
+    let refused = |_| format!("{} is not accepting connections", record.name);
     peer.write_all(wish).await.map_err(refused)?;
     match tokio::time::timeout(FIRST_BYTES_TIMEOUT, peer.read_u8()).await {
         Ok(Ok(OPEN)) => Ok(peer),
-        _ => Err(format!("{} is not open", record.name)),
+        _ => Err(format!("{} is not accepting connections", record.name)),
     }
 }
 

@@ -17,7 +17,7 @@ const FAREWELL: Duration = Duration::from_secs(1);
 /// A client that was let in may ask for one thing: it has logged in for that.
 const FIRST_WORD: Duration = Duration::from_millis(250);
 /// What clients of a node are told whose manager is about to stop.
-pub(crate) const STOPPING: &str = "the manager of this node is being stopped: use another node";
+pub(crate) const STOPPING: &str = "this node's manager is shutting down: use another node";
 /// SQLSTATE `cannot_connect_now`: nothing was begun.
 const CANNOT_CONNECT_NOW: &str = "57P03";
 /// SQLSTATE `invalid_authorization_specification`.
@@ -27,7 +27,8 @@ const ADMIN_SHUTDOWN: &str = "57P01";
 /// What a client is told whose commit was cancelled while it waited, with SQLSTATE `transaction_resolution_unknown`.
 const UNKNOWN_OUTCOME: Farewell = Farewell {
     code: "08007",
-    why: "the commit was cancelled before a standby had it: whether it lasts is not known; look whether it is there before you repeat it",
+    why: "the commit was cancelled before a standby confirmed it, so its outcome is unknown; check whether it was \
+         applied before you retry",
 };
 
 /// What a client is told at the end of its connection.
@@ -74,10 +75,7 @@ impl Clients {
         let left = tokio::time::timeout(limit, open.wait_for(|open| *open == 0)).await;
         if left.is_err() {
             let open = *self.open.borrow();
-            tracing::warn!(
-                open,
-                "clients of the database are still in a transaction and are cut off"
-            );
+            tracing::warn!(open, "closing database connections that are still in a transaction");
         }
     }
 
@@ -91,7 +89,7 @@ impl Clients {
         };
         let closes = async {
             let asked = closing?.wait_for(|closing| *closing).await.is_ok();
-            asked.then_some("the database is moved or restarted, as planned: connect again")
+            asked.then_some("the database is being switched over or restarted: reconnect")
         };
         tokio::select! {
             Some(why) = stops => why,

@@ -134,7 +134,10 @@ async fn another_ones_database_is_led_to_and_watched() {
     client.batch_execute(set).await.unwrap();
     client.batch_execute("SELECT pg_reload_conf()").await.unwrap();
     let status = seen(&database, "the read-only database", |status| !status.writable);
-    assert!(status.cause.as_ref().unwrap().contains("no writes"), "{status:?}");
+    assert!(
+        status.cause.as_ref().unwrap().contains("does not accept writes"),
+        "{status:?}"
+    );
 
     // With the wrong authority, and without TLS where it is asked for, nobody gets there.
     let other = folder.path().join("other.pem");
@@ -146,7 +149,7 @@ async fn another_ones_database_is_led_to_and_watched() {
         status
             .cause
             .as_ref()
-            .is_some_and(|cause| !cause.contains("not been asked"))
+            .is_some_and(|cause| !cause.contains("not been checked"))
     };
     assert!(!seen(&stranger, "the refused certificate", refused).writable);
     assert!(!seen(&plain, "the refused plain connection", refused).writable);

@@ -33,16 +33,16 @@ impl Default for Limits {
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
     /// None of the known formats.
-    #[error("the file is no archive: zip, tar, tar.gz or tar.bz2 is expected")]
+    #[error("the file is not an archive: expected zip, tar, tar.gz or tar.bz2")]
     UnknownFormat,
     /// The format is broken.
     #[error("the archive is damaged: {0}")]
     Damaged(String),
     /// An entry that would lead out of the folder, or is no file, folder or link.
-    #[error("the archive's entry {0:?} is refused: {1}")]
+    #[error("archive entry {0:?} was rejected: {1}")]
     Refused(String, &'static str),
     /// A limit is exceeded.
-    #[error("the archive unfolds to more than {0}")]
+    #[error("the unpacked archive would exceed {0}")]
     TooLarge(String),
     /// The system refused.
     #[error("the archive cannot be unpacked: {source}")]
@@ -160,7 +160,12 @@ impl Target<'_> {
                     self.link(&name, &path, &link)?;
                 }
                 tar::EntryType::XGlobalHeader | tar::EntryType::XHeader => {}
-                _ => return Err(ArchiveError::Refused(name, "it is no file, folder or symbolic link")),
+                _ => {
+                    return Err(ArchiveError::Refused(
+                        name,
+                        "it is not a regular file, directory or symbolic link",
+                    ));
+                }
             }
         }
         Ok(())
@@ -178,11 +183,11 @@ impl Target<'_> {
             match part {
                 Component::Normal(part) => path.push(part),
                 Component::CurDir => {}
-                _ => return Err(refused("it leads out of the folder")),
+                _ => return Err(refused("its path leads outside the archive")),
             }
             // A link that an earlier entry made is not followed.
             if path != self.root.join(name.trim_end_matches('/')) && path.is_symlink() {
-                return Err(refused("a link is on its way"));
+                return Err(refused("its path passes through a symbolic link"));
             }
         }
         Ok(path)
@@ -224,7 +229,9 @@ impl Target<'_> {
         self.bytes += copied;
         if self.bytes > room {
             let (free, reserve) = (self.free, self.limits.reserve);
-            let why = format!("the disk has {free} bytes free, of which {reserve} are kept; free some and try again");
+            let why = format!(
+                "the disk has {free} bytes free, of which {reserve} are reserved; free some space and try again"
+            );
             return Err(system(std::io::Error::new(std::io::ErrorKind::StorageFull, why)));
         }
         if copied > left {
@@ -236,7 +243,7 @@ impl Target<'_> {
     }
 
     fn link(&self, name: &str, path: &Path, link: &Path) -> Result<(), ArchiveError> {
-        let refused = || ArchiveError::Refused(name.to_owned(), "the link leads out of the folder");
+        let refused = || ArchiveError::Refused(name.to_owned(), "the link points outside the archive");
         let folder = path.parent().unwrap_or(self.root);
         let mut depth = folder
             .strip_prefix(self.root)

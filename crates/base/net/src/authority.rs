@@ -31,7 +31,7 @@ impl std::str::FromStr for HostName {
         }
         if rustls::pki_types::DnsName::try_from(name).is_err() || is_identity_name(&name.to_lowercase()) {
             return Err(NetError::Certificate(format!(
-                "{name:?} is neither a host's name nor an IP address"
+                "{name:?} is not a valid host name or IP address"
             )));
         }
         Ok(Self(SanType::DnsName(name.try_into()?)))
@@ -162,7 +162,7 @@ impl CertificateAuthority {
             Err(_) => params.subject_alt_names.push(SanType::DnsName(
                 address
                     .try_into()
-                    .map_err(|_| NetError::Certificate(format!("{address:?} is no host name")))?,
+                    .map_err(|_| NetError::Certificate(format!("{address:?} is not a valid host name")))?,
             )),
         }
         params
@@ -197,7 +197,7 @@ fn set_validity(params: &mut CertificateParams, lifetime: Duration) -> Result<()
     let mut serial = [0; 16];
     SystemRandom::new()
         .fill(&mut serial)
-        .map_err(|_| NetError::Tls("the system has no randomness".into()))?;
+        .map_err(|_| NetError::Tls("the system's random number generator failed".into()))?;
     serial[0] &= 0x7f;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     Ok(())

@@ -176,7 +176,7 @@ async fn connect(connector: &Dialer, server_name: &str, address: &str) -> Result
         }),
         Ok(Err(error)) => Err(failed(error.to_string())),
         Err(_) => Err(failed(format!(
-            "no connection within {} ms",
+            "timed out connecting after {} ms",
             CONNECT_TIMEOUT.as_millis()
         ))),
     }
@@ -342,7 +342,7 @@ impl HttpsClient {
                 });
             }
             Ok(Err(error)) => causes(&error),
-            Err(_) => format!("no answer within {} ms", deadline.as_millis()),
+            Err(_) => format!("no response within {} ms", deadline.as_millis()),
         };
         Err(NetError::Unanswered { peer, reason })
     }
@@ -376,7 +376,7 @@ impl HttpsClient {
         };
         tokio::time::timeout(deadline, exchange)
             .await
-            .map_err(|_| failed(format!("no answer within {} ms", deadline.as_millis())))?
+            .map_err(|_| failed(format!("no response within {} ms", deadline.as_millis())))?
     }
 }
 

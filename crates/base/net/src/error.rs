@@ -21,10 +21,10 @@ pub enum NetError {
     #[error("TLS: {0}")]
     Tls(String),
     /// The text is no join token.
-    #[error("join token: {0}; it has the form <id>.<secret>.<certificate fingerprint>")]
+    #[error("invalid join token: {0}; expected <id>.<secret>.<certificate fingerprint>")]
     JoinToken(&'static str),
     /// The key does not open what was sealed.
-    #[error("the key does not open this: another key sealed it, or it was changed or moved")]
+    #[error("decryption failed: the value was encrypted with another key, or has been modified or moved")]
     Seal,
     /// Nobody can be reached, or the peer is not who it should be.
     #[error("{peer}: {reason}")]
@@ -43,7 +43,7 @@ pub enum NetError {
         reason: String,
     },
     /// The machine of a peer is there and says that nobody listens.
-    #[error("{peer}: connection refused: no process listens there")]
+    #[error("{peer}: connection refused: no process is listening")]
     Refused {
         /// Who was called.
         peer: String,

@@ -140,7 +140,7 @@ impl NodeIdentity {
         let (certificate, private_key) = both
             .find(KEY_BEGINS)
             .map(|at| both.split_at(at))
-            .ok_or_else(|| NetError::Certificate(format!("{served} holds no private key")))?;
+            .ok_or_else(|| NetError::Certificate(format!("{served} contains no private key")))?;
         let credentials = Credentials::new(certificate.to_owned(), private_key.to_owned(), &authorities_pem)?;
         let member_keys = if is_first {
             MemberKeys::first(&credentials, &authorities_pem, &cluster_key)?
@@ -204,7 +204,7 @@ impl PeerIdentity {
                 GeneralName::DNSName(name) => Self::from_name(name),
                 _ => None,
             });
-        found.ok_or_else(|| NetError::Certificate("it names no node of a cluster".into()))
+        found.ok_or_else(|| NetError::Certificate("it does not identify a cluster node".into()))
     }
 
     fn from_name(name: &str) -> Option<Self> {

@@ -35,7 +35,7 @@ impl JoinSecret {
         let mut bytes = [0; 28];
         SystemRandom::new()
             .fill(&mut bytes)
-            .map_err(|_| NetError::Tls("the system has no randomness".into()))?;
+            .map_err(|_| NetError::Tls("the system's random number generator failed".into()))?;
         let (id, secret) = bytes.split_at(4);
         Ok(Self {
             id: hex::encode(id),
@@ -76,7 +76,7 @@ impl JoinSecret {
         let is_hex = |part: &str, bytes: usize| part.len() == bytes * 2 && hex::decode(part).is_ok();
         if !is_hex(id, 4) || !is_hex(secret, 24) || !is_hex(fingerprint, 32) {
             return Err(NetError::JoinToken(
-                "a part has the wrong length or letters, so it was not copied whole",
+                "one part has the wrong length or characters; check that it was copied completely",
             ));
         }
         Ok(Self {

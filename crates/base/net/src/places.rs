@@ -58,7 +58,7 @@ impl Places {
             if taken.told.is_none_or(|told| told.elapsed() >= TOLD_EVERY) {
                 taken.told = Some(Instant::now());
                 let (listener, all) = (self.listener, taken.all);
-                tracing::warn!(listener, %from, of_this_address = own, all, "connections are refused: too many are open");
+                tracing::warn!(listener, %from, of_this_address = own, all, "rejecting connections: the connection limit has been reached");
             }
             return None;
         }

@@ -112,6 +112,6 @@ impl ProbeClient {
         };
         tokio::time::timeout(limit, exchange)
             .await
-            .map_err(|_| failed(format!("no answer within {} ms", limit.as_millis())))?
+            .map_err(|_| failed(format!("no response within {} ms", limit.as_millis())))?
     }
 }

@@ -47,7 +47,8 @@ impl Reach {
             || is_here()
         {
             return Err(io::Error::other(format!(
-                "{address} is the cluster's own or link-local: send the file itself, or have the address added to uploads.allowed_addresses"
+                "{address} is a cluster or link-local address: upload the file directly, or add the address to \
+                 uploads.allowed_addresses"
             )));
         }
         Ok(())

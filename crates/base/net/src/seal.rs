@@ -21,7 +21,7 @@ impl std::fmt::Debug for SealKey {
 fn fill(bytes: &mut [u8]) -> Result<(), NetError> {
     SystemRandom::new()
         .fill(bytes)
-        .map_err(|_| NetError::Tls("the system has no randomness".into()))
+        .map_err(|_| NetError::Tls("the system's random number generator failed".into()))
 }
 
 impl SealKey {

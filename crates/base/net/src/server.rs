@@ -69,7 +69,7 @@ where
                 connections.spawn("peer connection", handler(shaken.stream, peer));
             }
             None => {
-                tracing::warn!(listener = name, from = %shaken.from, "connection refused: the certificate names no node");
+                tracing::warn!(listener = name, from = %shaken.from, "connection rejected: the certificate does not identify a node");
             }
         })
         .await;
@@ -152,11 +152,11 @@ async fn handshake(
             return None;
         }
         Ok(Err(error)) => {
-            tracing::warn!(listener = name, %from, reason = %error, "connection refused in the TLS handshake");
+            tracing::warn!(listener = name, %from, reason = %error, "TLS handshake failed");
             return None;
         }
         Err(_) => {
-            tracing::warn!(listener = name, %from, "connection dropped: no TLS handshake in time");
+            tracing::warn!(listener = name, %from, "TLS handshake timed out");
             return None;
         }
     };

@@ -155,7 +155,7 @@ pub fn outside_client(bundle: Option<&[u8]>) -> Result<ClientConfig, NetError> {
                 roots.add(certificate)?;
             }
             if roots.is_empty() {
-                return Err(NetError::Certificate("the bundle of authorities holds none".into()));
+                return Err(NetError::Certificate("the CA bundle contains no certificates".into()));
             }
         }
         None => add_system_roots(&mut roots),
@@ -233,7 +233,7 @@ impl ServerCertVerifier for Verifier {
             .iter()
             .find(|certificate| sha256_hex(certificate) == *fingerprint)
             .ok_or_else(|| {
-                rustls::Error::General("the server's certificate authority is not the one of the join token".into())
+                rustls::Error::General("the server's CA does not match the fingerprint in the join token".into())
             })?;
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone().into_owned())?;

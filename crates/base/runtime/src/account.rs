@@ -19,7 +19,7 @@ pub struct Account {
 #[derive(Debug, thiserror::Error)]
 pub enum AccountError {
     /// The account does not exist.
-    #[error("account {0:?} does not exist: create it, or name another one in the configuration")]
+    #[error("account {0:?} does not exist: create it, or configure another account")]
     Unknown(String),
     /// The account database or the file system refused.
     #[error("account {name:?}: {what}: {source}")]
@@ -76,7 +76,7 @@ impl Account {
         }
         let failed = |source| AccountError::System {
             name: name.into(),
-            what: "make it with useradd",
+            what: "create it with useradd",
             source,
         };
         let made = std::process::Command::new("useradd")
@@ -121,7 +121,7 @@ impl Account {
         }
         nix::unistd::chown(path, Some(self.uid), Some(self.gid)).map_err(|error| AccountError::System {
             name: self.name.clone(),
-            what: "give a path to the account",
+            what: "change a path's owner to the account",
             source: error.into(),
         })
     }

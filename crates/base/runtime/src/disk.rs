@@ -94,7 +94,7 @@ impl Drop for WorkFolder {
         let Some(folder) = self.0.take() else { return };
         let remove = move || {
             if let Err(error) = folder.close() {
-                tracing::warn!(%error, "a folder for work stays on the disk");
+                tracing::warn!(%error, "failed to remove a temporary directory");
             }
         };
         match tokio::runtime::Handle::try_current() {

@@ -46,7 +46,7 @@ impl Lane {
                 if self == Self::Services
                     && let Err(error) = rustix::process::setpriority_process(None, NICE)
                 {
-                    tracing::warn!(%error, "the services' threads keep the priority of the substrate's");
+                    tracing::warn!(%error, "failed to lower the priority of the service threads below the control plane's");
                 }
             })
             .build()

@@ -35,7 +35,7 @@ pub struct TaskHandle<T> {
 
 /// The task ended without a result: it panicked (logged with its name) or was aborted.
 #[derive(Debug, thiserror::Error)]
-#[error("a task ended without a result: it panicked or was aborted; the log names it")]
+#[error("a task panicked or was aborted; the log has its name")]
 pub struct TaskFailed;
 
 /// What [`Tasks::stop`] found.
@@ -97,7 +97,7 @@ impl Tasks {
             match outcome {
                 Ok(output) => Some(output),
                 Err(_) => {
-                    tracing::error!(task = name, owner, "task panicked; this is a defect");
+                    tracing::error!(task = name, owner, "task panicked; this is a bug");
                     None
                 }
             }
@@ -125,7 +125,7 @@ impl Tasks {
         tracing::warn!(
             owner = self.inner.owner,
             ?left,
-            "tasks still run after the stop deadline"
+            "some tasks are still running after the shutdown timeout"
         );
         StopReport::StillRunning(left)
     }

@@ -113,10 +113,10 @@ impl Thread {
         let held = took.saturating_sub(starved);
         if held > LONG {
             turns.held.fetch_add(1, Ordering::Relaxed);
-            tracing::warn!(task = %name, threads = lane, held_ms = held.as_millis(), "a task held a thread that serves others");
+            tracing::warn!(task = %name, threads = lane, held_ms = held.as_millis(), "a task blocked a worker thread");
         } else {
             turns.starved.fetch_add(1, Ordering::Relaxed);
-            tracing::debug!(task = %name, threads = lane, waited_ms = starved.as_millis(), "a thread waited for a core");
+            tracing::debug!(task = %name, threads = lane, waited_ms = starved.as_millis(), "a worker thread waited for a CPU");
         }
     }
 }

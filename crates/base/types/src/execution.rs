@@ -30,7 +30,7 @@ pub enum ExecutionStatus {
 
 /// The text names no execution status.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no execution status")]
+#[error("{0:?} is not an execution status")]
 pub struct UnknownExecutionStatus(pub String);
 
 impl ExecutionStatus {

@@ -27,7 +27,7 @@ pub enum OperationState {
 
 /// The text names no operation state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no operation state")]
+#[error("{0:?} is not an operation state")]
 pub struct UnknownOperationState(pub String);
 
 impl OperationState {

@@ -8,13 +8,15 @@ use crate::{Kind, Node, Place};
 /// The bytes of a Base64 text. Characters that mean nothing there are passed over, as the reference does.
 pub(crate) fn read(text: &str) -> Result<Vec<u8>, String> {
     if !text.is_ascii() {
-        return Err(format!("{text:?} is no Base64: it holds characters beyond ASCII"));
+        return Err(format!(
+            "{text:?} is not valid Base64: it contains non-ASCII characters"
+        ));
     }
     let means = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '+' | '/' | '=');
     let digits: String = text.chars().filter(means).collect();
     STANDARD
         .decode(digits)
-        .map_err(|error| format!("{text:?} is no Base64: {error}"))
+        .map_err(|error| format!("{text:?} is not valid Base64: {error}"))
 }
 
 /// A mapping that marks them, as dates are marked in JSON: `{"$bytes": "b'hi'"}`.

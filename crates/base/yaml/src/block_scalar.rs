@@ -73,14 +73,18 @@ impl<'t> Scanner<'t> {
             match self.cursor.peek(0) {
                 b'+' if chomping.is_none() => chomping = Some(Chomping::Keep),
                 b'-' if chomping.is_none() => chomping = Some(Chomping::Strip),
-                b'0' => return Err(self.cursor.error("the indentation of a block is a digit from 1 to 9")),
+                b'0' => {
+                    return Err(self
+                        .cursor
+                        .error("a block's indentation indicator must be a digit from 1 to 9"));
+                }
                 digit @ b'1'..=b'9' if increment.is_none() => increment = Some(i64::from(digit - b'0')),
                 _ => break,
             }
             self.cursor.forward(1);
         }
         if self.cursor.peek(0) != b' ' && !self.cursor.is_end_of_line(0) {
-            return Err(self.cursor.error("the line that opens a block holds nothing else"));
+            return Err(self.cursor.error("unexpected text after a block scalar header"));
         }
         Ok((chomping.unwrap_or(Chomping::Clip), increment))
     }

@@ -86,7 +86,11 @@ impl<'t, 'l> Composer<'t, 'l> {
         }
         let next = self.scanner.peek()?.mark;
         if self.begin_document()? {
-            return Err(self.error(Stage::Composer, "a second document begins here: one is expected", next));
+            return Err(self.error(
+                Stage::Composer,
+                "a second document begins here, but only one is allowed",
+                next,
+            ));
         }
         self.constructor.refuse_mark(&root);
         self.constructor.finish()?;
@@ -168,7 +172,11 @@ impl<'t, 'l> Composer<'t, 'l> {
                     entry.insert(Anchor::Open);
                 }
                 Entry::Occupied(_) => {
-                    return Err(self.error(Stage::Composer, format!("the anchor {name:?} is there already"), start));
+                    return Err(self.error(
+                        Stage::Composer,
+                        format!("the anchor {name:?} is already defined"),
+                        start,
+                    ));
                 }
             }
         }
@@ -189,7 +197,7 @@ impl<'t, 'l> Composer<'t, 'l> {
 
     fn alias(&mut self, name: &str, mark: Mark) -> Result<Node, YamlError> {
         match self.anchors.get(name) {
-            None => Err(self.error(Stage::Composer, format!("there is no anchor {name:?} before"), mark)),
+            None => Err(self.error(Stage::Composer, format!("the anchor {name:?} is not defined"), mark)),
             Some(Anchor::Open) => {
                 let message = format!("the value of {name:?} contains itself");
                 self.constructor

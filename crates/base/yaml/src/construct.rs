@@ -138,7 +138,7 @@ impl<'t> Constructor<'t> {
             Some("float") => scalar::forced_float(&text),
             Some("timestamp") => match scalar::resolve(&text) {
                 Ok(Some(kind @ Kind::Timestamp(_))) => Ok(kind),
-                _ => Err(format!("{text:?} is no date")),
+                _ => Err(format!("{text:?} is not a valid date")),
             },
             _ => Err(format!("the tag {tag} is unknown")),
         };
@@ -222,7 +222,7 @@ impl<'t> Constructor<'t> {
             .as_str()
             .is_some_and(|text| text.starts_with('\0') && text.len() > 1)
         {
-            self.fail("'<<' and '=' are only for keys: put quotes around them", value.place);
+            self.fail("'<<' and '=' are only allowed as keys: put them in quotes", value.place);
         }
     }
 }

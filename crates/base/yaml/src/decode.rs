@@ -22,14 +22,19 @@ fn wide(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, Error> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
     let text = String::from_utf16(&units).ok().filter(|_| rest.is_empty());
-    text.ok_or_else(|| Error::new(ErrorKind::InvalidData, "the file begins as UTF-16 and is none"))
+    text.ok_or_else(|| {
+        Error::new(
+            ErrorKind::InvalidData,
+            "the file has a UTF-16 byte order mark but is not valid UTF-16",
+        )
+    })
 }
 
 fn narrow(bytes: Vec<u8>) -> Result<String, Error> {
     String::from_utf8(bytes).map_err(|error| {
         let good = &error.as_bytes()[..error.utf8_error().valid_up_to()];
         let line = 1 + good.iter().filter(|byte| **byte == b'\n').count();
-        let message = format!("line {line} has a character that is not in UTF-8: save the file as UTF-8");
+        let message = format!("line {line} is not valid UTF-8: save the file as UTF-8");
         Error::new(ErrorKind::InvalidData, message)
     })
 }

@@ -114,7 +114,7 @@ impl<'t> Scanner<'t> {
             append(&mut text, self.cursor.since(start));
             match self.cursor.peek(0) {
                 0 => {
-                    let mut error = self.cursor.error("the text in quotes that begins here never ends");
+                    let mut error = self.cursor.error("the quoted string that begins here is not closed");
                     error.place = open;
                     return Err(error);
                 }
@@ -179,7 +179,7 @@ impl<'t> Scanner<'t> {
             if self.cursor.is_document_mark() {
                 return Err(self
                     .cursor
-                    .error("a text in quotes is still open where a document ends"));
+                    .error("a quoted string is not closed before the end of the document"));
             }
             while matches!(self.cursor.peek(0), b' ' | b'\t') {
                 self.cursor.forward(1);
@@ -216,7 +216,7 @@ impl<'t> Scanner<'t> {
                 self.cursor.take_break();
                 return self.scan_quoted_breaks(text);
             }
-            _ => return Err(self.cursor.error("unknown escape in a text in double quotes")),
+            _ => return Err(self.cursor.error("unknown escape sequence in a double-quoted string")),
         };
         self.cursor.forward(1);
         text.push(plain);

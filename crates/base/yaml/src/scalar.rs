@@ -42,7 +42,7 @@ fn number(text: &str) -> Result<Option<Kind>, String> {
 /// # Errors
 /// When it is no whole number.
 pub(crate) fn forced_integer(text: &str) -> Result<Kind, String> {
-    integer(text)?.ok_or_else(|| format!("{text:?} is no whole number"))
+    integer(text)?.ok_or_else(|| format!("{text:?} is not an integer"))
 }
 
 /// What the tag `!!float` makes of a text.
@@ -59,7 +59,7 @@ pub(crate) fn forced_float(text: &str) -> Result<Kind, String> {
                 .filter(|_| plain.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c)))
         })
         .map(Kind::Float)
-        .ok_or_else(|| format!("{text:?} is no number"))
+        .ok_or_else(|| format!("{text:?} is not a number"))
 }
 
 fn split_sign(text: &str) -> (bool, &str) {
@@ -109,7 +109,7 @@ fn integer(text: &str) -> Result<Option<Kind>, String> {
         return if radix == 8 {
             Ok(Some(Kind::Int(0)))
         } else {
-            Err(format!("{text:?} is no number"))
+            Err(format!("{text:?} is not a number"))
         };
     }
     Ok(Some(match i64::from_str_radix(&plain, radix) {

@@ -161,7 +161,7 @@ impl<'t> Scanner<'t> {
                 self.push(kind, mark);
                 Ok(())
             }
-            b'\t' => Err(self.cursor.error("a tab cannot begin a token: indent with blanks")),
+            b'\t' => Err(self.cursor.error("a tab cannot begin a token: indent with spaces")),
             _ => {
                 let shown = char::from(byte);
                 Err(self.cursor.error(format!("{shown:?} cannot begin a token")))
@@ -376,7 +376,7 @@ impl<'t> Scanner<'t> {
                 if !self.simple_key_allowed {
                     return Err(self
                         .cursor
-                        .error("a mapping cannot begin here: does a text with ': ' lack its quotes?"));
+                        .error("a mapping cannot begin here: a string that contains ': ' must be quoted"));
                 }
                 if self.indent_to(i64::from(mark.column)) {
                     self.push(TokenKind::BlockMappingStart, mark);
@@ -429,7 +429,7 @@ impl<'t> Scanner<'t> {
         if name.is_empty() || !ends {
             return Err(self
                 .cursor
-                .error("the name of an anchor is of letters, digits, '-' and '_'"));
+                .error("an anchor name may only contain letters, digits, '-' and '_'"));
         }
         let kind = if is_alias {
             TokenKind::Alias(name)

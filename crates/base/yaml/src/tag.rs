@@ -12,7 +12,7 @@ impl<'t> Scanner<'t> {
             self.cursor.forward(2);
             let suffix = self.scan_uri()?;
             if self.cursor.peek(0) != b'>' {
-                return Err(self.cursor.error("a tag in '!<' ends in '>'"));
+                return Err(self.cursor.error("a tag that begins with '!<' must end with '>'"));
             }
             self.cursor.forward(1);
             (None, suffix)
@@ -24,7 +24,7 @@ impl<'t> Scanner<'t> {
             (Some(handle), self.scan_uri()?)
         };
         if self.cursor.peek(0) != b' ' && !self.cursor.is_end_of_line(0) {
-            return Err(self.cursor.error("a blank is expected after a tag"));
+            return Err(self.cursor.error("a space is expected after a tag"));
         }
         Ok(TokenKind::Tag { handle, suffix })
     }
@@ -45,7 +45,7 @@ impl<'t> Scanner<'t> {
     fn scan_handle(&mut self) -> Result<Cow<'t, str>, YamlError> {
         let start = self.cursor.index();
         if self.cursor.peek(0) != b'!' {
-            return Err(self.cursor.error("the handle of a tag begins with '!'"));
+            return Err(self.cursor.error("a tag handle must begin with '!'"));
         }
         self.cursor.forward(1);
         if self.cursor.peek(0) != b' ' {
@@ -53,7 +53,7 @@ impl<'t> Scanner<'t> {
                 self.cursor.forward(1);
             }
             if self.cursor.peek(0) != b'!' {
-                return Err(self.cursor.error("the handle of a tag ends with '!'"));
+                return Err(self.cursor.error("a tag handle must end with '!'"));
             }
             self.cursor.forward(1);
         }
@@ -140,7 +140,7 @@ impl<'t> Scanner<'t> {
         self.cursor.skip_spaces();
         let handle = self.scan_handle()?;
         if self.cursor.skip_spaces() == 0 {
-            return Err(self.cursor.error("a blank is expected after the handle"));
+            return Err(self.cursor.error("a space is expected after the handle"));
         }
         let prefix = self.scan_uri()?;
         Ok(TokenKind::TagDirective { handle, prefix })

@@ -6,7 +6,7 @@
 /// When it looks like a date and is none: the 13th month.
 pub(crate) fn timestamp(text: &str) -> Result<Option<String>, String> {
     let Some(parts) = split(text) else { return Ok(None) };
-    let wrong = || format!("{text:?} is no date");
+    let wrong = || format!("{text:?} is not a valid date");
     let month_days = match parts.month {
         1 | 3 | 5 | 7 | 8 | 10 | 12 => 31,
         4 | 6 | 9 | 11 => 30,

@@ -156,7 +156,7 @@ pub fn check_form(definition: &Map, beside: Beside, path: &str) -> Result<(), Fa
     let Some((name, argument)) = operator else {
         return Err(Fault::new(
             Class::Index,
-            "there is no operator beside the error message",
+            "the constraint has an error message but no operator",
             path,
         ));
     };
@@ -197,7 +197,7 @@ pub fn parse_list(definitions: &Value) -> Result<Vec<Constraint>, Fault> {
 
 impl Constraint {
     fn parse(definition: &Value) -> Result<Self, Fault> {
-        let unknown = || Fault::logic(UNKNOWN, format!("{definition} is no constraint"), "");
+        let unknown = || Fault::logic(UNKNOWN, format!("{definition} is not a constraint"), "");
         let definition = definition.as_map().ok_or_else(unknown)?;
         let message = definition.get(ERROR_MESSAGE).filter(|message| message.is_truthy());
         let (name, argument) = definition
@@ -339,7 +339,10 @@ impl Constraint {
 fn unusable(class: Class, argument: &Value) -> Fault {
     Fault::new(
         class,
-        format!("the constraint's argument is left as {}", python_literal(argument)),
+        format!(
+            "the constraint's argument could not be resolved: {}",
+            python_literal(argument)
+        ),
         "",
     )
 }

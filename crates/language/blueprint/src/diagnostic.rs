@@ -223,7 +223,7 @@ impl Report {
             let repeated = conclave_yaml::repeated_keys(&source.text, number, &conclave_yaml::Limits::default());
             repeated.into_iter().map(|repeated| {
                 let (key, line) = (repeated.key, repeated.first.line);
-                let message = format!("'{key}' is defined twice: this one takes the place of the one in line {line}");
+                let message = format!("'{key}' is defined twice: this definition replaces the one in line {line}");
                 (Fault::new(Class::Format, message, ""), repeated.again, None)
             })
         });

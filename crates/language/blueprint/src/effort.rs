@@ -31,13 +31,13 @@ impl<'r> Effort<'r> {
     pub(crate) fn excess(&self) -> Option<Fault> {
         let message = if self.copies.get() > COPIES_MAX {
             format!(
-                "types and templates that change a part of what they inherit get more than {COPIES_MAX} properties and operations \
-                 so: let types have less, or fewer change them"
+                "overriding inherited values would copy more than {COPIES_MAX} properties and operations: define \
+                 fewer in the types, or override them in fewer places"
             )
         } else {
             let limit = self.resolver.time_over()?;
             format!(
-                "the blueprint takes longer than {} s to read: divide it, or let it repeat less",
+                "parsing the blueprint timed out after {} s: split it, or reduce repetition",
                 limit.as_secs()
             )
         };
@@ -102,7 +102,11 @@ mod tests {
         assert!(outcome.is_ok() && needed > TEMPLATES, "{needed} looks");
         for looks in [0, 3, TEMPLATES, needed - 1] {
             let (outcome, looked) = read(&text, looks);
-            assert!(outcome.unwrap_err().starts_with("the blueprint takes longer than 7 s"));
+            assert!(
+                outcome
+                    .unwrap_err()
+                    .starts_with("parsing the blueprint timed out after 7 s")
+            );
             assert!(
                 looked < looks + 50,
                 "{looked} looks, and the time was over after {looks}"

@@ -188,7 +188,7 @@ impl Resolver for FolderResolver {
         if let Some(name) = location.strip_prefix(BUILTIN) {
             return builtin_types::text(name)
                 .map(str::to_owned)
-                .ok_or_else(|| "there are no such types".into());
+                .ok_or_else(|| "there is no such types file".into());
         }
         let path = self
             .inside(Path::new(location))

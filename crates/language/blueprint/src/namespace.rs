@@ -1,4 +1,4 @@
-//! What a name space does to an imported file (docs/reference/language.md#name-spaces).
+//! What a name space does to an imported file (docs/reference/language.md#namespaces).
 
 use std::cell::Cell;
 

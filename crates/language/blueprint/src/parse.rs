@@ -60,7 +60,10 @@ pub fn validate(main: &str, resolver: &dyn Resolver) -> Validation {
     let (plan, loaded, report) = read(main, resolver, &Options::default());
     let warnings = loaded.map_or_else(Vec::new, |loaded| {
         report.warnings(nearly_calls(&loaded.document).into_iter().map(|nearly| {
-            let message = format!("'{}' is no function, and stays the value that it is", nearly.name);
+            let message = format!(
+                "'{}' is not a known function, so it is treated as a plain value",
+                nearly.name
+            );
             (Fault::new(Class::Format, message, ""), nearly.place, Some(nearly.meant))
         }))
     });

@@ -14,10 +14,10 @@ pub enum AgentError {
         source: std::io::Error,
     },
     /// No manager answers.
-    #[error("no manager answers: {0}")]
+    #[error("no manager is responding: {0}")]
     Unreachable(String),
     /// A manager refuses.
-    #[error("the manager refuses ({status}): {message}")]
+    #[error("the manager rejected the request ({status}): {message}")]
     Refused {
         /// HTTP status.
         status: u16,
@@ -28,7 +28,7 @@ pub enum AgentError {
     #[error("{0}")]
     Invalid(String),
     /// JSON has another form than the protocol says.
-    #[error("a message cannot be read: {0}; `cfy agents install` brings the managers' version")]
+    #[error("failed to parse a message: {0}; run `cfy agents install` to upgrade this agent to the managers' version")]
     Json(#[from] serde_json::Error),
     /// Certificates are unusable.
     #[error(transparent)]

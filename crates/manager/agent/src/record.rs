@@ -45,9 +45,9 @@ pub(crate) fn storage(user: Option<&str>) -> Result<PathBuf, AgentError> {
 
 impl Record {
     pub(crate) fn load(file: &Path) -> Result<Self, AgentError> {
-        let text = std::fs::read(file).map_err(AgentError::file("read the agent's record", file))?;
+        let text = std::fs::read(file).map_err(AgentError::file("read the agent's settings", file))?;
         let record: Self = serde_json::from_slice(&text)
-            .map_err(|error| AgentError::Invalid(format!("{}: {error}; `setup` writes it anew", file.display())))?;
+            .map_err(|error| AgentError::Invalid(format!("{}: {error}; run `setup` to recreate it", file.display())))?;
         Ok(Self {
             file: file.to_owned(),
             ..record

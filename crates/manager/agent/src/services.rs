@@ -57,10 +57,10 @@ impl HostServices {
                     .collect();
                 let settings = &agent.record.settings;
                 if let Err(error) = log_file::append(&file, &text, settings.log_max_bytes, settings.log_max_history) {
-                    tracing::warn!(%error, "{} lacks lines", file.display());
+                    tracing::warn!(%error, "{} is missing some lines", file.display());
                 }
                 if let Err(error) = agent.managers.for_task(&token, &Ask::Lines(lines)).await {
-                    tracing::warn!(%error, "the record lacks lines");
+                    tracing::warn!(%error, "failed to deliver some log lines to the manager");
                 }
             }
         };

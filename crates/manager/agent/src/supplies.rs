@@ -106,8 +106,7 @@ impl Supplies for HostSupplies {
                 Request::post("/agent/task", &Ask::Wagons(package.into()))
             })
             .await?;
-        serde_json::from_slice(&answer.ok_or_else(|| recoverable("the operation is not wanted any more"))?)
-            .map_err(recoverable)
+        serde_json::from_slice(&answer.ok_or_else(|| recoverable("the operation was cancelled"))?).map_err(recoverable)
     }
 
     async fn deployment(&self, tenant: &str, id: &str) -> Result<i64, OperationError> {
@@ -117,7 +116,7 @@ impl Supplies for HostSupplies {
             .find(|whose| whose.tenant == tenant && whose.deployment == id);
         found
             .and_then(|whose| whose.number)
-            .ok_or_else(|| recoverable(format!("no operation of deployment {id} runs here")))
+            .ok_or_else(|| recoverable(format!("no operation of deployment {id} is running on this agent")))
     }
 
     async fn deployments_known(&self, _: &[i64]) -> Option<Vec<i64>> {
@@ -183,7 +182,7 @@ impl Supplies for HostSupplies {
             .ask(None, || Request::put(&format!("/api/v3.1/plugins/{plugin}"), &body))
             .await;
         if let Err(error) = told {
-            tracing::info!(%plugin, state, error.message, "the state of a plugin's environment was not written down");
+            tracing::info!(%plugin, state, error.message, "failed to record a plugin's installation state");
         }
     }
 }

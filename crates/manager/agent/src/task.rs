@@ -156,7 +156,7 @@ impl Agent {
     async fn reply(&self, id: Uuid, token: &str, outcome: Outcome) -> Result<(), AgentError> {
         let file = self.replies().join(format!("{id}.json"));
         if let Err(error) = put(&file, &serde_json::to_vec(&(token, &outcome))?, 0o600) {
-            tracing::warn!(%error, "an outcome is held in memory alone");
+            tracing::warn!(%error, "failed to save an operation's result; keeping it in memory");
         }
         self.deliver(&file, token, outcome).await;
         Ok(())
@@ -170,17 +170,17 @@ impl Agent {
             },
         ) = &delivered
         {
-            let failure = OperationError::non_recoverable(format!("the operation's outcome cannot be stored: {error}"));
+            let failure = OperationError::non_recoverable(format!("failed to store the operation's result: {error}"));
             delivered = self
                 .managers
                 .for_task(token, &Ask::Reply(Outcome::Failed(failure)))
                 .await;
         }
         if let Err(error) = delivered {
-            tracing::info!(%error, "nobody waits for an outcome any more");
+            tracing::info!(%error, "no manager is waiting for this result any more");
         }
         if let Err(error) = std::fs::remove_file(file) {
-            tracing::warn!(%error, "{} was not removed", file.display());
+            tracing::warn!(%error, "failed to remove {}", file.display());
         }
     }
 
@@ -189,7 +189,7 @@ impl Agent {
             let text = std::fs::read(&file).map_err(AgentError::file("read", &file))?;
             match serde_json::from_slice::<(String, Outcome)>(&text) {
                 Ok((token, outcome)) => self.deliver(&file, &token, outcome).await,
-                Err(error) => tracing::warn!(%error, "{} is damaged: its operation counts as lost", file.display()),
+                Err(error) => tracing::warn!(%error, "{} is damaged; treating its operation as lost", file.display()),
             }
         }
         Ok(())

@@ -69,7 +69,7 @@ pub(crate) async fn run(record: Record) -> Result<(), AgentError> {
     let folder = std::fs::File::open(&record.agent_dir).map_err(AgentError::file("open", &record.agent_dir))?;
     folder
         .try_lock()
-        .map_err(|_| AgentError::Invalid(format!("agent {} runs already", record.settings.name)))?;
+        .map_err(|_| AgentError::Invalid(format!("agent {} is already running", record.settings.name)))?;
     let mut terminate = signal(SignalKind::terminate()).map_err(AgentError::invalid)?;
     let file = record.process_file(daemon::WORKER);
     let own =
@@ -224,7 +224,7 @@ impl Agent {
         loop {
             let beaten = self.beat(&self.managers).await;
             if let (Err(error), true) = (&beaten, is_heard) {
-                tracing::warn!(%error, "heartbeats are not heard");
+                tracing::warn!(%error, "the managers are not acknowledging heartbeats");
             }
             is_heard = beaten.is_ok();
             if is_heard {
@@ -265,7 +265,7 @@ impl Agent {
             self.managers.access.authorities.replace(&authorities);
             self.managers.access.replace_hosts(hosts.clone());
             *cluster = pulse.cluster;
-            tracing::info!(?hosts, "the cluster has other nodes or certificates");
+            tracing::info!(?hosts, "the cluster's nodes or certificates have changed");
         }
         let broker = |host: String| BrokerAddress {
             name: host.clone(),
@@ -332,7 +332,7 @@ impl Agent {
                 _ => Box::pin(agent.operate(&delivery)).await,
             };
             if let Err(error) = handled {
-                tracing::warn!(%error, "a message was not dealt with");
+                tracing::warn!(%error, "failed to handle a message");
             }
             delivery.ack().await;
         });
@@ -344,7 +344,7 @@ impl Agent {
         if let Some(link) = link
             && let Err(error) = link.publish(message).await
         {
-            tracing::info!(%error, exchange = message.exchange, "a message was not published");
+            tracing::info!(%error, exchange = message.exchange, "failed to publish a message");
         }
     }
 }

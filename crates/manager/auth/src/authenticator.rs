@@ -223,9 +223,9 @@ impl Authenticator {
             return;
         }
         let (store, id, shutdown) = (self.store.clone(), id.to_owned(), self.tasks.shutdown());
-        self.tasks.spawn("use of a token", async move {
+        self.tasks.spawn("token usage update", async move {
             if let Some(Err(error)) = shutdown.run_until(store.token_used(&id)).await {
-                tracing::debug!(%error, id, "the use of a token was not noted");
+                tracing::debug!(%error, id, "failed to record the use of a token");
             }
         });
     }

@@ -10,7 +10,7 @@ pub enum AuthError {
     #[error("{0}")]
     Forbidden(String),
     /// 503: the password is neither right nor wrong. Strangers read this, so the cause is in the log.
-    #[error("the LDAP server cannot be asked about this password now: try again, or see the manager's log")]
+    #[error("the LDAP server is unavailable, so the password cannot be verified: try again, or see the manager's log")]
     Undecided,
     /// The record could not be asked.
     #[error(transparent)]

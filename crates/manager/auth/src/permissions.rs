@@ -31,7 +31,7 @@ pub const ROLES: &[Role] = &[
     Role {
         name: "operations",
         kind: "tenant_role",
-        description: "User that deploys and runs, and uploads nothing",
+        description: "User that can create deployments and run workflows, but cannot upload",
     },
     Role {
         name: "viewer",
@@ -41,7 +41,7 @@ pub const ROLES: &[Role] = &[
     Role {
         name: "default",
         kind: "system_role",
-        description: "User that exists, and has no permissions of its own",
+        description: "User without any permissions of its own",
     },
 ];
 

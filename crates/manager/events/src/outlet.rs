@@ -52,7 +52,7 @@ impl EventOutlet {
         let (queue, lines) = mpsc::channel(QUEUE);
         let counts = Arc::<Counts>::default();
         tasks.spawn(
-            "log outlet",
+            "log writer",
             record(store, lines, Arc::clone(&counts), tasks.shutdown()),
         );
         Self { counts, queue }
@@ -70,7 +70,7 @@ impl EventOutlet {
     /// Queues a line. Waits while the queue is full, which slows down the script that writes the lines.
     pub async fn send(&self, line: EventRecord) {
         let Ok(place) = self.queue.reserve().await else {
-            return tracing::warn!("a log line came after the outlet had stopped; it is lost");
+            return tracing::warn!("a log line arrived after the log writer had stopped; dropping it");
         };
         self.counts.taken.fetch_add(1, Ordering::SeqCst);
         place.send(line);
@@ -89,7 +89,7 @@ impl EventOutlet {
             }
         };
         if tokio::time::timeout(FLUSH_PATIENCE, waiting).await.is_err() {
-            tracing::warn!("log lines are not recorded yet; they will follow");
+            tracing::warn!("failed to store log lines; retrying");
         }
     }
 }
@@ -114,7 +114,7 @@ async fn record(store: Store, mut lines: mpsc::Receiver<EventRecord>, counts: Ar
     let never = Shutdown::never();
     let storing = tokio::time::timeout(STOP_PATIENCE, insert(&store, &batch, &never));
     if !batch.is_empty() && !matches!(storing.await, Ok(Ok(_))) {
-        tracing::warn!(lines = batch.len(), "log lines could not be stored before the stop");
+        tracing::warn!(lines = batch.len(), "failed to store log lines before shutdown");
     }
     counts.recorded.send_modify(|recorded| *recorded += batch.len() as u64);
 }

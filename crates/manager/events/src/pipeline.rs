@@ -208,7 +208,7 @@ impl Task {
 
     async fn give_up(&self, execution: ExecutionId, unknown: Arrived) {
         self.counts.unknown.fetch_add(1, Ordering::Relaxed);
-        tracing::warn!(%execution, text = unknown.record.message, "a message of an execution that does not exist was dropped");
+        tracing::warn!(%execution, text = unknown.record.message, "dropped a message for an unknown execution");
         unknown.delivery.ack().await;
     }
 

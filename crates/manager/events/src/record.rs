@@ -41,7 +41,7 @@ pub(crate) async fn known(
     loop {
         match patiently(shutdown, || store.executions_known(ids)).await? {
             Ok(known) => return Ok(known),
-            Err(error) => tracing::warn!(%error, "executions cannot be looked up; their messages wait"),
+            Err(error) => tracing::warn!(%error, "failed to look up executions; delaying their messages"),
         }
         if !shutdown.sleep(RETRY_MOST).await {
             return Err(Stopping);
@@ -58,12 +58,12 @@ pub(crate) async fn insert(
     let Err(error) = patiently(shutdown, || store.events_insert(records)).await? else {
         return Ok(Vec::new());
     };
-    tracing::warn!(%error, records = records.len(), "a batch was refused; its records are stored one by one");
+    tracing::warn!(%error, records = records.len(), "the database rejected a batch; storing its records individually");
     let mut refused = Vec::new();
     for (place, record) in records.iter().enumerate() {
         let alone = std::slice::from_ref(record);
         if let Err(error) = patiently(shutdown, || store.events_insert(alone)).await? {
-            tracing::error!(%error, message = %record.message_id, "a record cannot be stored and is dropped");
+            tracing::error!(%error, message = %record.message_id, "failed to store a record; dropping it");
             refused.push(place);
         }
     }

@@ -18,7 +18,7 @@ pub async fn expire(store: Store, days: u16, shutdown: Shutdown) {
             Ok(0) => PERIOD,
             Ok(_) => PAUSE,
             Err(error) => {
-                tracing::info!(%error, "old logs and events stay for now");
+                tracing::info!(%error, "failed to delete expired logs and events; will retry later");
                 10 * PAUSE
             }
         };

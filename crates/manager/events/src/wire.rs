@@ -14,16 +14,16 @@ use uuid::Uuid;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
     /// It is no JSON object.
-    #[error("it is no JSON object")]
+    #[error("it is not a JSON object")]
     NoObject,
     /// It is neither a log nor an event.
     #[error("its type {0} is neither cloudify_log nor cloudify_event")]
     Type(String),
     /// It names no execution, or not by a UUID.
-    #[error("its context.execution_id {0} is no UUID")]
+    #[error("its context.execution_id {0} is not a UUID")]
     Execution(String),
     /// Its time cannot be read.
-    #[error("its timestamp {0} cannot be read")]
+    #[error("its timestamp {0} is invalid")]
     Time(String),
     /// An event without a type.
     #[error("it is an event without event_type")]

@@ -38,9 +38,7 @@ impl Run {
                 Some(progress) if !progress.is_over => {}
                 Some(progress) if !progress.failures.is_empty() => {
                     let why = progress.failures.join("; ");
-                    break Verdict::Failed(format!(
-                        "deployments that belong to this one are not uninstalled: {why}"
-                    ));
+                    break Verdict::Failed(format!("failed to uninstall child deployments: {why}"));
                 }
                 _ => break Verdict::Succeeded,
             }

@@ -17,7 +17,7 @@ pub enum StartError {
         known: String,
     },
     /// One of the workflow's `availability_rules` does not hold.
-    #[error("workflow {workflow} is not available now, by its rule {rule}; --force starts it all the same")]
+    #[error("workflow {workflow} is not available because of its rule {rule}; use --force to start it anyway")]
     Unavailable {
         /// As asked for.
         workflow: String,
@@ -55,8 +55,8 @@ impl From<StoreError> for StartError {
 pub enum UpdateError {
     /// The new blueprint differs in what no update changes.
     #[error(
-        "Cannot update: unsupported steps found: {0}. A node keeps its type and its container, a relationship its properties, and a \
-         group its members: remove them by one update, and add them anew by another"
+        "Cannot update: unsupported steps found: {0}. An update cannot change a node's type or container, a \
+         relationship's properties, or a group's members: remove the item in one update and add it again in another"
     )]
     Unsupported(String),
     /// The new blueprint and the inputs make no deployment.

@@ -22,7 +22,7 @@ pub async fn clear_leftovers(store: Store, folder: PathBuf, shutdown: Shutdown) 
         let found = match compute(move || empty(&root, AGE)).await {
             Ok(Ok(found)) => found,
             Ok(Err(error)) => {
-                tracing::warn!(folder = %folder.display(), %error, "folders of deleted deployments can't be looked for");
+                tracing::warn!(folder = %folder.display(), %error, "failed to scan for working directories of deleted deployments");
                 continue;
             }
             // The log says what has happened.
@@ -30,7 +30,7 @@ pub async fn clear_leftovers(store: Store, folder: PathBuf, shutdown: Shutdown) 
         };
         for (tenant, folders) in found {
             if let Err(error) = clear(&store, &tenant, folders).await {
-                tracing::info!(%error, "folders of deleted deployments stay until the record answers");
+                tracing::info!(%error, "the database is unavailable; postponing the cleanup of working directories");
             }
         }
     }
@@ -55,7 +55,7 @@ fn remove(folder: &Path) {
     if let Err(error) = std::fs::remove_dir(folder)
         && !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::DirectoryNotEmpty)
     {
-        tracing::warn!(folder = %folder.display(), %error, "the folder of a deleted deployment can't be removed");
+        tracing::warn!(folder = %folder.display(), %error, "failed to remove the working directory of a deleted deployment");
     }
 }
 

@@ -107,8 +107,8 @@ pub(crate) fn check(
             kept.insert(name, value);
         } else if is_builtin && !value.is_object() {
             wrong.push(format!(
-                "Parameter {name} holds a secret, which this workflow would have to show: it hands secrets to operations only, within the \
-                 mapping of their inputs"
+                "Parameter {name} contains a secret, which this workflow would expose: secrets are only allowed \
+                 inside the inputs of an operation"
             ));
         } else {
             kept.insert(name, written);
@@ -149,7 +149,7 @@ fn in_type(
         None => Ok(value),
         Some(data_type) => complete(&plan_value, Some(data_type), types, name)
             .map(|value| value.to_json())
-            .map_err(|fault| format!("Parameter {name} is no {data_type}: {}", fault.message)),
+            .map_err(|fault| format!("Parameter {name} is not a valid {data_type}: {}", fault.message)),
     }
 }
 

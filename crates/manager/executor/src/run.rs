@@ -134,13 +134,13 @@ impl Run {
         let ended = match outcome {
             Ok(()) => Ok(()),
             Err(Stop::Fenced) => {
-                tracing::info!(execution = %self.claim.id, "execution has another owner");
+                tracing::info!(execution = %self.claim.id, "another manager has taken over the execution");
                 Ok(())
             }
             Err(Stop::Stopping) => Err(Stop::Stopping),
             Err(Stop::Cancelled(_)) => self.finish(ExecutionStatus::Cancelled, None).await,
             Err(Stop::Impossible(why)) => {
-                tracing::warn!(execution = %self.claim.id, why, "execution cannot be run");
+                tracing::warn!(execution = %self.claim.id, why, "failed to run an execution");
                 self.finish(ExecutionStatus::Failed, Some(why)).await
             }
         };
@@ -153,7 +153,7 @@ impl Run {
 
     async fn release(&self) {
         if let Err(error) = self.store().execution_release(&self.claim).await {
-            tracing::info!(execution = %self.claim.id, %error, "not released; whoever finds this manager gone takes it over");
+            tracing::info!(execution = %self.claim.id, %error, "failed to release an execution; another manager will take it over when this one is detected as down");
         }
     }
 
@@ -198,7 +198,7 @@ impl Run {
         match Program::find(call) {
             Some(program) => self.run_program(program).await,
             None => Err(Stop::Impossible(format!(
-                "workflow {} is the function {}, which this manager does not have",
+                "workflow {} maps to the function {}, which this manager does not provide",
                 claim.workflow, declared.function
             ))),
         }
@@ -346,7 +346,7 @@ impl Run {
             Err(_unreadable) => return,
         };
         if !matches!(recorded, Ok(Ok(()))) {
-            tracing::info!(execution = %self.claim.id, "what its last operations gave is not recorded; they are run again if it goes on");
+            tracing::info!(execution = %self.claim.id, "failed to record the results of the last operations; they will run again if the execution is resumed");
         }
     }
 

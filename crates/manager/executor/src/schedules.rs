@@ -52,7 +52,7 @@ impl Executor {
     pub(crate) async fn run_schedules(self, shutdown: Shutdown) {
         loop {
             if let Some(Err(error)) = shutdown.run_until(self.schedules_advance()).await {
-                tracing::debug!(%error, "no look at schedules");
+                tracing::debug!(%error, "failed to poll schedules");
             }
             if !shutdown.sleep(POLL).await {
                 return;
@@ -66,7 +66,7 @@ impl Executor {
                 Err(error @ (StoreError::Unavailable(_) | StoreError::UnknownOutcome)) => return Err(error),
                 // It does not hold up the others.
                 Err(error) => {
-                    tracing::warn!(schedule = schedule.id, deployment = schedule.deployment, %error, "not decided about")
+                    tracing::warn!(schedule = schedule.id, deployment = schedule.deployment, %error, "failed to evaluate a schedule")
                 }
                 Ok(()) => {}
             }
@@ -81,7 +81,7 @@ impl Executor {
                 schedule = schedule.id,
                 deployment = schedule.deployment,
                 why,
-                "an occurrence does not begin"
+                "failed to start a scheduled execution"
             );
             self.store()
                 .schedule_occur(schedule, Occurrence::Missed(why), next)
@@ -104,14 +104,14 @@ impl Executor {
             Due::TooLate => {
                 let due = terms.next.unwrap_or(now);
                 return missed(
-                    &format!("missed: no manager could start what was due at {due}"),
+                    &format!("missed: no manager could start the execution that was due at {due}"),
                     decision.next,
                 )
                 .await;
             }
             Due::Busy(at) => {
                 return missed(
-                    &format!("skipped at {at}: the execution before it had not ended"),
+                    &format!("skipped at {at}: the previous execution had not finished"),
                     decision.next,
                 )
                 .await;

@@ -82,7 +82,7 @@ impl Executor {
             match shutdown.run_until(self.take_work(&names, &owned, &tasks)).await {
                 None => return,
                 Some(Ok(())) => {}
-                Some(Err(error)) => tracing::debug!(%error, "no look for executions"),
+                Some(Err(error)) => tracing::debug!(%error, "failed to poll for executions"),
             }
             let until = |end: Instant| end.saturating_duration_since(Instant::now());
             let pause = owners.next_end().map_or(POLL, until).min(POLL);

@@ -208,7 +208,10 @@ async fn functions_read_their_deployment_and_others() {
             "`sand` is not declared in deployment `env`",
         ),
         (json!({"get_capability": ["nowhere", "soil"]}), "nowhere"),
-        (json!({"get_capability": ["env", "circle"]}), "do they name each other"),
+        (
+            json!({"get_capability": ["env", "circle"]}),
+            "check for a reference cycle",
+        ),
         (json!({"get_secret": "none"}), "'none' was not found"),
     ] {
         let refused = data.evaluate(&value, &none).await.unwrap_err().to_string();

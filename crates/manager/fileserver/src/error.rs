@@ -16,16 +16,16 @@ pub(crate) enum FileServerError {
     #[error("{0} was not found")]
     NotFound(String),
     /// The path names a folder and the request a file.
-    #[error("{0} is a folder: with a slash at its end it is listed")]
+    #[error("{0} is a directory: add a trailing slash to list it")]
     IsFolder(String),
     /// Nobody may write there.
-    #[error("{0} cannot be written: only the files of deployments can")]
+    #[error("{0} is read-only: only deployment files can be written")]
     ReadOnly(String),
     /// What is written now would be replaced.
-    #[error("a snapshot is being restored: `cfy snapshots status` tells when that is over")]
+    #[error("a snapshot is being restored: `cfy snapshots status` shows when it has finished")]
     Restoring,
     /// The body is not what it has to be.
-    #[error("the upload was refused, and nothing was changed: {0}")]
+    #[error("the upload was rejected, and nothing was changed: {0}")]
     BadUpload(String),
     #[error(transparent)]
     Receive(#[from] ReceiveError),
@@ -103,11 +103,11 @@ impl IntoResponse for FileServerError {
         let (status, code) = self.status();
         let mut message = self.to_string();
         if status.is_server_error() {
-            tracing::warn!(message, "a request of the file server failed");
+            tracing::warn!(message, "a file server request failed");
         }
         if status == StatusCode::INTERNAL_SERVER_ERROR {
             // Paths and statements are for whoever reads the log.
-            message = "this is a defect; the manager's log says more".into();
+            message = "internal error; see the manager's log for details".into();
         }
         let body = json!({"message": message, "error_code": code, "server_traceback": null});
         let again = (status == StatusCode::SERVICE_UNAVAILABLE).then_some([(http::header::RETRY_AFTER, "1")]);

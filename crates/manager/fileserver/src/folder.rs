@@ -36,7 +36,7 @@ pub(crate) async fn archive(
 ) -> Result<Response, FileServerError> {
     let below = files_below(&server.files, folder, sight)?;
     let index = serde_json::to_vec(&index(folder, &below)).map_err(|error| FileServerError::System {
-        what: "write the list of an archive",
+        what: "write an archive's index",
         source: error.into(),
     })?;
     let (sink, source) = tokio::io::duplex(PIPE_BYTES);
@@ -46,7 +46,7 @@ pub(crate) async fn archive(
         let sink = SyncIoBridge::new_with_handle(sink, handle.clone());
         if let Err(error) = pack(&files, &folder, &below, &index, &handle, sink) {
             // Without its end the archive does not unpack: the client sees that it lacks something.
-            tracing::warn!(%folder, %error, "the archive of a folder breaks off");
+            tracing::warn!(%folder, %error, "failed to finish a directory archive");
         }
     });
     let kind = [(header::CONTENT_TYPE, "application/gzip")];

@@ -150,5 +150,5 @@ fn kind(path: &FilePath) -> String {
 fn body(path: &FilePath, reader: &FileReader, part: &Range<u64>) -> Body {
     let path = path.clone();
     let pieces = reader.read_range(part.start, part.end - part.start);
-    Body::from_stream(pieces.inspect_err(move |error| tracing::warn!(%path, %error, "a download breaks off")))
+    Body::from_stream(pieces.inspect_err(move |error| tracing::warn!(%path, %error, "a download was interrupted")))
 }

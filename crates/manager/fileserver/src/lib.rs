@@ -140,7 +140,7 @@ fn flag<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<bool, D::Er
     match said.as_str() {
         "yes" | "true" | "1" => Ok(true),
         "no" | "false" | "0" | "" => Ok(false),
-        _ => Err(serde::de::Error::custom(format!("{said:?} is neither yes nor no"))),
+        _ => Err(serde::de::Error::custom(format!("{said:?} is not a boolean"))),
     }
 }
 

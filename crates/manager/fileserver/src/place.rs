@@ -1,4 +1,4 @@
-//! What a path of `/resources` is, and who may do what there (docs/security.md#who-sees-and-changes-what). Pure.
+//! What a path of `/resources` is, and who may do what there (docs/permissions.md#visibility). Pure.
 
 use conclave_filesync::FilePath;
 use percent_encoding::percent_decode_str;

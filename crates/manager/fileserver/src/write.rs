@@ -90,7 +90,8 @@ pub(crate) async fn delete(
 /// The body to its end, on this node's disk: an upload that breaks off changes nothing, and one that has no room is not begun.
 async fn receive(server: &FileServer, headers: &HeaderMap, request: Request) -> Result<Upload, FileServerError> {
     server.files.check_upload(said_length(headers))?;
-    let folder = WorkFolder::new(&server.work_dir).map_err(FileServerError::system("make a folder for an upload"))?;
+    let folder =
+        WorkFolder::new(&server.work_dir).map_err(FileServerError::system("create a directory for an upload"))?;
     let file = folder.path().join("upload");
     let mut modified = None;
     let in_parts = headers
@@ -111,7 +112,7 @@ async fn receive(server: &FileServer, headers: &HeaderMap, request: Request) -> 
             }
         }
         if !came {
-            return Err(FileServerError::BadUpload("there is no part named `file` in it".into()));
+            return Err(FileServerError::BadUpload("the form has no part named `file`".into()));
         }
     } else {
         let body = request.into_body().into_data_stream();
@@ -139,7 +140,7 @@ fn time(text: &str) -> Result<Modified, FileServerError> {
         Ok(seconds) => jiff::Timestamp::from_second(seconds).ok(),
         Err(_) => given.parse().ok(),
     };
-    let stamp = stamp.ok_or_else(|| FileServerError::BadUpload(format!("mtime {given:?} is no time")))?;
+    let stamp = stamp.ok_or_else(|| FileServerError::BadUpload(format!("mtime {given:?} is not a valid time")))?;
     Ok(Modified {
         seconds: stamp.as_second(),
         nanoseconds: u32::try_from(stamp.subsec_nanosecond()).unwrap_or_default(),
@@ -162,7 +163,7 @@ fn unpacked(upload: &Upload, to: &FilePath) -> Result<Vec<Put>, FileServerError>
         for child in std::fs::read_dir(&inside).map_err(failed())? {
             let child = child.map_err(failed())?;
             let name = child.file_name();
-            let refused = |_| FileServerError::BadUpload(format!("{name:?} is no name that can be stored"));
+            let refused = |_| FileServerError::BadUpload(format!("{name:?} is not a valid file name"));
             let place = place.join(name.as_bytes()).map_err(refused)?;
             if child.file_type().map_err(failed())?.is_dir() {
                 open.push((child.path(), place));

@@ -30,7 +30,7 @@ impl Fleet {
                 // The status says what is wrong with the database.
                 Err(FleetError::Store(_)) => RETRY,
                 Err(error) => {
-                    tracing::warn!(%error, "this node's broker does not know all agents; it is tried again");
+                    tracing::warn!(%error, "failed to create agent accounts in this node's broker; retrying");
                     RETRY
                 }
             };

@@ -76,7 +76,7 @@ impl AgentConfig {
             method @ ("none" | "remote" | "init_script" | "provided" | "plugin") => Ok(method),
             other => Err(refused(
                 "install_method",
-                format!("{other:?} is none of none, remote, init_script, provided, plugin"),
+                format!("{other:?} is not one of none, remote, init_script, provided, plugin"),
             )),
         }
     }
@@ -88,7 +88,7 @@ impl AgentConfig {
             Some(Value::String(text)) => serde_json::from_str(text),
             Some(value) => serde_json::from_value(value.clone()),
         };
-        read.map_err(|_| refused(key, "a whole number from 0 on is expected, and not so large a one"))
+        read.map_err(|_| refused(key, "expected a non-negative integer within the supported range"))
     }
 
     /// What becomes a part of paths, units and scripts.
@@ -98,7 +98,7 @@ impl AgentConfig {
             true => Ok(name.to_owned()),
             false => Err(refused(
                 key,
-                format!("{name:?} may have letters and digits, and after the first - _ . @"),
+                format!("{name:?} must begin with a letter or digit, and contain only letters, digits and - _ . @"),
             )),
         }
     }
@@ -113,17 +113,21 @@ impl AgentConfig {
         if field("windows") == true {
             return Err(refused(
                 "windows",
-                "there is no agent for Windows; set install_method to none, and run its operations centrally",
+                "Windows agents are not supported; set install_method to none, and run the host's operations on \
+                 the manager",
             ));
         }
         if let Some(network) = self.text("network").filter(|network| *network != "default") {
             return Err(refused(
                 "network",
-                format!("the managers are on the network \"default\" alone, not on {network:?}"),
+                format!("only the network \"default\" is supported, not {network:?}"),
             ));
         }
         if self.text("package_url").is_some() {
-            return Err(refused("package_url", "agents get their program from the managers"));
+            return Err(refused(
+                "package_url",
+                "not supported: agents download their program from the managers",
+            ));
         }
         let name = Self::name("name", self.text("name").unwrap_or(&self.host))?;
         let variable = |(name, value): (&String, &Value)| {

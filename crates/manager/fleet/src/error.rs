@@ -17,7 +17,7 @@ pub enum FleetError {
     #[error("{0}")]
     Failed(String),
     /// The password or token is no agent's.
-    #[error("these credentials are no agent's: it has been deleted, replaced or set up already")]
+    #[error("these agent credentials are not valid: the agent has been deleted, replaced or already set up")]
     Unknown,
     /// The record.
     #[error(transparent)]

@@ -124,7 +124,8 @@ impl Fleet {
     pub async fn ask(&self, agent: &AgentRow, task: &str, kwargs: Value, limit: Duration) -> Result<(), FleetError> {
         let name = &agent.name;
         let route = self.route(&agent.queue).await;
-        let route = route.ok_or_else(|| FleetError::Unreachable(format!("agent {name} is connected to no broker")))?;
+        let route =
+            route.ok_or_else(|| FleetError::Unreachable(format!("agent {name} is not connected to any broker")))?;
         let body = json!({"service_task": {"task_name": task, "kwargs": kwargs}});
         let reply = route
             .ask(&Uuid::new_v4().to_string(), body.to_string().into(), limit)

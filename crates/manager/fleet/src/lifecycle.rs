@@ -79,7 +79,7 @@ impl Fleet {
         runner: &Dispatcher,
     ) -> Result<(), FleetError> {
         let Subject::NodeInstance(end) = &call.subject else {
-            return Err(FleetError::Refused("an agent belongs to a node instance".into()));
+            return Err(FleetError::Refused("an agent must belong to a node instance".into()));
         };
         let config = AgentConfig::of(end, &[call.inputs.get(PROPERTY), call.inputs.get("agent_config")]);
         let agent = patiently(|| self.options.store.agent_get(&call.plugin.tenant, &config.host)).await?;
@@ -119,7 +119,7 @@ impl Fleet {
 impl Host<'_> {
     fn no_agent(&self) -> FleetError {
         FleetError::Refused(format!(
-            "{} has no agent: the workflow install makes one",
+            "{} has no agent: run the install workflow to create one",
             self.config.host
         ))
     }
@@ -228,8 +228,11 @@ impl Host<'_> {
         };
         let key = match config.text("key") {
             Some(path) if !path.contains('\n') && path.starts_with(['/', '~']) => {
-                let unreadable =
-                    |why| FleetError::Refused(format!("agent_config.key: {why}; give the key itself, by get_secret"));
+                let unreadable = |why| {
+                    FleetError::Refused(format!(
+                        "agent_config.key: {why}; provide the key itself with get_secret"
+                    ))
+                };
                 Some(
                     String::from_utf8_lossy(
                         &self
@@ -258,7 +261,7 @@ impl Host<'_> {
         }
         if login.host_key.is_none() && self.fleet.options.require_host_keys {
             return Err(missing(
-                "agent_config.extra.host_key, since the managers have agents.require_host_keys",
+                "agent_config.extra.host_key, because agents.require_host_keys is set on the managers",
             ));
         }
         let session = login.open().await?;
@@ -266,7 +269,7 @@ impl Host<'_> {
             self.services
                 .log(
                     "info",
-                    &format!("{} is known by its key {} from now on", login.host, session.host_key),
+                    &format!("Recorded the SSH host key of {}: {}", login.host, session.host_key),
                 )
                 .await;
             self.change(
@@ -297,7 +300,10 @@ impl Host<'_> {
                     self.services
                         .log(
                             "warning",
-                            &format!("Agent {} counts as {state}, for it is silent. {why}", agent.name),
+                            &format!(
+                                "Agent {} is not responding and has been marked as {state}. {why}",
+                                agent.name
+                            ),
                         )
                         .await;
                 }
@@ -331,14 +337,15 @@ impl Host<'_> {
                         )
                         .await;
                 }
-                Ok(()) => "its operations have not ended".to_owned(),
+                Ok(()) => "its operations are still running".to_owned(),
                 Err(error) => error.to_string(),
             };
             let seconds = begun.elapsed().as_secs();
             if begun.elapsed() >= limit {
                 let cluster = self.fleet.cluster();
                 let text = format!(
-                    "Agent {name} did not answer in {seconds} seconds: {why}. Its host has to reach the ports {} and {} of the managers; see agent.log in its folder",
+                    "Agent {name} did not respond within {seconds} seconds: {why}. Its host must be able to reach \
+                     ports {} and {} of the managers; see agent.log in the agent's directory",
                     cluster.broker_port, cluster.rest_port
                 );
                 return Err(if limit == BOOTED {
@@ -392,7 +399,7 @@ impl Host<'_> {
         match (agent.filter(|agent| agent.life.is_some()), elsewhere) {
             (Some(agent), Some(address)) => {
                 let missing =
-                    || FleetError::Refused("manager_certificate: the other cluster's ca.pem is needed".into());
+                    || FleetError::Refused("manager_certificate: the other cluster's ca.pem is required".into());
                 let cluster =
                     json!({"managers": [address], "manager_ca": text("manager_certificate").ok_or_else(missing)?});
                 self.fleet
@@ -400,13 +407,13 @@ impl Host<'_> {
                     .await
                     .map_err(|why| {
                         FleetError::Refused(format!(
-                            "{why}. The cluster of {address} has to have restored a snapshot with this agent"
+                            "{why}. The cluster at {address} must first restore a snapshot that contains this agent"
                         ))
                     })?;
                 self.services
                     .log(
                         "info",
-                        &format!("Agent {} works for the cluster of {address} from now on", agent.name),
+                        &format!("Agent {} has moved to the cluster at {address}", agent.name),
                     )
                     .await;
                 self.set_state(&agent, "upgraded").await
@@ -417,7 +424,8 @@ impl Host<'_> {
             }
             (_, None) if self.config.method()? == "remote" => self.install().await,
             _ => Err(FleetError::Refused(format!(
-                "no agent of Conclave answers on {0}: get a script by `POST /agents/{0}/install-script`, and run it there",
+                "no Conclave agent is responding on {0}: get an install script with `POST \
+                 /agents/{0}/install-script`, and run it on the host",
                 self.config.host
             ))),
         }

@@ -28,7 +28,7 @@ impl Fleet {
     pub fn change_plugin(&self, agent: AgentRow, plugin: PluginRow, install: bool) -> Result<(), FleetError> {
         let full = |_| {
             FleetError::Unreachable(format!(
-                "{WAITING_MAX} plugins are on their way to agents: try again later"
+                "{WAITING_MAX} plugin installations on agents are already pending: try again later"
             ))
         };
         self.errands.try_send(Errand { agent, plugin, install }).map_err(full)

@@ -25,7 +25,7 @@ impl Fleet {
             let offer = delivery.correlation_id.as_deref().unwrap_or_default();
             // An agent publishes to its own exchange alone.
             if let Err(error) = patiently(|| options.store.remote_task_reply(&delivery.exchange, offer, &reply)).await {
-                tracing::warn!(%error, agent = delivery.exchange, "a reply cannot be stored");
+                tracing::warn!(%error, agent = delivery.exchange, "failed to store an agent's reply");
             }
             delivery.ack().await;
         }

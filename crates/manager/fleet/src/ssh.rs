@@ -58,7 +58,7 @@ impl Login<'_> {
             .transpose();
         let key = key.map_err(|why| {
             FleetError::Refused(format!(
-                "agent_config.key is no private key without a passphrase: {why}"
+                "agent_config.key must be a private key without a passphrase: {why}"
             ))
         })?;
         let public = self.host_key.and_then(|text| PublicKey::from_openssh(text.trim()).ok());
@@ -85,7 +85,8 @@ impl Login<'_> {
             let host_key = shown.get().cloned().unwrap_or_default();
             if let Some(expected) = expected.filter(|expected| *expected != host_key) {
                 return Err(FleetError::Refused(format!(
-                    "SSH to {place}: the host shows the key {host_key}, not {expected}. If it was set up anew, name its key in agent_config.extra.host_key"
+                    "SSH to {place}: the host key is {host_key}, but {expected} was expected. If the host was \
+                     reinstalled, set its new key in agent_config.extra.host_key"
                 )));
             }
             let mut is_in = false;
@@ -112,7 +113,7 @@ impl Login<'_> {
             // A host that boots gets its accounts after its server.
             let refused = || {
                 FleetError::Failed(format!(
-                    "SSH to {place}: the login is refused; look at user, key and password of agent_config"
+                    "SSH to {place}: authentication failed; check user, key and password in agent_config"
                 ))
             };
             is_in
@@ -125,7 +126,7 @@ impl Login<'_> {
         };
         tokio::time::timeout(CONNECT_TIMEOUT, opening)
             .await
-            .map_err(|_| lost(&format!("no answer within {CONNECT_TIMEOUT:?}")))?
+            .map_err(|_| lost(&format!("timed out connecting after {CONNECT_TIMEOUT:?}")))?
     }
 }
 
@@ -158,7 +159,7 @@ impl Session {
             Ok(Ok((Some(_), output))) => String::from_utf8_lossy(&output).trim().replace('\0', ""),
             Ok(Ok((None, _))) => "the connection was lost".to_owned(),
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("no end within {SCRIPT_TIMEOUT:?}"),
+            Err(_) => format!("the script timed out after {SCRIPT_TIMEOUT:?}"),
         };
         Err(FleetError::Failed(format!("on {}: {why}", self.place)))
     }

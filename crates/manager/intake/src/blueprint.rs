@@ -231,8 +231,11 @@ fn held_yaml(root: &Path) -> String {
     let more = if found.len() > SHOWN { " and others" } else { "" };
     found.truncate(SHOWN);
     if found.is_empty() {
-        "it holds no YAML file at all".into()
+        "it contains no YAML file".into()
     } else {
-        format!("it holds {}{more}: name the one that is meant", found.join(", "))
+        format!(
+            "it contains {}{more}: specify which one is the main file",
+            found.join(", ")
+        )
     }
 }

@@ -40,7 +40,8 @@ pub(crate) async fn changes(
     let gone: Vec<String> = there.filter(|id| old[id] != new[id]).map(str::to_owned).collect();
     if let Some(id) = gone.iter().find(|id| old[id].is_null()) {
         let message = format!(
-            "blueprint {blueprint} declares a schedule `{id}`, and the deployment has one of its own by that name: delete it first"
+            "blueprint {blueprint} declares a schedule `{id}`, but the deployment already has a schedule with that \
+             name: delete it first"
         );
         return Err(IntakeError::Blueprint { message, faults: None });
     }

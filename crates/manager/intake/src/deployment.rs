@@ -270,7 +270,8 @@ pub fn display_name(text: &str) -> Result<String, IntakeError> {
     let name: String = text.nfkc().collect();
     if name.is_empty() || name.chars().count() > 256 || name.contains(char::is_control) {
         return Err(IntakeError::malformed(format!(
-            "display_name: {text:?} is empty, too long or contains illegal characters: 1 to 256 are needed, without control characters"
+            "display_name: {text:?} is empty, too long or contains illegal characters: use 1 to 256 characters, \
+             without control characters"
         )));
     }
     Ok(name)

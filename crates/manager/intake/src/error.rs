@@ -49,7 +49,8 @@ pub enum IntakeError {
     Plugin(#[from] UploadError),
     /// A deployment needs a plugin that nobody has uploaded.
     #[error(
-        "the blueprint needs {} of the plugin {package}, which tenant {tenant} does not have: `cfy plugins upload` it, or go on with --skip-plugins-validation",
+        "the blueprint needs {} of the plugin {package}, which tenant {tenant} does not have: upload it with `cfy \
+         plugins upload`, or use --skip-plugins-validation",
         version.as_deref().unwrap_or("any version")
     )]
     MissingPlugin {
@@ -100,8 +101,8 @@ fn is_full(error: &std::io::Error) -> bool {
 impl From<std::io::Error> for IntakeError {
     fn from(error: std::io::Error) -> Self {
         // The error itself may name a path of the node.
-        tracing::warn!(%error, "an upload cannot be kept");
-        let message = format!("the upload cannot be kept on this node: {}", error.kind());
+        tracing::warn!(%error, "failed to store an upload");
+        let message = format!("failed to store the upload on this node: {}", error.kind());
         if is_full(&error) {
             Self::DiskFull(message)
         } else {

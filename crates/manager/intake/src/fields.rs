@@ -31,7 +31,7 @@ impl Fields {
     /// A text.
     pub fn text(&self, name: &str) -> Result<Option<&str>, IntakeError> {
         match self.get(name) {
-            Some(value) if !value.is_string() => Err(IntakeError::malformed(format!("{name}: a text is expected"))),
+            Some(value) if !value.is_string() => Err(IntakeError::malformed(format!("{name}: a string is expected"))),
             value => Ok(value.and_then(Value::as_str)),
         }
     }
@@ -52,7 +52,7 @@ impl Fields {
         let number = number.and_then(|number| i32::try_from(number).ok());
         match number.filter(|number| *number >= 0) {
             None => Err(IntakeError::malformed(format!(
-                "{name}: {value} is no number from 0 on"
+                "{name}: {value} is not a non-negative integer"
             ))),
             number => Ok(number),
         }
@@ -65,7 +65,7 @@ impl Fields {
             .as_array()
             .map(|items| items.iter().map(|item| item.as_str().map(str::to_owned)));
         match texts.and_then(Iterator::collect) {
-            None => Err(IntakeError::malformed(format!("{name}: a list of texts is expected"))),
+            None => Err(IntakeError::malformed(format!("{name}: a list of strings is expected"))),
             texts => Ok(texts),
         }
     }
@@ -89,7 +89,7 @@ pub fn refuse_unknown<'a>(given: impl Iterator<Item = &'a str>, known: &[&str]) 
         return Ok(());
     }
     Err(IntakeError::malformed(format!(
-        "this manager does not support {} here; supported are {}",
+        "this manager does not support {} here; the supported fields are {}",
         unknown.join(", "),
         if known.is_empty() {
             "none".into()

@@ -109,7 +109,7 @@ impl Labels {
         let key = read_key(key)?;
         if key.starts_with(RESERVED) && !ALLOWED.contains(&key.as_str()) {
             return Err(IntakeError::malformed(format!(
-                "the label key {key} is reserved for internal use: of those that begin with {RESERVED} there are {}",
+                "the label key {key} is reserved for internal use: the allowed keys that begin with {RESERVED} are {}",
                 ALLOWED.join(", ")
             )));
         }
@@ -117,7 +117,7 @@ impl Labels {
         let is_beyond = |most: f64| !value.parse().is_ok_and(|degrees: f64| degrees.abs() <= most);
         if let Some((_, most)) = DEGREES.iter().find(|(name, most)| *name == key && is_beyond(*most)) {
             return Err(IntakeError::malformed(format!(
-                "the value {value:?} of label {key} is no number of degrees from -{most} to {most}"
+                "the value {value:?} of label {key} must be a number of degrees from -{most} to {most}"
             )));
         }
         self.put(key, value);
@@ -160,7 +160,8 @@ pub(crate) fn read_key(key: &str) -> Result<String, IntakeError> {
     let fits = |c: char| c.is_ascii_alphanumeric() || "-._~".contains(c);
     if key.is_empty() || key.len() > CHARACTERS_MAX || !key.chars().all(fits) {
         return Err(IntakeError::malformed(format!(
-            "the label key `{}` is empty, too long or contains illegal characters: 1 to {CHARACTERS_MAX} letters, digits, `-`, `.`, `_` and `~` are needed",
+            "the label key `{}` is empty, too long or contains illegal characters: use 1 to {CHARACTERS_MAX} \
+             letters, digits, `-`, `.`, `_` and `~`",
             key.escape_debug()
         )));
     }
@@ -171,13 +172,14 @@ pub(crate) fn read_key(key: &str) -> Result<String, IntakeError> {
 pub(crate) fn read_value(key: &str, value: &Value) -> Result<String, IntakeError> {
     let text = value
         .as_str()
-        .ok_or_else(|| IntakeError::malformed(format!("the value {value} of label {key} is no text")))?;
+        .ok_or_else(|| IntakeError::malformed(format!("the value {value} of label {key} is not a string")))?;
     // What looks the same is the same.
     let text: String = text.nfkc().collect();
     let refused = |c: char| c.is_control() || c == '"';
     if text.is_empty() || text.chars().count() > CHARACTERS_MAX || text.contains(refused) {
         return Err(IntakeError::malformed(format!(
-            "the value {text:?} of label {key} is empty, too long or contains illegal characters: 1 to {CHARACTERS_MAX} are needed, without quotation marks and control characters"
+            "the value {text:?} of label {key} is empty, too long or contains illegal characters: use 1 to \
+             {CHARACTERS_MAX} characters, without quotation marks or control characters"
         )));
     }
     Ok(text)

@@ -14,7 +14,7 @@ pub(crate) async fn check(intake: &Intake, reader: &Reader, named: &[Named]) -> 
     for named in named {
         if !is_there(intake, reader, named).await? {
             let mut message = format!(
-                "An input of type '{}' has the value {}, and there is none such",
+                "An input of type '{}' has the value {}, but no such resource exists",
                 named.kind, named.value
             );
             if !named.constraints.is_empty() {

@@ -72,7 +72,7 @@ impl Place {
         let expected = Expected::Version(self.version);
         let before = self.before.into_iter().map(|tree| (tree, expected)).collect();
         if let Err(error) = files.put_back(before).await {
-            tracing::warn!(trees = ?self.trees.map(|(tree, _)| tree), %error, "files of a refused upload are left");
+            tracing::warn!(trees = ?self.trees.map(|(tree, _)| tree), %error, "failed to remove the files of a rejected upload");
         }
     }
 }

@@ -81,7 +81,7 @@ impl Intake {
     /// Removes the files of a plugin that the record does not know. If that fails, the log says so.
     pub async fn remove_plugin_files(&self, id: Uuid) {
         if let Err(error) = self.files.remove(format!("plugins/{id}")).await {
-            tracing::warn!(plugin = %id, %error, "files of a plugin are left");
+            tracing::warn!(plugin = %id, %error, "failed to remove a plugin's files");
         }
     }
 }

@@ -251,7 +251,7 @@ mod tests {
         assert!(parse("blueprint.yaml", &resolver).is_ok());
         resolver.begun = Instant::now().checked_sub(TIME * 2).unwrap();
         let refused = parse("blueprint.yaml", &resolver).unwrap_err().to_string();
-        assert!(refused.contains("longer than 60 s"), "{refused}");
+        assert!(refused.contains("timed out after 60 s"), "{refused}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Filter rules and constraints of searches (docs/finding.md#filters).
+//! Filter rules and constraints of searches (docs/labels-and-filters.md#filters).
 
 use conclave_store::{LabelOperator, ListQuery, Operator, Resource, Rule, Store};
 use serde_json::{Map, Value, json};
@@ -159,7 +159,7 @@ impl Subject {
     /// [`IntakeError::Malformed`] when it has none.
     pub fn filters(&self) -> Result<Resource, IntakeError> {
         self.filters
-            .ok_or_else(|| IntakeError::malformed("these objects have no filters"))
+            .ok_or_else(|| IntakeError::malformed("this resource type does not support filters"))
     }
 
     /// Narrows a list by a stored filter that its viewer sees.
@@ -179,7 +179,7 @@ impl Subject {
     pub fn read(&self, body: &Fields) -> Result<Wanted, IntakeError> {
         match (body.get("filter_rules"), body.object("constraints")?) {
             (Some(_), Some(_)) => Err(IntakeError::malformed(
-                "filter_rules and constraints exclude each other",
+                "filter_rules and constraints are mutually exclusive",
             )),
             (Some(rules), None) => Ok(Wanted {
                 rules: self.rules(rules)?,
@@ -198,7 +198,7 @@ impl Subject {
         let places = equal.iter().filter(|(field, _)| self.places.contains(&field.as_str()));
         if self.needs_place && body.get("constraints").is_some() && places.count() != 1 {
             return Err(IntakeError::malformed(format!(
-                "one of {} is needed",
+                "one of {} is required",
                 self.places.join(" and ")
             )));
         }
@@ -219,9 +219,9 @@ impl Subject {
         let bad = |why: &str| bad_rule(rule, why);
         let text = |name: &str| rule[name].as_str().ok_or_else(|| bad(&format!("{name} is missing")));
         let (key, operator, kind) = (text("key")?, text("operator")?, text("type")?);
-        let values = texts(&rule["values"]).ok_or_else(|| bad("values must be a list of texts"))?;
+        let values = texts(&rule["values"]).ok_or_else(|| bad("values must be a list of strings"))?;
         if rule.as_object().is_some_and(|fields| fields.len() > 4) {
-            return Err(bad("there are key, values, operator and type, and nothing else"));
+            return Err(bad("only key, values, operator and type are allowed"));
         }
         match kind {
             "label" if self.filters.is_some() => {
@@ -252,7 +252,7 @@ impl Subject {
                     values,
                 })
             }
-            "label" => Err(bad("these objects have no labels, type must be attribute")),
+            "label" => Err(bad("this resource type has no labels, so type must be attribute")),
             _ => Err(bad("type must be label or attribute")),
         }
     }
@@ -267,8 +267,8 @@ impl Subject {
         };
         for (constraint, value) in constraints {
             let fault = |why: &str| IntakeError::malformed(format!("constraint {constraint}: {why}"));
-            let list = || texts(value).ok_or_else(|| fault("a list of texts is expected"));
-            let text = || value.as_str().ok_or_else(|| fault("a text is expected"));
+            let list = || texts(value).ok_or_else(|| fault("a list of strings is expected"));
+            let text = || value.as_str().ok_or_else(|| fault("a string is expected"));
             match constraint.as_str() {
                 "valid_values" => wanted.rules.push(field(Operator::AnyOf, list()?)),
                 "tenants" => wanted.rules.push(Rule::any_of("tenant_name", list()?)),
@@ -286,7 +286,7 @@ impl Subject {
                     wanted.rules.extend(patterns(value, OPERATION_NAME).map_err(fault)?);
                 }
                 "name_pattern" => wanted.rules.extend(patterns(value, self.name).map_err(fault)?),
-                _ => return Err(fault("these objects have no such constraint")),
+                _ => return Err(fault("this resource type does not support that constraint")),
             }
         }
         Ok(wanted)
@@ -313,9 +313,9 @@ fn patterns(value: &Value, field: &str) -> Result<Vec<Rule>, &'static str> {
                 "starts_with" => Operator::StartsWith,
                 "ends_with" => Operator::EndsWith,
                 "equals_to" => Operator::AnyOf,
-                _ => return Err("there are contains, starts_with, ends_with and equals_to"),
+                _ => return Err("the supported operators are contains, starts_with, ends_with and equals_to"),
             },
-            values: vec![pattern.as_str().ok_or("texts are expected")?.to_owned()],
+            values: vec![pattern.as_str().ok_or("strings are expected")?.to_owned()],
         })
     };
     patterns.iter().map(rule).collect()
@@ -425,7 +425,7 @@ mod tests {
             (rule("key", "like", "attribute", json!(["x"])), "operator must be"),
             (rule("key", "contains", "label", json!(["x"])), "labels"),
             (rule("key", "contains", "attribute", json!([])), "values are missing"),
-            (rule("key", "contains", "attribute", json!([1])), "list of texts"),
+            (rule("key", "contains", "attribute", json!([1])), "list of strings"),
             (json!({"filter_rules": [], "constraints": {"tenants": []}}), "exclude"),
             (json!({"constraints": {"labels": []}}), "labels"),
         ] {

@@ -1,4 +1,4 @@
-//! The terms of schedules, as requests and blueprints give them (docs/workflows.md#schedules).
+//! The terms of schedules, as requests and blueprints give them (docs/schedules.md).
 
 use conclave_schedules::{Rule, Timetable, moment};
 use conclave_store::ScheduleTerms;

@@ -170,7 +170,7 @@ impl Session {
         if self.connection.status().connected() {
             let closing = self.connection.close(200, "done".into());
             if let Err(error) = within("close the connection", closing).await {
-                tracing::debug!(%error, "a connection to a broker was left open");
+                tracing::debug!(%error, "failed to close a broker connection");
             }
         }
     }
@@ -193,7 +193,7 @@ pub(crate) fn for_each_broker<F: Future<Output = ()> + Send + 'static>(
             for address in wanted {
                 links.entry(address.clone()).or_insert_with(|| {
                     let stop = shutdown.child();
-                    owner.spawn("link to a broker", work(address, stop.signal()));
+                    owner.spawn("broker connection", work(address, stop.signal()));
                     stop
                 });
             }

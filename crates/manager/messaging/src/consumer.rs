@@ -85,7 +85,7 @@ impl Delivery {
     pub async fn ack(&self) {
         let acking = self.acker.ack(BasicAckOptions::default());
         if let Err(error) = within("acknowledge a message", acking).await {
-            tracing::debug!(%error, "a message was not acknowledged and will come again");
+            tracing::debug!(%error, "failed to acknowledge a message; the broker will redeliver it");
         }
     }
 
@@ -93,7 +93,7 @@ impl Delivery {
     pub async fn reject(&self) {
         let rejecting = self.acker.reject(BasicRejectOptions { requeue: false });
         if let Err(error) = within("reject a message", rejecting).await {
-            tracing::debug!(%error, "a message was not rejected and will come again");
+            tracing::debug!(%error, "failed to reject a message; the broker will redeliver it");
         }
     }
 }
@@ -215,7 +215,7 @@ impl Task {
                         return;
                     }
                     None => {
-                        tracing::info!(broker = %self.options.broker, "the broker ended the consumer");
+                        tracing::info!(broker = %self.options.broker, "the broker cancelled the consumer");
                         return;
                     }
                 },

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 #[derive(Debug, thiserror::Error)]
 pub enum MessagingError {
     /// RabbitMQ or Erlang is missing.
-    #[error("{what} was not found in {}: install the package rabbitmq-server, or name its folder in `rabbitmq_dir`", folder.display())]
+    #[error("{what} was not found in {}: install the package rabbitmq-server, or set `rabbitmq_dir`", folder.display())]
     NotInstalled {
         /// What was looked for.
         what: &'static str,
@@ -17,7 +17,7 @@ pub enum MessagingError {
     #[error(transparent)]
     Account(#[from] conclave_runtime::account::AccountError),
     /// A file cannot be read or written.
-    #[error("{what} {}: {source}", path.display())]
+    #[error("failed to {what} {}: {source}", path.display())]
     File {
         /// What was tried.
         what: &'static str,
@@ -35,7 +35,9 @@ pub enum MessagingError {
         source: std::io::Error,
     },
     /// It could not listen.
-    #[error("{key}: {address} cannot be listened on: {source}. End who does, or choose another port")]
+    #[error(
+        "{key}: cannot listen on {address}: {source}. Stop the process that is using the port, or choose another port"
+    )]
     Port {
         /// The key of the configuration.
         key: &'static str,
@@ -45,7 +47,7 @@ pub enum MessagingError {
         source: std::io::Error,
     },
     /// The server ended.
-    #[error("rabbitmq-server ended{how}{said}; see {}", log.display())]
+    #[error("rabbitmq-server exited{how}{said}; see {}", log.display())]
     Ended {
         /// By which signal or with which code, if this program started it.
         how: String,
@@ -55,13 +57,13 @@ pub enum MessagingError {
         log: PathBuf,
     },
     /// It is started anew by intention.
-    #[error("the members of the cluster have new keys, and the broker gets the password of them")]
+    #[error("the member keys were rotated, so the broker needs its new password")]
     NewPassword,
     /// It did not take the accounts of agents.
-    #[error("the broker's accounts were not changed: {0}")]
+    #[error("failed to update the broker's accounts: {0}")]
     Accounts(String),
     /// It runs and did not answer.
-    #[error("{what} took more than {seconds} s")]
+    #[error("{what} timed out after {seconds} s")]
     Timeout {
         /// What was tried.
         what: &'static str,

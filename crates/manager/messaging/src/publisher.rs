@@ -93,7 +93,7 @@ impl Publisher {
                     broker = %address,
                     sent = left.len(),
                     confirmed = confirmed.len(),
-                    "a broker did not take all messages; the next one gets them"
+                    "a broker did not accept all messages; sending them to the next broker"
                 );
                 open.give_up();
             }
@@ -175,7 +175,7 @@ impl Inner {
 async fn connect(address: &BrokerAddress, access: &Access) -> Result<Session, MessagingError> {
     let session = Session::open(address, access, "publisher").await?;
     let confirming = session.channel.confirm_select(ConfirmSelectOptions::default());
-    within("ask for confirms", confirming).await?;
+    within("enable publisher confirms", confirming).await?;
     Ok(session)
 }
 

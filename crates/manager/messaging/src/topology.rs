@@ -113,7 +113,7 @@ pub(crate) async fn look(channel: &Channel, queue: &str) -> Result<lapin::Queue,
         ..QueueDeclareOptions::default()
     };
     within(
-        "look at a queue",
+        "inspect a queue",
         channel.queue_declare(queue.into(), passive, FieldTable::default()),
     )
     .await

@@ -214,7 +214,7 @@ async fn a_broker_that_is_short_of_memory_is_named_so_though_nobody_publishes() 
     let pid = broker.pid();
     broker.call("vm_memory_monitor set_vm_memory_high_watermark [{absolute, 1}]");
     let cause = broker.cause(true).await.unwrap();
-    assert!(cause.contains("short of memory"), "{cause}");
+    assert!(cause.contains("low on memory"), "{cause}");
     broker.call("vm_memory_monitor set_vm_memory_high_watermark [{absolute, 500000000}]");
     assert_eq!((broker.cause(false).await, broker.pid()), (None, pid));
     broker.stop().await;

@@ -68,7 +68,7 @@ impl Metrics {
             .map(|user| Principal { user, execution: None });
         if user.is_none_or(|user| user.authorize("execution_start", Some(&deployment.tenant)).is_err()) {
             return Err(StartError::Illegal(format!(
-                "{username}, who owns the deployment, may not start workflows: give it another owner"
+                "the deployment's owner, {username}, is not permitted to start workflows: assign another owner"
             )));
         }
         let mut event = firing.event.clone();
@@ -91,7 +91,7 @@ impl Metrics {
             };
             let execution = self.options.executor.prepare(request).await?;
             let what = match firing.silence {
-                Some(seconds) => format!("nothing was heard for {seconds} s"),
+                Some(seconds) => format!("no metrics were received for {seconds} s"),
                 None => format!("{} is {}", event["service"], event["metric"]),
             };
             let why = format!("{}: {what}", event["diagnose"].as_str().unwrap_or("fired"));

@@ -143,7 +143,7 @@ impl Metrics {
             Ok(Some(answer)) => return Ok((200, answer)),
             Ok(None) => {}
             // What is wrong with the query or with itself, InfluxDB says best.
-            Err(error) => tracing::debug!(%error, "rollups do not answer a panel"),
+            Err(error) => tracing::debug!(%error, "rollups cannot serve this query"),
         }
         self.influx.query(&mark, parameters).await
     }

@@ -25,20 +25,22 @@ const ANSWER_BYTES_MAX: usize = 64 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum MetricsError {
     /// It does not run, or does not answer.
-    #[error("InfluxDB on this node: {0}; every node has the same metrics")]
+    #[error("InfluxDB on this node: {0}; the other nodes have the same metrics")]
     Unavailable(String),
     /// It does not do that.
     #[error("InfluxDB refuses: {0}")]
     Refused(String),
     /// What is left of it is for others.
     #[error(
-        "no metrics are stored while the disk has less than {} MiB free: make room, or lower retention.metrics_days",
+        "metrics are being dropped because the disk has less than {} MiB free: free some space, or lower \
+         retention.metrics_days",
         crate::writer::FREE_BYTES_MIN >> 20
     )]
     DiskFull,
     /// It would answer with a part only.
     #[error(
-        "the query reads {} samples or more: choose fewer series or a shorter time, or give its windows $__rate_interval",
+        "the query reads {} samples or more: choose fewer series or a shorter time range, or use $__rate_interval \
+         as its window",
         crate::server::ROWS_MAX
     )]
     TooManyRows,

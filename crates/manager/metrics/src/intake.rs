@@ -75,7 +75,7 @@ impl Metrics {
         let found = patiently(|| self.options.store.measured_find(deployment, instance));
         let found = match tokio::time::timeout(TICK_MAX, found).await {
             Ok(found) => found
-                .inspect_err(|error| tracing::debug!(%error, "a point names nothing"))
+                .inspect_err(|error| tracing::debug!(%error, "a point has no name"))
                 .ok()
                 .flatten()
                 .map(Arc::new),

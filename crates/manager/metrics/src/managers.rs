@@ -43,7 +43,7 @@ impl Metrics {
         );
         let client = match HttpsClient::trusting(&access.authorities) {
             Ok(client) => client,
-            Err(error) => return tracing::error!(%error, "the managers' own metrics are not stored"),
+            Err(error) => return tracing::error!(%error, "failed to store the managers' own metrics"),
         };
         let mut ticks = tokio::time::interval(PERIOD);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);

@@ -65,7 +65,7 @@ impl Metrics {
                     ),
                 };
                 *self.rollups.lock().await = Rollups::default();
-                tracing::warn!(why, "InfluxDB is started anew");
+                tracing::warn!(why, "restarting InfluxDB");
                 if state.send_replace(State::Failed(why)) == State::Running {
                     backoff.reset();
                 }
@@ -93,7 +93,9 @@ impl Metrics {
         if is_apart {
             command.args(["unshare", "--net"]);
         } else if account.ids().is_some() {
-            tracing::warn!("InfluxDB gets no network of its own here: operations can read the metrics of all tenants");
+            tracing::warn!(
+                "failed to create a network namespace for InfluxDB: operations can read the metrics of all tenants"
+            );
         }
         command.args(["setpriv", "--pdeathsig", "KILL"]);
         if let Some((user, group)) = account.ids() {
@@ -140,7 +142,7 @@ impl Metrics {
             while tokio::time::timeout(SILENCE_MAX, self.an_answer()).await.is_ok() {
                 tokio::time::sleep(PING_PERIOD).await;
             }
-            format!("InfluxDB has not answered for {} s", SILENCE_MAX.as_secs())
+            format!("InfluxDB has not responded for {} s", SILENCE_MAX.as_secs())
         };
         let ended = tokio::select! {
             why = serving => return why,
@@ -149,9 +151,6 @@ impl Metrics {
         let log = tokio::fs::read_to_string(self.options.folder.with_extension("log"))
             .await
             .unwrap_or_default();
-        format!(
-            "InfluxDB has ended ({ended}) {}",
-            log.lines().last().unwrap_or_default()
-        )
+        format!("InfluxDB exited ({ended}) {}", log.lines().last().unwrap_or_default())
     }
 }

@@ -78,7 +78,7 @@ impl Metrics {
     pub(crate) async fn keep_watches(&self) {
         loop {
             if let Err(error) = self.look().await {
-                tracing::debug!(%error, "no look at policies");
+                tracing::debug!(%error, "failed to load policies");
             }
             tokio::time::sleep(POLL).await;
         }
@@ -149,7 +149,7 @@ impl Metrics {
                 Err(ServiceError::NotFound(_)) => {}
                 Err(_) if source.contains("://") => {}
                 Err(error) => {
-                    tracing::info!(%error, deployment = deployment.id, source, "a policy waits for its source");
+                    tracing::info!(%error, deployment = deployment.id, source, "a policy is waiting for its source file");
                     return None;
                 }
             }
@@ -159,7 +159,7 @@ impl Metrics {
             match policy {
                 Ok(policy) => policies.push(policy),
                 Err(error) => {
-                    self.complain(deployment, format!("The policy does not act: {error}"))
+                    self.complain(deployment, format!("The policy is inactive: {error}"))
                         .await
                 }
             }

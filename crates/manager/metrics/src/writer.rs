@@ -39,7 +39,7 @@ impl Metrics {
                     self.influx.database(&mark).await.and(Err(MetricsError::DiskFull))
                 };
                 if let (Err(error), false) = (&written, is_failing) {
-                    tracing::warn!(%error, "metrics are dropped");
+                    tracing::warn!(%error, "dropping metrics");
                 }
                 is_failing = written.is_err();
                 if is_failing { &self.dropped } else { &self.stored }.fetch_add(count, Relaxed);
@@ -47,7 +47,7 @@ impl Metrics {
             match self.read_rollups().await {
                 Ok(true) => self.pending.wake(),
                 Ok(false) => {}
-                Err(error) => tracing::warn!(%error, "some series get no rollup until they are asked for again"),
+                Err(error) => tracing::warn!(%error, "some series will have no rollup until they are queried again"),
             }
             if self.are_rollups_awaited().await {
                 self.pending.wake();

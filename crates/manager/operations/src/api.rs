@@ -128,7 +128,7 @@ impl ManagerApi {
         let failed = |why: &dyn std::fmt::Display| ServiceError::Failed(format!("the manager's {path}: {why}"));
         let client = self.client.as_ref().map_err(|error| failed(error))?;
         let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
-        let mut last = "no answer".to_owned();
+        let mut last = "the request timed out".to_owned();
         let asking = async {
             loop {
                 let host = self.access.hosts().into_iter().next().unwrap_or_default();
@@ -215,5 +215,5 @@ pub(crate) fn encoded(text: &str) -> String {
 fn said(answer: &Answer) -> String {
     let body: Option<Value> = serde_json::from_slice(&answer.body).ok();
     let message = body.as_ref().and_then(|body| body["message"].as_str());
-    message.map_or_else(|| format!("it answered {}", answer.status), str::to_owned)
+    message.map_or_else(|| format!("it responded with {}", answer.status), str::to_owned)
 }

@@ -70,6 +70,6 @@ fn runs(ctx: &Path, account: &Account) -> std::io::Result<()> {
     };
     match status.success() {
         true => Ok(()),
-        false => Err(std::io::Error::other(format!("it ended with {status}"))),
+        false => Err(std::io::Error::other(format!("it exited with {status}"))),
     }
 }

@@ -1,4 +1,4 @@
-//! The `ctx` command, which scripts use to talk to the manager (docs/reference/operation-protocol.md#requests-of-ctx).
+//! The `ctx` command, which scripts use to talk to the manager (docs/reference/operation-protocol.md#ctx-requests).
 //!
 //! A start takes about a millisecond: one request over a plain socket, without a runtime.
 
@@ -42,7 +42,7 @@ enum CommandError {
     NoAddress,
     #[error("ctx can't reach the operation at {url}: {source}")]
     Unreachable { url: String, source: std::io::Error },
-    #[error("ctx got an answer that it does not understand: {0}")]
+    #[error("ctx received an invalid response: {0}")]
     BadAnswer(String),
     #[error("{type_name}: {message}")]
     Refused { type_name: String, message: String },
@@ -116,7 +116,7 @@ impl Options {
                     let text = value(name)?;
                     timeout = text
                         .parse()
-                        .map_err(|_| CommandError::Usage(format!("{text:?} is no number of seconds")))?;
+                        .map_err(|_| CommandError::Usage(format!("{text:?} is not a number of seconds")))?;
                 }
                 "--socket-url" => url = Some(value(name)?),
                 "--json-arg-prefix" => prefix = value(name)?,
@@ -156,7 +156,7 @@ fn post(url: &str, body: &str, timeout: Duration) -> Result<Value, CommandError>
         .map(|rest| rest.split_once('/').unwrap_or((rest, "")))
     {
         Some(parts) => parts,
-        None => return Err(CommandError::Usage(format!("{url} is no http:// address"))),
+        None => return Err(CommandError::Usage(format!("{url} is not an http:// URL"))),
     };
     let unreachable = |source| CommandError::Unreachable {
         url: url.to_owned(),
@@ -185,7 +185,7 @@ fn parse_answer(answer: &[u8]) -> Result<Value, CommandError> {
     let end = answer
         .windows(4)
         .position(|window| window == b"\r\n\r\n")
-        .ok_or_else(|| bad("it has no end of headers"))?;
+        .ok_or_else(|| bad("its headers are incomplete"))?;
     let head = String::from_utf8_lossy(&answer[..end]);
     let status = head.lines().next().unwrap_or_default();
     if status.split(' ').nth(1) != Some("200") {
@@ -232,7 +232,7 @@ mod tests {
             parse(&["-t", "x"])
                 .unwrap_err()
                 .to_string()
-                .contains("no number of seconds")
+                .contains("not a number of seconds")
         );
         assert!(matches!(
             Options::parse(["a".to_owned()], None),
@@ -242,7 +242,7 @@ mod tests {
             post("unix://x", "", Duration::from_secs(1))
                 .unwrap_err()
                 .to_string()
-                .contains("no http://")
+                .contains("not an http://")
         );
     }
 

@@ -30,10 +30,10 @@ pub struct DownloadLimits {
 #[derive(Debug, thiserror::Error)]
 pub enum DownloadError {
     /// It is no address of http or https.
-    #[error("{0} is no address of http or https")]
+    #[error("{0} is not an http or https URL")]
     Address(String),
     /// The server has an answer, which is not the file.
-    #[error("{at} answers {status}")]
+    #[error("{at} responded with {status}")]
     Refused {
         /// Where.
         at: String,
@@ -41,19 +41,19 @@ pub enum DownloadError {
         status: StatusCode,
     },
     /// Servers lead on and on.
-    #[error("it leads on more than {REDIRECTS_MAX} times")]
+    #[error("too many redirects (limit: {REDIRECTS_MAX})")]
     Redirects,
     /// It is too large.
-    #[error("it has more than {0} bytes")]
+    #[error("it is larger than {0} bytes")]
     Large(u64),
     /// It comes too slowly.
-    #[error("it took more than {} s", .0.as_secs())]
+    #[error("the download timed out after {} s", .0.as_secs())]
     Slow(Duration),
     /// The server cannot be reached, or is not who it should be, or breaks off.
     #[error("{0}")]
     Broken(String),
     /// It cannot be kept.
-    #[error("it cannot be kept: {0}")]
+    #[error("failed to store the download: {0}")]
     Disk(std::io::Error),
 }
 
@@ -183,7 +183,10 @@ mod tests {
         );
         for wrong in ["ftp://me:secret@host/x", "host/x", "http://", "http://me:secret@ho st/"] {
             let error = without_credentials(wrong).unwrap_err().to_string();
-            assert!(error.contains("no address") && !error.contains("secret"), "{error}");
+            assert!(
+                error.contains("not an http or https URL") && !error.contains("secret"),
+                "{error}"
+            );
         }
     }
 }

@@ -45,7 +45,7 @@ pub(crate) async fn fetch(
     // A password in it is not for messages.
     let shown = url.rsplit('@').next().unwrap_or(url);
     let failed = |why: &dyn std::fmt::Display| {
-        OperationError::recoverable(format!("the script at {shown} can't be fetched: {why}"))
+        OperationError::recoverable(format!("failed to download the script at {shown}: {why}"))
     };
     let order = Order {
         url: url.to_owned(),

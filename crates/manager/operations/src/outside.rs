@@ -78,7 +78,7 @@ impl Outside {
             })?;
         }
         if !found {
-            return Err(ServiceError::NotFound(format!("the folder {path}")));
+            return Err(ServiceError::NotFound(format!("the directory {path}")));
         }
         Ok(json!(target))
     }
@@ -134,7 +134,9 @@ impl Outside {
             Question::PluginFolder => {
                 let folder = self.home.join("plugins").join(&call.plugin.name);
                 let made = files::make_folder(&self.actor, &folder).await;
-                made.map_err(|reason| ServiceError::Failed(format!("{} can't be made: {reason}", folder.display())))?;
+                made.map_err(|reason| {
+                    ServiceError::Failed(format!("failed to create {}: {reason}", folder.display()))
+                })?;
                 Ok(json!(folder))
             }
             Question::Tenant => {

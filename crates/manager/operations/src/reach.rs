@@ -99,7 +99,7 @@ impl ClosedFolder {
             let by_group = folder.gid() == group && folder.mode() & 0o020 != 0;
             let is_writable = folder.uid() == user || by_group || folder.mode() & 0o002 != 0;
             if is_writable {
-                let text = format!("their account may write to {}, which it lies in", above.display());
+                let text = format!("their account can write to its parent directory {}", above.display());
                 return Err(io::Error::other(text));
             }
         }

@@ -13,7 +13,7 @@ pub enum ServiceError {
     #[error("{0} was not found")]
     NotFound(String),
     /// The node instance was changed by somebody else since its version was read.
-    #[error("node instance {0} was changed by somebody else meanwhile; the operation has to be run again")]
+    #[error("node instance {0} was modified concurrently; the operation must run again")]
     Conflict(String),
     /// Anything else; the text says what and where.
     #[error("{0}")]

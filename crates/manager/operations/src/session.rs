@@ -55,9 +55,9 @@ impl Session {
         let arguments = match serde_json::from_slice::<Value>(body) {
             Ok(mut request) => match request.get_mut("args").map(Value::take) {
                 Some(Value::Array(arguments)) => arguments,
-                _ => return error("ValueError", "a ctx request is {\"args\": [...]}"),
+                _ => return error("ValueError", "a ctx request must have the form {\"args\": [...]}"),
             },
-            Err(reason) => return error("ValueError", &format!("a ctx request is a JSON object: {reason}")),
+            Err(reason) => return error("ValueError", &format!("a ctx request must be a JSON object: {reason}")),
         };
         let mut model = self.model.lock().await;
         let Some(model) = model.as_mut() else {

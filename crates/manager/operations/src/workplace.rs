@@ -57,7 +57,7 @@ pub enum WorkplaceError {
         source: std::io::Error,
     },
     /// The account can't run `ctx`.
-    #[error("account {account} can't be given the command {path}: {source}")]
+    #[error("failed to make the command {path} available to account {account}: {source}")]
     Command {
         /// Whose operations would miss it.
         account: String,
@@ -113,7 +113,7 @@ impl Workplace {
         });
         if let Err(reason) = checked {
             let folder = closed.path.display();
-            tracing::warn!(%reason, "operations are not kept from each other's files in {folder}");
+            tracing::warn!(%reason, "the sandbox cannot isolate operations from each other's files in {folder}");
             self.options.closed = None;
         }
     }

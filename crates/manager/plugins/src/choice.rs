@@ -111,13 +111,22 @@ pub(crate) fn choose<'a>(package: &Package, interpreters: &'a [Interpreter]) -> 
         (is_named, std::cmp::Reverse(interpreter.version.distance(goal)))
     });
     best.ok_or_else(|| {
-        let list = |items: Vec<String>| if items.is_empty() { "none".to_owned() } else { items.join(", ") };
-        let there = interpreters.iter().map(|one| format!("{} ({})", one.version, one.path.display())).collect();
+        let list = |items: Vec<String>| {
+            if items.is_empty() {
+                "none".to_owned()
+            } else {
+                items.join(", ")
+            }
+        };
+        let there = interpreters
+            .iter()
+            .map(|one| format!("{} ({})", one.version, one.path.display()))
+            .collect();
         let hindrance = interpreters.iter().find_map(|one| one.hindrance(package));
         let hindrance = hindrance.map_or_else(String::new, |wheel| format!("; they can't install {wheel}"));
         format!(
-            "plugin {} {} is for Python {}, and this machine has {}{hindrance}. Install a Python that fits, or name it in \
-             `operations.interpreters` of the node's configuration",
+            "plugin {} {} requires Python {}, but this machine has {}{hindrance}. Install a compatible Python, or \
+             add it to `operations.interpreters` in the node's configuration",
             package.name,
             package.version,
             list(named.iter().map(Version::to_string).collect()),

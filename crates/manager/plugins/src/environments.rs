@@ -228,7 +228,7 @@ impl Inner {
             return match &need.package_name {
                 None => Ok(None),
                 Some(_) => Err(final_problem(format!(
-                    "{} is not installed: nobody has uploaded it to tenant {} (`cfy plugins upload`)",
+                    "{} is not installed: it has not been uploaded to tenant {} (`cfy plugins upload`)",
                     title(need),
                     need.tenant
                 ))),
@@ -238,7 +238,7 @@ impl Inner {
             Some(("http" | "https", _)) => Code::Address(source.to_owned()),
             Some((scheme, _)) => {
                 return Err(final_problem(format!(
-                    "{}: its source {source:?} has the scheme {scheme}; http and https are known",
+                    "{}: its source {source:?} has the scheme {scheme}; only http and https are supported",
                     title(need)
                 )));
             }
@@ -281,7 +281,7 @@ impl Inner {
             }
         };
         let found = uploads.into_iter().find(|one| one.id == id);
-        found.ok_or_else(|| recoverable("the uploaded plugins have changed meanwhile"))
+        found.ok_or_else(|| recoverable("the uploaded plugins changed during the installation"))
     }
 
     fn lock<'a, T>(&self, what: &'a Mutex<T>) -> std::sync::MutexGuard<'a, T> {
@@ -329,7 +329,7 @@ impl Inner {
             let (inner, purpose) = (Arc::clone(self), purpose.clone());
             async move {
                 let _listed = Listed(&inner, &purpose);
-                let stopping = || recoverable("this manager stops");
+                let stopping = || recoverable("this manager is shutting down");
                 let built = inner.tasks.shutdown().run_until(inner.build(&purpose, recipe)).await;
                 built.unwrap_or_else(|| Err(stopping()))
             }
@@ -348,7 +348,7 @@ impl Inner {
             let python = folder.join("bin/python");
             return Ok(Made {
                 python,
-                account: "it was there".into(),
+                account: "already installed".into(),
             });
         }
         let upload = match purpose {
@@ -393,7 +393,7 @@ impl Inner {
                 let missing = || final_problem(format!("there is no Python {version} that operations can use"));
                 (found.ok_or_else(missing)?, None)
             }
-            (Recipe::Base, _) => return Err(final_problem("a base environment is no plugin's")),
+            (Recipe::Base, _) => return Err(final_problem("the base environment does not belong to a plugin")),
         };
         let helper = match &base {
             Some(base) => Some(base.clone()),
@@ -481,8 +481,8 @@ impl Inner {
             .min_by_key(|version| version.distance(USUAL));
         let missing = || {
             final_problem(
-                "this machine has no Python 3 that operations can use: install one, or name it in `operations.interpreters` of the \
-                 node's configuration",
+                "this machine has no Python 3 that operations can use: install one, or add it to \
+                 `operations.interpreters` in the node's configuration",
             )
         };
         nearest.ok_or_else(missing)
@@ -518,12 +518,12 @@ impl Inner {
                 Origin::Source(row) => known.as_ref().is_none_or(|known| known.contains(&row)),
             };
             if !is_needed && let Err(error) = std::fs::remove_file(&link) {
-                tracing::warn!(link = %link.display(), %error, "an old plugin environment can't be removed");
+                tracing::warn!(link = %link.display(), %error, "failed to remove an old plugin environment");
             }
         }
         let stock = self.stock.clone();
         if let Err(error) = tokio::task::spawn_blocking(move || stock.clear()).await {
-            tracing::warn!(%error, "old plugin environments were not removed");
+            tracing::warn!(%error, "failed to remove old plugin environments");
         }
     }
 }

@@ -34,7 +34,7 @@ const INHERITED: [&str; 12] = [
 pub(crate) enum ProgramError {
     #[error("{program} can't be started: {source}")]
     Start { program: PathBuf, source: std::io::Error },
-    #[error("{program} was ended after {} s", limit.as_secs())]
+    #[error("{program} timed out after {} s", limit.as_secs())]
     TooLong { program: PathBuf, limit: Duration },
     #[error("{program} failed ({status}): {output}")]
     Failed {

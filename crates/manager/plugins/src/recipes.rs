@@ -88,7 +88,7 @@ pub(crate) async fn describe(python: &Path, place: Place<'_>) -> Result<Base, Pr
     let answer = place.run(python, ["-c", DESCRIBE], None, LOOK_LIMIT).await?;
     let answer: Answer = serde_json::from_str(&answer).map_err(|error| ProgramError::Start {
         program: python.to_owned(),
-        source: std::io::Error::other(format!("it answers {answer:?}: {error}")),
+        source: std::io::Error::other(format!("unexpected output {answer:?}: {error}")),
     })?;
     Ok(Base {
         python: python.to_owned(),
@@ -190,7 +190,9 @@ impl<'a> Workshop<'a> {
         let archive = self.draft.work.join("wagon.wgn");
         let path = format!("plugins/{}/{}", plugin.id, package.archive_name);
         if !supplies.fetch(&path, &archive).await? {
-            return Err(recoverable(format!("the file {path} is not there yet")));
+            return Err(recoverable(format!(
+                "the file {path} has not been replicated to this node yet"
+            )));
         }
         let unpacked = self.draft.work.join("wagon");
         blocking({
@@ -202,7 +204,7 @@ impl<'a> Workshop<'a> {
             }
         })
         .await?;
-        let root = wagon_root(&unpacked).ok_or_else(|| final_problem(format!("{path} is no wagon")))?;
+        let root = wagon_root(&unpacked).ok_or_else(|| final_problem(format!("{path} is not a wagon")))?;
         let brings_library = package.wheels.iter().any(|wheel| wheel.starts_with(LIBRARY));
         if let Some(base) = base.filter(|_| !brings_library) {
             self.follow(base).await?;
@@ -259,7 +261,7 @@ impl<'a> Workshop<'a> {
         if !supplies.fetch(path, &fetched).await? {
             if !supplies.fetch(&format!("{path}.zip"), &archive).await? {
                 return Err(final_problem(format!(
-                    "the blueprint has no folder {path} for its plugin"
+                    "the blueprint has no directory {path} for its plugin"
                 )));
             }
             let into = fetched.clone();
@@ -285,8 +287,9 @@ impl<'a> Workshop<'a> {
         let installed = self.pip(BASE_PACKAGES.map(str::to_owned).to_vec(), None).await;
         installed.map_err(|error| {
             recoverable(format!(
-                "Cloudify's library can't be installed: {error}. Where there is no package index, name the interpreter of an \
-                 environment that has cloudify-common as `operations.python` in the node's configuration"
+                "failed to install Cloudify's library: {error}. If this machine has no package index, set \
+                 `operations.python` in the node's configuration to the interpreter of an environment that has \
+                 cloudify-common"
             ))
         })?;
         describe(&self.python(), self.place).await.map(drop).map_err(by_itself)
@@ -300,7 +303,7 @@ impl<'a> Workshop<'a> {
         let (all, in_pip) = (self.began.elapsed().as_secs_f64(), self.in_pip.as_secs_f64());
         Ok(Made {
             python: self.python(),
-            account: format!("Python {python} ({path}), {all:.1} s, {in_pip:.1} s of them pip's"),
+            account: format!("Python {python} ({path}), {all:.1} s, of which {in_pip:.1} s in pip"),
         })
     }
 }

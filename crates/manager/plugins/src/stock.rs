@@ -163,7 +163,7 @@ impl Stock {
             let mut components = Path::new(&part).components();
             let is_name = matches!(components.next(), Some(Component::Normal(name)) if name == part.as_str());
             if !is_name || part.contains('\0') {
-                return Err(std::io::Error::other(format!("{part:?} can't be a plugin's name")));
+                return Err(std::io::Error::other(format!("{part:?} is not a valid plugin name")));
             }
             path.push(part);
         }
@@ -229,7 +229,7 @@ impl Stock {
                     continue;
                 }
                 if let Err(error) = std::fs::remove_dir_all(&path) {
-                    tracing::info!(path = %path.display(), %error, "an old environment is not gone yet");
+                    tracing::info!(path = %path.display(), %error, "failed to remove an old environment");
                 }
             }
         }

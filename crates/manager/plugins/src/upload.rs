@@ -95,7 +95,7 @@ pub fn read_upload(archive: &Path, work: &Path) -> Result<Vec<UploadedPlugin>, U
     yamls.sort();
     let [wagon] = wagons.as_slice() else {
         return invalid(format!(
-            "a plugin is a wagon, or a zip of one .wgn file with its .yaml files; this archive has {} .wgn files",
+            "a plugin must be a wagon, or a zip of one .wgn file and its .yaml files; this archive has {} .wgn files",
             wagons.len()
         ));
     };
@@ -141,7 +141,7 @@ fn read_plugin(
     unpack(wagon, &unpacked, &Limits::default())?;
     let Some(root) = wagon_root(&unpacked) else {
         let name = wagon.file_name().unwrap_or_default().to_string_lossy();
-        return invalid(format!("{name} is no wagon: it has no package.json"));
+        return invalid(format!("{name} is not a wagon: it has no package.json"));
     };
     let package = read_wagon(&root)?;
     std::fs::remove_dir_all(&unpacked).map_err(system(&unpacked))?;
@@ -201,7 +201,7 @@ fn read_wagon(root: &Path) -> Result<Package, UploadError> {
     ] {
         if !is_plain(name) {
             return invalid(format!(
-                "package.json of the wagon: {field} {name:?} is not made of letters, digits and ._-+!"
+                "package.json of the wagon: {field} {name:?} may only contain letters, digits and ._-+!"
             ));
         }
     }
@@ -393,9 +393,9 @@ mod tests {
     #[test]
     fn what_is_no_plugin_is_refused_with_the_reason() {
         let refusal = |upload: &[u8]| read(upload).1.unwrap_err().to_string();
-        assert!(refusal(b"hello").contains("no archive"));
+        assert!(refusal(b"hello").contains("not an archive"));
         assert!(refusal(&zip(&[("a.txt", b"x")])).contains("0 .wgn files"));
-        assert!(refusal(&zip(&[("a.wgn", &zip(&[("x", b"")]))])).contains("a.wgn is no wagon"));
+        assert!(refusal(&zip(&[("a.wgn", &zip(&[("x", b"")]))])).contains("a.wgn is not a wagon"));
         assert!(refusal(&wagon("p", &["b.whl"])).contains("b.whl"));
         assert!(refusal(&wagon("../p", WHEELS)).contains("package_name"));
         let with = |yaml: &[u8]| zip(&[("a.wgn", &wagon("p", WHEELS)), ("plugin.yaml", yaml)]);

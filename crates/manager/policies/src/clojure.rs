@@ -40,7 +40,7 @@ impl Form<'_> {
     }
 
     fn unknown(&self) -> String {
-        format!("line {}: `{}` is not translated here", self.line, self.head())
+        format!("line {}: `{}` is not supported", self.line, self.head())
     }
 
     /// FNV-1a.
@@ -88,11 +88,11 @@ fn parse(text: &str) -> Result<Form<'_>, String> {
                     &mut form,
                     outer
                         .pop()
-                        .ok_or_else(|| format!("line {line}: this bracket closes nothing"))?,
+                        .ok_or_else(|| format!("line {line}: unmatched closing bracket"))?,
                 );
                 form.items.push(closed);
             }
-            "\"" => return Err(format!("line {line}: this text has no end")),
+            "\"" => return Err(format!("line {line}: this string is not closed")),
             word if word.starts_with(';') => {}
             _ => form.items.push(next),
         }

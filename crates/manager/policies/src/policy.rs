@@ -144,7 +144,7 @@ fn policy(
         }
         (None, None) => {
             return Err(format!(
-                "the source of its type, {source}, is no text file of the blueprint. {}",
+                "the source of its type, {source}, is not a text file in the blueprint. {}",
                 Rule::ADVICE
             ));
         }
@@ -187,7 +187,8 @@ fn trigger(plan: &Value, name: &str, given: &Value) -> Result<Trigger, String> {
     );
     if built_in(source) != Some("execute_workflow") {
         return Err(format!(
-            "trigger {name}: {source} is not run. Give its type the source conclave:execute_workflow, and do its work in a workflow or by execute_operation"
+            "trigger {name}: {source} is not supported. Set its type's source to conclave:execute_workflow, and do \
+             its work in a workflow or with execute_operation"
         ));
     }
     Ok(Trigger {

@@ -106,8 +106,8 @@ impl Bound {
 }
 
 impl Rule {
-    pub(crate) const ADVICE: &str = "Give the type one of the sources conclave:host_failure, conclave:threshold, conclave:ewma_stabilized \
-        and conclave:moving_average, or keep to where, with, changed-state, sdo and let";
+    pub(crate) const ADVICE: &str = "Set the type's source to conclave:host_failure, conclave:threshold, conclave:ewma_stabilized or \
+         conclave:moving_average, or use only where, with, changed-state, sdo and let";
 
     pub(crate) fn built_in(name: &str, properties: Properties<'_>) -> Result<Self, String> {
         Ok(match name {
@@ -140,7 +140,7 @@ impl Rule {
                     is_upper: match properties.text("scale_direction").as_deref() {
                         None | Some("<") => true,
                         Some(">") => false,
-                        Some(_) => return Err("scale_direction: < grows and > shrinks; one of them is expected".into()),
+                        Some(_) => return Err("scale_direction: expected < (scale out) or > (scale in)".into()),
                     },
                 },
                 seconds: properties

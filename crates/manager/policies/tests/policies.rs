@@ -178,7 +178,7 @@ fn streams_are_translated_and_the_rest_is_refused_with_its_line() {
     for (source, said) in [
         (
             "(where (metric 1)\n (fn [e] e))",
-            "own.clj: line 2: `fn` is not translated here. Give the type one of",
+            "own.clj: line 2: `fn` is not supported. Set the type's source to",
         ),
         ("(where (metric {{other}}) index)", "no property other"),
         (

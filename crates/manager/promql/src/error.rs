@@ -7,10 +7,10 @@ pub enum PromqlError {
     #[error("{0}")]
     Invalid(String),
     /// It is PromQL, with a part that is not evaluated here.
-    #[error("{0} is not served by a node; for that, let a Prometheus scrape /metrics")]
+    #[error("{0} is not supported by the built-in PromQL engine; use a Prometheus server that scrapes /metrics")]
     Unserved(String),
     /// Two series of a result, or of one side of an operator, cannot be told apart.
-    #[error("two series have the labels {0} at one time: aggregate them, or match with group_left")]
+    #[error("two series have the labels {0} at the same time: aggregate them, or match with group_left")]
     Ambiguous(String),
     /// It takes too much memory or time.
     #[error("the query needs more than {0} {1}: choose fewer series, a shorter time or a longer step")]

@@ -48,7 +48,7 @@ pub(crate) fn unwrapped(mut expression: &Expr) -> &Expr {
 
 fn milliseconds(duration: Duration) -> Result<i64> {
     match duration {
-        _ if duration > DURATION_MAX => invalid("a range or an offset is 100 years at most"),
+        _ if duration > DURATION_MAX => invalid("a range or offset must not exceed 100 years"),
         _ => Ok(duration.as_millis() as i64),
     }
 }
@@ -88,7 +88,9 @@ impl<'read, 'series> Evaluation<'read, 'series> {
     /// Of an instant vector or a scalar.
     pub(crate) fn vector(&mut self, expression: &Expr) -> Result<Vector> {
         if self.depth == DEPTH_MAX {
-            return invalid(format!("a query is {DEPTH_MAX} operators and functions deep at most"));
+            return invalid(format!(
+                "a query must not nest more than {DEPTH_MAX} operators and functions"
+            ));
         }
         self.depth += 1;
         let vector = match unwrapped(expression) {
@@ -172,7 +174,7 @@ impl<'read, 'series> Evaluation<'read, 'series> {
         {
             self.windows += self.steps.count;
             if self.windows > WINDOWS_MAX {
-                return Err(PromqlError::TooLarge(WINDOWS_MAX, "values of its selectors together"));
+                return Err(PromqlError::TooLarge(WINDOWS_MAX, "selector values in total"));
             }
             let mut values = Vec::with_capacity(self.steps.count);
             for (step, time) in self.steps.times().enumerate() {

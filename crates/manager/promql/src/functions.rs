@@ -51,14 +51,14 @@ fn clamped(value: f64, min: f64, max: f64) -> Option<f64> {
 fn text(expression: &Expr) -> Result<&str> {
     match unwrapped(expression) {
         Expr::StringLiteral(text) => Ok(&text.val),
-        other => invalid(format!("`{other}`: a text is expected")),
+        other => invalid(format!("`{other}`: a string is expected")),
     }
 }
 
 fn label_replace(vector: Vector, [target, replacement, source, pattern]: [&str; 4]) -> Result<Vector> {
     let pattern = Regex::new(&format!("^(?s:{pattern})$")).or_else(|why| invalid(format!("label_replace: {why}")))?;
     if target.is_empty() {
-        return invalid("label_replace: the label to be set needs a name");
+        return invalid("label_replace: the destination label must have a name");
     }
     let mut lines = vector.into_lines();
     for line in &mut lines {
@@ -68,7 +68,9 @@ fn label_replace(vector: Vector, [target, replacement, source, pattern]: [&str; 
         let mut value = String::new();
         found.expand(replacement, &mut value);
         if value.len() > LABEL_BYTES_MAX {
-            return invalid(format!("label_replace: a label has {LABEL_BYTES_MAX} bytes at most"));
+            return invalid(format!(
+                "label_replace: a label must not exceed {LABEL_BYTES_MAX} bytes"
+            ));
         }
         set(&mut line.labels, target, &value);
     }

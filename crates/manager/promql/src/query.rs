@@ -42,7 +42,7 @@ impl Steps {
     /// When there are none, or more than 11,000.
     pub fn between(start: i64, end: i64, step: i64) -> Result<Self> {
         if end < start || step <= 0 {
-            return invalid("end must not be before start, and step must be a millisecond at least");
+            return invalid("end must not be before start, and step must be at least one millisecond");
         }
         match usize::try_from((end - start) / step + 1) {
             Ok(count @ ..=STEPS_MAX) => Ok(Self {
@@ -77,10 +77,12 @@ pub struct Query {
 
 pub(crate) fn parse(text: &str) -> Result<Expr> {
     if text.len() > BYTES_MAX {
-        return invalid(format!("a query has {BYTES_MAX} bytes at most"));
+        return invalid(format!("a query must not exceed {BYTES_MAX} bytes"));
     }
     if text.matches("=~").chain(text.matches("!~")).count() > PATTERNS_MAX {
-        return invalid(format!("a query has {PATTERNS_MAX} regular expressions at most"));
+        return invalid(format!(
+            "a query must not have more than {PATTERNS_MAX} regular expressions"
+        ));
     }
     parser::parse(text).or_else(|why| invalid(format!("{why}, in `{text}`")))
 }

@@ -50,7 +50,7 @@ impl Admission {
         }
         match tokio::time::timeout(PATIENCE, self.queue(user, path)?.acquire_owned()).await {
             Ok(Ok(turn)) => Ok(Some(turn)),
-            _ => Err(busy("earlier requests of yours")),
+            _ => Err(busy("your earlier requests")),
         }
     }
 
@@ -60,10 +60,10 @@ impl Admission {
         let all: usize = queues.values().map(Weak::strong_count).sum();
         let of_user = queues.iter().filter(|((other, _), _)| *other == user);
         if of_user.map(|(_, queue)| queue.strong_count()).sum::<usize>() >= OF_USER_MAX {
-            return Err(busy("earlier requests of yours"));
+            return Err(busy("your earlier requests"));
         }
         if all >= OF_ALL_MAX {
-            return Err(busy("requests of others"));
+            return Err(busy("other users' requests"));
         }
         let known = queues.entry((user, path)).or_default();
         let queue = known.upgrade().unwrap_or_else(|| Arc::new(Semaphore::new(AT_ONCE)));
@@ -74,7 +74,7 @@ impl Admission {
 
 fn busy(with: &str) -> ApiError {
     ApiError::unavailable(format!(
-        "this manager is busy with {with}, and has changed nothing; try again, or ask another one"
+        "this manager is busy with {with} and has changed nothing; try again, or use another node"
     ))
 }
 

@@ -30,7 +30,7 @@ pub(crate) async fn read_again(request: Request, next: Next) -> Response {
         }
         tracing::debug!(
             path = parts.uri.path(),
-            "the database went away while it was read; it is asked again"
+            "the database connection was lost during a read; retrying"
         );
         tokio::time::sleep(PAUSE).await;
     }

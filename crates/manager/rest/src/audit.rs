@@ -80,10 +80,10 @@ impl Pending {
         let why = match tokio::time::timeout(PATIENCE, store.audit_add(&self.0)).await {
             Ok(Ok(())) => None,
             Ok(Err(error)) => Some(error.to_string()),
-            Err(_) => Some("the database did not answer in time".to_owned()),
+            Err(_) => Some("timed out waiting for the database".to_owned()),
         };
         if let Some(why) = why {
-            tracing::error!(record = ?self.0, why, "who has changed what could not be recorded");
+            tracing::error!(record = ?self.0, why, "failed to write an audit log record");
         }
         Response::from_parts(parts, body)
     }

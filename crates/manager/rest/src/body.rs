@@ -51,7 +51,7 @@ pub(crate) fn only(body: &Value, known: &[&str]) -> Result<(), ApiError> {
 pub(crate) fn truth(body: &Value, key: &str) -> Result<bool, ApiError> {
     match &body[key] {
         Value::Null => Ok(false),
-        value => boolean(value).ok_or_else(|| ApiError::bad(format!("{key}: {value} is no boolean"))),
+        value => boolean(value).ok_or_else(|| ApiError::bad(format!("{key}: {value} is not a boolean"))),
     }
 }
 

@@ -136,7 +136,7 @@ impl ApiError {
 
     pub(crate) fn internal(message: impl Into<String>) -> Self {
         let message = message.into();
-        tracing::error!(message, "request failed; this is a defect");
+        tracing::error!(message, "request failed; this is a bug");
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, "internal_server_error", message)
     }
 }
@@ -189,7 +189,7 @@ impl From<StoreError> for ApiError {
             StoreError::Fenced(_) => Self::conflict(message),
             // What the database says is for whoever reads the log.
             StoreError::Internal(_) => Self {
-                message: "the database refused what the manager asked of it; the manager's log says why".into(),
+                message: "the database rejected the manager's query; see the manager's log for details".into(),
                 ..Self::internal(message)
             },
         }

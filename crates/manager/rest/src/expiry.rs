@@ -15,10 +15,13 @@ pub(crate) fn expiry(text: &str, now: Timestamp) -> Result<Timestamp, String> {
         absolute(text, now)
     };
     let at = meant.ok_or_else(|| {
-        format!("{text:?} is no time. Accepted are YYYY-MM-DD HH:MM and HH:MM, in UTC, and times from now such as +10h or +1day+2h")
+        format!(
+            "{text:?} is not a valid time. Use YYYY-MM-DD HH:MM or HH:MM in UTC, or a relative time such as +10h \
+             or +1day+2h"
+        )
     })?;
     if at <= now {
-        return Err(format!("{at:.0} has passed"));
+        return Err(format!("{at:.0} is in the past"));
     }
     Ok(at)
 }
@@ -106,7 +109,7 @@ mod tests {
             "+9999y",
         ] {
             let reason = read(text).unwrap_err();
-            assert!(reason.contains("is no time"), "{text}: {reason}");
+            assert!(reason.contains("is not a valid time"), "{text}: {reason}");
         }
     }
 
@@ -114,7 +117,7 @@ mod tests {
     fn what_has_passed_is_refused() {
         for text in ["2001-01-01 00:00", "12:30", "+0h"] {
             let reason = read(text).unwrap_err();
-            assert!(reason.contains("has passed"), "{text}: {reason}");
+            assert!(reason.contains("is in the past"), "{text}: {reason}");
         }
     }
 }

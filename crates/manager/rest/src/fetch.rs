@@ -16,9 +16,9 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 /// Brings what is at an address into a new file. No more than `bytes_max`.
 pub(crate) async fn fetch(state: &RestState, url: &str, into: &Path, bytes_max: u64) -> Result<(), ApiError> {
     let failed = |error: DownloadError| match error {
-        DownloadError::Disk(error) => ApiError::internal(format!("the archive cannot be kept: {error}")),
+        DownloadError::Disk(error) => ApiError::internal(format!("failed to store the archive: {error}")),
         why => {
-            let message = format!("the archive at {url} cannot be had: {why}");
+            let message = format!("failed to download the archive at {url}: {why}");
             ApiError::new(StatusCode::BAD_REQUEST, "param_url_not_found_error", message)
         }
     };

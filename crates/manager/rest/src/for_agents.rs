@@ -45,7 +45,7 @@ async fn program(State(state): State<RestState>, Path(machine): Path<String>) ->
     }
     if machine != std::env::consts::ARCH {
         return Err(ApiError::not_found(format!(
-            "there is no agent for this kind of machine: put one into the resource files as {place}"
+            "there is no agent program for this architecture: add one to the resource files as {place}"
         )));
     }
     let unreadable = |error: std::io::Error| ApiError::internal(format!("the agent's program: {error}"));

@@ -52,7 +52,7 @@ impl Caller {
     /// Who sends a request, if he may use its route.
     pub(crate) async fn admit(parts: &Parts, state: &RestState, access: Access) -> Result<Self, ApiError> {
         let from = parts.extensions.get::<SocketAddr>();
-        let from = from.ok_or_else(|| ApiError::internal("a request without its client's address"))?;
+        let from = from.ok_or_else(|| ApiError::internal("the request has no client address"))?;
         let principal = state.authenticator.authenticate(&parts.headers, from.ip()).await?;
         if let Some((execution, _)) = &principal.execution
             && !is_allowed_in_dry_run(&parts.method, parts.uri.path())
@@ -62,7 +62,7 @@ impl Caller {
                 .is_some_and(|record| record.is_dry_run())
         {
             return Err(ApiError::illegal(format!(
-                "a dry run changes nothing: {} {} is refused",
+                "a dry run cannot make changes: {} {} was rejected",
                 parts.method,
                 parts.uri.path()
             )));
@@ -125,7 +125,7 @@ impl Caller {
     pub(crate) fn in_person(&self) -> Result<(), ApiError> {
         match &self.principal.execution {
             Some((id, _)) => Err(ApiError::forbidden(format!(
-                "execution `{id}` may not do this: only its user can, with a password or an API token"
+                "execution `{id}` is not permitted to do this: it requires the user's password or API token"
             ))),
             None => Ok(()),
         }

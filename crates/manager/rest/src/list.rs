@@ -114,7 +114,7 @@ impl Asked {
         }
         let number = || {
             let parsed = value.parse::<i64>().ok().filter(|number| *number >= 0);
-            parsed.ok_or_else(|| ApiError::bad(format!("{key}: {value:?} is no number from 0 on")))
+            parsed.ok_or_else(|| ApiError::bad(format!("{key}: {value:?} is not a non-negative integer")))
         };
         let field = |name: &str| name.trim_start_matches('@').replace("message.text", "message");
         match key {
@@ -122,7 +122,7 @@ impl Asked {
                 size @ ..=LARGEST_SIZE => self.size = size,
                 _ => {
                     return Err(ApiError::bad(format!(
-                        "_size: at most {LARGEST_SIZE}; _offset gives the next"
+                        "_size must be at most {LARGEST_SIZE}; use _offset to get the next page"
                     )));
                 }
             },
@@ -149,7 +149,7 @@ impl Asked {
                 let parts: Vec<&str> = value.splitn(3, ',').collect();
                 let [name, from, to] = parts.as_slice() else {
                     return Err(ApiError::bad(
-                        "_range: a field and two bounds are needed, separated by commas",
+                        "_range: expected a field and two bounds, separated by commas",
                     ));
                 };
                 self.query

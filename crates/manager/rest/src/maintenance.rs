@@ -1,4 +1,4 @@
-//! What is refused in maintenance mode (docs/operations.md#maintenance-mode), and while a snapshot is being restored.
+//! What is refused in maintenance mode (docs/operations/maintenance.md#maintenance-mode), and while a snapshot is being restored.
 
 use axum::extract::MatchedPath;
 use axum::http::request::Parts;
@@ -57,12 +57,12 @@ pub(crate) fn admit(parts: &Parts, principal: &Principal, has_begun: bool) -> Re
     let (code, message) = if has_begun {
         (
             "maintenance_mode_active",
-            "the manager is in maintenance mode: `cfy maintenance-mode deactivate` ends that",
+            "the manager is in maintenance mode: run `cfy maintenance-mode deactivate` to leave it",
         )
     } else {
         (
             "entering_maintenance_mode",
-            "the manager enters maintenance mode: no workflow begins until that is over",
+            "the manager is entering maintenance mode: workflows cannot be started",
         )
     };
     Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, code, message))
@@ -74,7 +74,7 @@ pub(crate) fn admit_while_restoring(parts: &Parts) -> Result<(), ApiError> {
     if is_served_while_restoring(&parts.method, path) {
         return Ok(());
     }
-    let message = "a snapshot is being restored: `cfy snapshots status` tells when that is over";
+    let message = "a snapshot is being restored: `cfy snapshots status` shows when it has finished";
     Err(ApiError::new(
         StatusCode::SERVICE_UNAVAILABLE,
         "in_snapshot_restore_error",

@@ -11,15 +11,19 @@ use crate::table::{Access, Route};
 
 /// Parameters that every list takes.
 const OF_LISTS: [(&str, &str, &str); 6] = [
-    ("_size", "integer", "How many at most."),
-    ("_offset", "integer", "How many to leave out first."),
-    ("_sort", "string", "A field; with a minus sign, the other way round."),
-    ("_include", "string", "The fields to answer, separated by commas."),
-    ("_search", "string", "What names contain."),
+    ("_size", "integer", "The maximum number of items to return."),
+    ("_offset", "integer", "The number of items to skip."),
+    (
+        "_sort",
+        "string",
+        "The field to sort by. Prefix it with a minus sign for descending order.",
+    ),
+    ("_include", "string", "The fields to return, separated by commas."),
+    ("_search", "string", "Returns only items whose name contains this text."),
     (
         "_all_tenants",
         "boolean",
-        "Whether those of all tenants are meant, as far as the caller sees them.",
+        "Includes the items of all tenants that the caller may see.",
     ),
 ];
 
@@ -56,7 +60,7 @@ fn document() -> Value {
     }
     json!({
         "openapi": "3.1.0",
-        "info": {"title": "Conclave", "version": env!("CARGO_PKG_VERSION"), "description": "As Cloudify's clients know it."},
+        "info": {"title": "Conclave", "version": env!("CARGO_PKG_VERSION"), "description": "Success, in the format that Cloudify's clients expect."},
         "servers": [{"url": "/api/v3.1"}],
         "security": [{"password": []}, {"token": []}],
         "paths": paths,
@@ -70,7 +74,7 @@ fn document() -> Value {
             },
             "schemas": schemas,
             "responses": {"Error": {
-                "description": "What is wrong, in words and as a code.",
+                "description": "An error, with a message and a code.",
                 "content": {"application/json": {"schema": {"$ref": "#/components/schemas/Error"}}},
             }},
         },
@@ -182,19 +186,19 @@ fn operation(route: &Route, object: Option<Resource>) -> Value {
     parameters.extend(
         fields
             .iter()
-            .map(|name| in_query((name, "string", "Only those that have this value."))),
+            .map(|name| in_query((name, "string", "Returns only items that have this value."))),
     );
     parameters.extend(route.shape.query.iter().map(|name| in_query((name, "string", ""))));
     let tag = route.path.split('/').nth(1).unwrap_or_default();
     let mut operation = json!({
         "operationId": format!("{} {}", route.method, route.path),
         "summary": summary,
-        "description": format!("Asks for {asks}."),
+        "description": format!("Required permission: {asks}."),
         "tags": [tag],
         "parameters": parameters,
         "responses": {
             "2XX": {"description": "Done."},
-            "304": {"description": "It is so already."},
+            "304": {"description": "Not modified."},
             "default": {"$ref": "#/components/responses/Error"},
         },
     });

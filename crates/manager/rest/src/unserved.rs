@@ -14,7 +14,8 @@ const UNSERVED: [(&[&str], &str); 9] = [
             "PUT brokers/*",
             "DELETE brokers/*",
         ],
-        "every node is a manager, a broker and a database: `conclave cluster join` adds one, `cfy cluster remove` takes one out",
+        "every node is a manager, a broker and a database: add one with `conclave cluster join`, or remove one \
+         with `cfy cluster remove`",
     ),
     (
         &[
@@ -27,7 +28,8 @@ const UNSERVED: [(&[&str], &str); 9] = [
             "PUT deployment-updates/*",
             "PATCH deployment-updates/*",
         ],
-        "the manager writes this itself, whole or not at all: `cfy deployments update` and deployment modifications change a deployment",
+        "only the manager writes this: use `cfy deployments update` or a deployment modification to change a \
+         deployment",
     ),
     (
         &[
@@ -37,15 +39,15 @@ const UNSERVED: [(&[&str], &str); 9] = [
             "PATCH tasks_graphs/*",
             "DELETE operations/*",
         ],
-        "the manager keeps this up to date itself",
+        "the manager maintains this automatically",
     ),
     (
         &["POST deployment-updates", "POST audit"],
-        "history is written as it happens; `cfy snapshots restore` brings another manager's data",
+        "history cannot be written directly; use `cfy snapshots restore` to import another manager's data",
     ),
     (
         &["GET user-tokens/*"],
-        "nobody gets a token of another user; `cfy tokens create` makes one's own",
+        "another user's token cannot be retrieved; create your own with `cfy tokens create`",
     ),
     (
         &[
@@ -57,13 +59,13 @@ const UNSERVED: [(&[&str], &str); 9] = [
     ),
     (
         &["GET rest/config"],
-        "`GET config` has what can be set; the rest is in each node's file",
+        "`GET config` lists the settings that can be changed; the others are in each node's configuration file",
     ),
     (
         &["GET monitoring-auth"],
-        "no proxy has to ask: `metrics/query` and `metrics/api/v1` take a user's credentials themselves",
+        "no authentication proxy is needed: `metrics/query` and `metrics/api/v1` accept a user's credentials directly",
     ),
-    (&["POST contacts"], "there is nobody to register with, and no need to"),
+    (&["POST contacts"], "Conclave needs no registration"),
 ];
 
 fn explained(method: &Method, uri: &Uri) -> Option<ApiError> {
@@ -74,7 +76,7 @@ fn explained(method: &Method, uri: &Uri) -> Option<ApiError> {
             && parts.zip(given).all(|(part, given)| part == "*" || part == given)
     };
     let (_, instead) = UNSERVED.iter().find(|(routes, _)| routes.iter().any(fits))?;
-    Some(not_allowed(format!("{asked} is not served: {instead}")))
+    Some(not_allowed(format!("{asked} is not supported: {instead}")))
 }
 
 fn not_allowed(message: String) -> ApiError {
@@ -86,5 +88,5 @@ pub(crate) fn unknown_path(method: &Method, uri: &Uri) -> ApiError {
 }
 
 pub(crate) async fn wrong_method(method: Method, uri: Uri) -> ApiError {
-    explained(&method, &uri).unwrap_or_else(|| not_allowed(format!("{} does not take this method", uri.path())))
+    explained(&method, &uri).unwrap_or_else(|| not_allowed(format!("{} does not support this method", uri.path())))
 }

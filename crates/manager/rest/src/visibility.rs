@@ -1,4 +1,4 @@
-//! Who is to see something besides its owner, as requests say it (docs/security.md#who-sees-and-changes-what).
+//! Who is to see something besides its owner, as requests say it (docs/permissions.md#visibility).
 
 use axum::Json;
 use conclave_store::{Resource, Visibility};
@@ -21,7 +21,7 @@ pub(crate) fn read(
     private: Option<bool>,
 ) -> Result<Option<Visibility>, ApiError> {
     match (named, private) {
-        (Some(_), Some(_)) => Err(ApiError::bad("visibility and private_resource exclude each other")),
+        (Some(_), Some(_)) => Err(ApiError::bad("visibility and private_resource are mutually exclusive")),
         (Some("private"), None) | (None, Some(true)) => Ok(Some(Visibility::PRIVATE)),
         (Some("tenant"), None) | (None, Some(false)) => Ok(Some(Visibility::TENANT)),
         (Some("global"), None) => Ok(Some(caller.principal.global(caller.tenant_named())?)),

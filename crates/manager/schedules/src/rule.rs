@@ -56,7 +56,7 @@ pub enum RuleError {
     #[error("complex weekday expression {0} can only be used with a months|years recurrence")]
     WeekdayOfMonth(String),
     /// Cron expressions have days of their own.
-    #[error("a cron expression names its weekdays itself: leave weekdays away")]
+    #[error("a cron expression includes its weekdays: omit weekdays")]
     CronWeekdays,
     /// No rule of RFC 5545.
     #[error("invalid RRULE string provided: {0}")]
@@ -65,10 +65,10 @@ pub enum RuleError {
     #[error("{0} is not a legal time format: write it as 2026-12-31 23:59:00, in UTC")]
     Time(String),
     /// It would be over before it begins.
-    #[error("until lies before since")]
+    #[error("until is before since")]
     Backwards,
     /// What is stored was made by a later version, or is damaged.
-    #[error("this rule is not known here: {0}")]
+    #[error("unsupported rule: {0}")]
     Unknown(String),
 }
 
@@ -128,13 +128,13 @@ fn calendar(text: &str) -> Result<RRule<Unvalidated>, RuleError> {
     let wrong = |why: String| RuleError::Calendar(why);
     let rule = text.trim();
     if rule.lines().count() > 1 || rule.contains("DTSTART") {
-        return Err(wrong("one rule is expected; `since` says when it begins".into()));
+        return Err(wrong("a single rule is expected; use `since` to set its start".into()));
     }
     let rule: RRule<Unvalidated> = rule
         .parse()
         .map_err(|error: rrule::RRuleError| wrong(error.to_string()))?;
     if rule.get_interval() == 0 {
-        return Err(wrong("INTERVAL must be 1 at least".into()));
+        return Err(wrong("INTERVAL must be at least 1".into()));
     }
     if let Some(count) = rule.get_count().filter(|count| !(1..=COUNT_MAX).contains(count)) {
         return Err(RuleError::Count(count));
@@ -147,13 +147,13 @@ fn calendar(text: &str) -> Result<RRule<Unvalidated>, RuleError> {
     };
     if rule.get_interval() > 1 && skipped.iter().any(|list| !list.is_empty()) {
         return Err(wrong(
-            "MINUTELY and SECONDLY with an INTERVAL can't be narrowed to hours or minutes".into(),
+            "MINUTELY and SECONDLY with an INTERVAL can't be restricted to certain hours or minutes".into(),
         ));
     }
     // All times of a period are held at once.
     let lists = [rule.get_by_hour(), rule.get_by_minute(), rule.get_by_second()];
     if lists.iter().map(|list| list.len().max(1)).product::<usize>() > 24 * 60 {
-        return Err(wrong("it names more than 1440 times of a day".into()));
+        return Err(wrong("it specifies more than 1440 times per day".into()));
     }
     // Without a zone it is in UTC, as all times of schedules are.
     Ok(match rule.get_until().copied() {

@@ -9,11 +9,12 @@ pub enum SecretError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The cluster has no majority to agree on a key, or this node does not reach it.
-    #[error("the cluster cannot be asked for the key of its secrets now: {0}; try again")]
+    #[error("the secrets encryption key is unavailable: {0}; try again")]
     Unavailable(String),
     /// Sealed with a key that the cluster does not have, or changed in the database by somebody else.
     #[error(
-        "{0} cannot be opened: it was sealed by another cluster, or changed in the database by hand; delete it and create it anew"
+        "failed to decrypt {0}: it was encrypted by another cluster, or modified directly in the database; delete \
+         it and create it again"
     )]
     Unreadable(String),
     /// Whoever has the secret does not give it.
@@ -25,6 +26,6 @@ pub enum SecretError {
         reason: String,
     },
     /// A key could not be made or used: a defect of this machine.
-    #[error("secrets cannot be sealed: {0}")]
+    #[error("failed to encrypt a secret: {0}")]
     Seal(String),
 }

@@ -43,7 +43,7 @@ impl Secrets {
             self.agreement.put(name, value).await?;
             settings = self.agreement.latest().await?;
             ring = self.ring(&settings)?;
-            tracing::info!(generation = ring.generation(), "secrets have a new key");
+            tracing::info!(generation = ring.generation(), "created a new secrets encryption key");
         }
         let mut done = Rotation {
             generation: ring.generation(),
@@ -78,7 +78,7 @@ impl Secrets {
                         done.sealed_anew += u64::from(self.store.sealed_replace(place, sealed, &anew).await?);
                     }
                     Err(SecretError::Unreadable(what)) => {
-                        tracing::warn!("{what} is opened by no key of this cluster: it stays as it is");
+                        tracing::warn!("no key of this cluster can decrypt {what}; leaving it unchanged");
                         done.unreadable += 1;
                     }
                     Err(other) => return Err(other),

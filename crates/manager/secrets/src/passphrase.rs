@@ -62,9 +62,9 @@ impl Passphrase {
     pub fn encrypt(&self, text: &str) -> Result<String, SecretError> {
         let mut iv = [0; IV_BYTES];
         let filled = SystemRandom::new().fill(&mut iv);
-        filled.map_err(|_| SecretError::Seal("the system has no randomness".into()))?;
+        filled.map_err(|_| SecretError::Seal("the system's random number generator failed".into()))?;
         let cipher = cbc::Encryptor::<Aes256>::new_from_slices(&self.encryption, &iv)
-            .map_err(|_| SecretError::Seal("a short key only opens".into()))?;
+            .map_err(|_| SecretError::Seal("a short key can only be used to decrypt".into()))?;
         let seconds = clock::now().as_second().to_be_bytes();
         let mut token = [&[VERSION], seconds.as_slice(), &iv].concat();
         token.extend(cipher.encrypt_padded_vec_mut::<Pkcs7>(text.as_bytes()));

@@ -56,7 +56,7 @@ impl Parameters<'_> {
             None | Some(Value::Null) => Ok(None),
             Some(Value::String(text)) => Ok(Some(text.clone()).filter(|text| !text.is_empty())),
             Some(Value::Number(number)) => Ok(Some(number.to_string())),
-            Some(_) => Err(format!("connection parameter {name}: a text is expected")),
+            Some(_) => Err(format!("connection parameter {name}: a string is expected")),
         }
     }
 
@@ -68,9 +68,11 @@ impl Parameters<'_> {
     fn end(self) -> Result<(), String> {
         match self.given.keys().find(|name| !self.read.contains(&name.as_str())) {
             None => Ok(()),
-            Some(name) if self.read.is_empty() => Err(format!("connection parameter {name}: this type takes none")),
+            Some(name) if self.read.is_empty() => Err(format!(
+                "connection parameter {name}: this provider type takes no parameters"
+            )),
             Some(name) => Err(format!(
-                "connection parameter {name} is not supported; there are {}",
+                "connection parameter {name} is not supported; the supported parameters are {}",
                 self.read.join(", ")
             )),
         }
@@ -95,7 +97,11 @@ impl Provider {
                 path: parameters.optional("path")?,
             },
             "cloudify" => manager(&mut parameters)?,
-            _ => return Err(format!("type {kind:?} is unknown; there are local, vault and cloudify")),
+            _ => {
+                return Err(format!(
+                    "type {kind:?} is unknown; the supported types are local, vault and cloudify"
+                ));
+            }
         };
         parameters.end()?;
         Ok(provider)
@@ -113,7 +119,7 @@ impl Provider {
                 .filter(|text| !text.is_empty())
         };
         let found = match self {
-            Self::Local => return Err("a local provider has no values outside".into()),
+            Self::Local => return Err("a local provider has no external values".into()),
             Self::Vault { path, .. } => {
                 let parts: Vec<&str> = path.as_deref().into_iter().chain(option("path")).collect();
                 if parts.is_empty() {
@@ -155,7 +161,7 @@ impl Provider {
     async fn get(&self, path: &str) -> Result<Value, String> {
         let text = |error: &dyn std::fmt::Display| error.to_string();
         let (url, client, headers) = match self {
-            Self::Local => return Err("it is no server".into()),
+            Self::Local => return Err("it is not a remote provider".into()),
             Self::Vault { url, token, .. } => {
                 let client = HttpsClient::for_outside(None, true);
                 let name = header::HeaderName::from_static("x-vault-token");
@@ -183,10 +189,10 @@ impl Provider {
         let client = client.map_err(|error| text(&error))?;
         let answer = client.send(request, DEADLINE).await.map_err(|error| text(&error))?;
         if answer.status != 200 {
-            return Err(format!("{url} answers with status {}", answer.status));
+            return Err(format!("{url} responded with status {}", answer.status));
         }
         // What it says is secret: no part of it goes into an error.
-        serde_json::from_slice(&answer.body).map_err(|_| format!("{url} answers with something else than JSON"))
+        serde_json::from_slice(&answer.body).map_err(|_| format!("{url} did not respond with JSON"))
     }
 }
 

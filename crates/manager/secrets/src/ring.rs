@@ -45,7 +45,7 @@ impl KeyRing {
             .range(first..)
             .map_while(|(name, value)| Some((name.strip_prefix(KEY_SETTING)?, value)));
         let keys = agreed.map(|(id, value)| {
-            let fault = |why: String| format!("the setting {KEY_SETTING}{id} holds no key: {why}");
+            let fault = |why: String| format!("the setting {KEY_SETTING}{id} does not contain a valid key: {why}");
             let id: Uuid = id.parse().map_err(|error: uuid::Error| fault(error.to_string()))?;
             let agreed: AgreedKey = serde_json::from_value(value.clone()).map_err(|error| fault(error.to_string()))?;
             let sealed = STANDARD

@@ -62,12 +62,12 @@ impl Metadata {
                 // Each is the name of a file.
                 let is_plain = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
                 match own.tables.iter().find(|table| !is_plain(&table.name)) {
-                    Some(table) => Err(refused(format!("{:?} is no name of a table", table.name))),
+                    Some(table) => Err(refused(format!("{:?} is not a valid table name", table.name))),
                     None => Ok(own),
                 }
             }
             None => Err(refused(format!(
-                "the file is no snapshot: its {METADATA} names no version"
+                "the file is not a snapshot: its {METADATA} has no version"
             ))),
         }
     }
@@ -75,7 +75,7 @@ impl Metadata {
 
 /// Opens an archive, and sees that it may be a snapshot of any manager. Blocking.
 pub(crate) fn open(archive: File) -> Result<ZipArchive<File>, SnapshotError> {
-    let refused = |why: String| SnapshotError::Archive(format!("the file is no snapshot: {why}"));
+    let refused = |why: String| SnapshotError::Archive(format!("the file is not a snapshot: {why}"));
     let zip = ZipArchive::new(archive).map_err(|error| refused(error.to_string()))?;
     match zip.index_for_name(METADATA) {
         Some(_) => Ok(zip),
@@ -180,7 +180,7 @@ mod tests {
         let newer = read(json!({"conclave_snapshot": FORMAT + 1, "other": true})).unwrap_err();
         assert!(newer.to_string().contains("newer"), "{newer}");
         let foreign = read(json!({})).unwrap_err();
-        assert!(foreign.to_string().contains("names no version"), "{foreign}");
+        assert!(foreign.to_string().contains("has no version"), "{foreign}");
         assert!(read(json!({"conclave_snapshot": FORMAT})).is_err());
         let leading_out =
             json!({"conclave_snapshot": FORMAT, "schema": 26, "tables": [{"name": "../x", "columns": []}]});

@@ -119,7 +119,7 @@ impl Inner {
     async fn copy(&self, filling: &mut Filling<'_>, listing: &Listing) -> Result<(), SnapshotError> {
         let text = |bytes: &[u8]| {
             String::from_utf8(bytes.to_vec()).map_err(|_| {
-                let why = "its name, or the one that it links to, is no UTF-8, which a snapshot cannot hold: rename it";
+                let why = "its name or link target is not valid UTF-8, which snapshots require: rename it";
                 FileSyncError::Refused(listing.path.to_string(), why)
             })
         };

@@ -13,7 +13,7 @@ pub enum SnapshotError {
     #[error("{0}")]
     Archive(String),
     /// What was to be copied was deleted at that moment.
-    #[error("{0} was deleted while the snapshot was made; try again when less is deleted")]
+    #[error("{0} was deleted while the snapshot was being created; try again")]
     Moving(String),
     /// A user has ended it.
     #[error("it was cancelled")]

@@ -127,7 +127,7 @@ impl Snapshots {
             // Somebody was faster, who may have put another one there by now.
             let ours = Expected::Version(version);
             if let Err(error) = self.inner.files.remove_if(&path, ours).await {
-                tracing::debug!(snapshot = new.id, %error, "an archive that nobody wanted stays");
+                tracing::debug!(snapshot = new.id, %error, "failed to remove an unused snapshot archive");
             }
         }
         Ok(stored?)
@@ -155,7 +155,7 @@ impl Snapshots {
         self.inner.store.snapshot_delete(own).await?;
         if let Err(error) = self.inner.files.remove(place::folder(own.id())).await {
             // The next snapshot of this id takes its place.
-            tracing::warn!(snapshot = own.id(), %error, "the archive of a deleted snapshot is left");
+            tracing::warn!(snapshot = own.id(), %error, "failed to remove the archive of a deleted snapshot");
         }
         Ok(())
     }

@@ -32,7 +32,7 @@ impl Inner {
                     }
                 }
                 Some(Ok(None)) => {}
-                Some(Err(error)) => tracing::debug!(%error, "no look for snapshots"),
+                Some(Err(error)) => tracing::debug!(%error, "failed to poll for snapshot executions"),
             }
             tokio::select! {
                 () = shutdown.requested() => return,
@@ -68,7 +68,7 @@ impl Inner {
                 break Ok(());
             };
             if error.is_fenced() {
-                tracing::info!(execution = %job.execution, "another manager goes on with it");
+                tracing::info!(execution = %job.execution, "another manager will continue the snapshot execution");
                 return;
             }
             tries += 1;
@@ -76,7 +76,7 @@ impl Inner {
             if !may_pass && !self.has_to_go_on(job).await {
                 break Err(error);
             }
-            tracing::warn!(execution = %job.execution, %error, "it is tried again");
+            tracing::warn!(execution = %job.execution, %error, "a snapshot step failed; retrying");
             tokio::time::sleep(backoff.next_delay()).await;
         };
         self.end(job, begin, outcome).await;
@@ -119,7 +119,7 @@ impl Inner {
             match ended.await {
                 // Another one owns it by now, and ends it.
                 Ok(()) | Err(StoreError::Fenced(_)) => return,
-                Err(error) => tracing::debug!(%error, "the end of an execution is not recorded yet"),
+                Err(error) => tracing::debug!(%error, "failed to record the end of an execution; retrying"),
             }
             tokio::time::sleep(backoff.next_delay()).await;
         }
@@ -129,14 +129,13 @@ impl Inner {
     async fn look_at_secrets(&self) -> Option<String> {
         // It seals anew what older keys of this cluster open, and counts the rest.
         if let Err(error) = self.secrets.settle().await {
-            return Some(format!(
-                "It could not be seen whether all secrets can be opened: {error}"
-            ));
+            return Some(format!("Failed to check whether all secrets can be decrypted: {error}"));
         }
         let unreadable = self.secrets.rotation().unreadable;
         (unreadable > 0).then(|| {
             format!(
-                "{unreadable} values of secrets were sealed by another cluster and cannot be opened here: `cfy secrets import` brings them"
+                "{unreadable} secret values were encrypted by another cluster and cannot be decrypted here: import \
+                 them with `cfy secrets import`"
             )
         })
     }

@@ -360,7 +360,7 @@ pub(crate) async fn claim(
             "`{name}` with ID `{id}` cannot be global: another tenant has one with that ID"
         ))),
         Some(_) => Err(StoreError::Conflict(format!(
-            "`{name}` with ID `{id}` already exists as a global one of another tenant"
+            "`{name}` with ID `{id}` already exists as a global resource of another tenant"
         ))),
     }
 }

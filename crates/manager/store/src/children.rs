@@ -59,7 +59,7 @@ pub(crate) async fn refuse_ring(
     match ring.map_err(StoreError::reading)? {
         None => Ok(()),
         Some(row) => Err(StoreError::Conflict(format!(
-            "the label csys-obj-parent results in cyclic deployment-labels dependencies: {} would belong to itself",
+            "the label csys-obj-parent results in cyclic deployment-labels dependencies: {} would be its own ancestor",
             row.get::<_, String>(0)
         ))),
     }

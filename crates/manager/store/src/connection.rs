@@ -104,6 +104,6 @@ pub(crate) fn check() -> Hook {
 
 async fn tell(client: &ClientWrapper, sql: &str) -> Result<(), HookError> {
     let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.batch_execute(sql)).await;
-    let answer = answer.map_err(|_| HookError::message("no answer in time"))?;
+    let answer = answer.map_err(|_| HookError::message("timed out waiting for a response"))?;
     answer.map_err(HookError::Backend)
 }

@@ -21,13 +21,16 @@ pub enum StoreError {
     #[error("{0}")]
     Imported(String),
     /// The database cannot be reached: a failover is under way, or this node is cut off from the majority.
-    #[error("the database cannot be reached now: {0}; try again")]
+    #[error("the database is unavailable: {0}; try again")]
     Unavailable(String),
     /// The connection was lost before the answer: the change may have been made or not.
-    #[error("the connection to the database was lost while writing: the outcome is unknown; look before trying again")]
+    #[error(
+        "the database connection was lost during a write, so the outcome is unknown; check the result before you \
+         retry"
+    )]
     UnknownOutcome,
     /// Another manager owns the execution by now; nothing was written.
-    #[error("execution {0} has another owner by now")]
+    #[error("execution {0} has been taken over by another manager")]
     Fenced(conclave_types::ExecutionId),
     /// A filter, sort key or range that the list does not offer, or a value that cannot be stored.
     #[error("{0}")]
@@ -83,14 +86,14 @@ impl StoreError {
         }
         // A cluster that has just been founded: its first manager makes the schema right after the database.
         if *code == SqlState::UNDEFINED_TABLE {
-            return Self::Unavailable("the schema is not there yet".into());
+            return Self::Unavailable("the schema has not been created yet".into());
         }
         if *code == SqlState::UNIQUE_VIOLATION {
             return Self::Conflict(taken(db.detail().unwrap_or_default()));
         }
         if *code == SqlState::FOREIGN_KEY_VIOLATION {
-            let users = db.table().unwrap_or("something else").replace('_', " ");
-            return Self::Conflict(format!("it is in use by {users}, or what it belongs to is gone"));
+            let users = db.table().unwrap_or("another resource").replace('_', " ");
+            return Self::Conflict(format!("it is in use by {users}, or its parent no longer exists"));
         }
         // A text may hold any character but the zero byte, which only a client can have sent.
         if *code == SqlState::CHARACTER_NOT_IN_REPERTOIRE {
@@ -112,7 +115,7 @@ fn taken(detail: &str) -> String {
         .and_then(|(_, rest)| rest.strip_suffix(") already exists."));
     match values {
         Some(values) => format!("`{values}` already exists"),
-        None => "there is one already".to_owned(),
+        None => "it already exists".to_owned(),
     }
 }
 
@@ -130,6 +133,6 @@ mod tests {
             taken("Key (tenant_name, id)=(a, b) already exists."),
             "`a, b` already exists"
         );
-        assert_eq!(taken("etwas anderes"), "there is one already");
+        assert_eq!(taken("etwas anderes"), "it already exists");
     }
 }

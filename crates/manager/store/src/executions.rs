@@ -287,8 +287,8 @@ async fn refuse_half_updated(transaction: &Transaction<'_>, row: i64, deployment
     let Some(row) = found else { return Ok(()) };
     let (update, execution): (String, String) = (row.get(0), row.get(1));
     Err(StoreError::Conflict(format!(
-        "update {update} has left deployment {deployment} half-way: `cfy executions resume {execution}` goes on with it, and \
-         `cfy executions cancel {execution}` takes it back then"
+        "update {update} of deployment {deployment} was interrupted: continue it with `cfy executions resume \
+         {execution}`, and then use `cfy executions cancel {execution}` if you want to roll it back"
     )))
 }
 

@@ -27,7 +27,7 @@ impl Store {
             .execute(sql, &[&id, &tenant, &user.username, &user.id, &execution.0, &nodes])
             .await;
         match made.map_err(StoreError::writing)? {
-            0 => Err(StoreError::Conflict(format!("there is a log bundle `{id}` already"))),
+            0 => Err(StoreError::Conflict(format!("log bundle `{id}` already exists"))),
             _ => Ok(()),
         }
     }

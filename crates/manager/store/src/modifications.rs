@@ -129,7 +129,7 @@ async fn start(
 ) -> Result<(), StoreError> {
     let under_way = |which: &str| {
         StoreError::Conflict(format!(
-            "{which} of this deployment is under way: finish it or roll it back first"
+            "{which} of this deployment is in progress: finish it or roll it back first"
         ))
     };
     let other =

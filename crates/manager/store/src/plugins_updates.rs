@@ -114,7 +114,8 @@ impl Store {
             .await
             .map_err(|error| match StoreError::writing(error) {
                 StoreError::Conflict(_) => StoreError::Conflict(format!(
-                    "The plugins of the deployments of blueprint {} are being updated already: wait for that, or cancel it",
+                    "The plugins of the deployments of blueprint {} are already being updated: wait for that \
+                     update, or cancel it",
                     new.blueprint
                 )),
                 other => other,

@@ -102,14 +102,16 @@ impl Store {
             let mut hold = self.hold.clone();
             // A closed channel holds nobody: its owner has ended, and this process with it.
             if let Err(_elapsed) = tokio::time::timeout_at(end, hold.wait_for(|hold| !hold)).await {
-                return Err(StoreError::Unavailable("the primary is being changed".into()));
+                return Err(StoreError::Unavailable(
+                    "a failover or switchover is in progress".into(),
+                ));
             }
             let error = match tokio::time::timeout_at(end, self.pool.get()).await {
                 // The hold began while it was logging in, and this process may have been called quiet since.
                 Ok(Ok(_)) if *hold.borrow() && hold.has_changed().is_ok() => continue,
                 Ok(Ok(client)) => return Ok(Connection(client)),
                 Ok(Err(error)) => error.to_string(),
-                Err(_) => return Err(StoreError::Unavailable("no connection in time".into())),
+                Err(_) => return Err(StoreError::Unavailable("timed out connecting".into())),
             };
             if Instant::now() >= end {
                 return Err(StoreError::Unavailable(error));
@@ -168,9 +170,11 @@ impl Store {
             .await
             .map_err(StoreError::reading)?;
         outcome.map(drop).map_err(|error| match error.kind() {
-            refinery::error::Kind::MissingVersion(unknown) if unknown.applied_on().is_some() => StoreError::Illegal(format!(
-                "the record was written by a newer conclave, whose migration {unknown} this one does not know: upgrade this node"
-            )),
+            refinery::error::Kind::MissingVersion(unknown) if unknown.applied_on().is_some() => {
+                StoreError::Illegal(format!(
+                    "the database was migrated by a newer conclave (unknown migration {unknown}): upgrade this node"
+                ))
+            }
             _ => StoreError::Internal(format!("migration: {error}")),
         })
     }

@@ -109,10 +109,7 @@ impl Store {
             .as_db_error()
             .filter(|said| matches!(said.code().code().get(..2), Some("22" | "23")))
         {
-            Some(said) => StoreError::Illegal(format!(
-                "the snapshot has an object that does not fit: {}",
-                said.message()
-            )),
+            Some(said) => StoreError::Illegal(format!("the snapshot contains an invalid object: {}", said.message())),
             None => StoreError::writing(error),
         };
         transaction
@@ -151,7 +148,8 @@ async fn close(transaction: &Transaction<'_>, job: &SnapshotJob, shapes: &[Table
         .ok_or(StoreError::Fenced(job.execution))?;
     if let Some(running) = kept.get::<_, Option<String>>(2) {
         return Err(StoreError::Illegal(format!(
-            "these executions have begun meanwhile: {running}. Wait for their end, or cancel them, and restore the snapshot again"
+            "these executions started during the restore: {running}. Wait for them to finish, or cancel them, and \
+             restore the snapshot again"
         )));
     }
     Ok(Before {
@@ -203,7 +201,7 @@ async fn unfit(transaction: &Transaction<'_>, table: &TableShape, error: tokio_p
         && after.code() == Some(&SqlState::IN_FAILED_SQL_TRANSACTION)
     {
         // The server has refused one while more were sent: its words are lost.
-        return damaged("one does not fit");
+        return damaged("a row is invalid");
     }
     match StoreError::writing(error) {
         StoreError::Internal(why) | StoreError::Conflict(why) | StoreError::BadQuery(why) => damaged(&why),

@@ -119,7 +119,7 @@ impl Store {
         let inserted = insert_schedule(&transaction, row, creator, id, terms).await;
         inserted.map_err(|error| match error {
             StoreError::Conflict(_) => {
-                StoreError::Conflict(format!("deployment `{deployment}` has a schedule `{id}` already"))
+                StoreError::Conflict(format!("deployment `{deployment}` already has a schedule `{id}`"))
             }
             other => other,
         })?;

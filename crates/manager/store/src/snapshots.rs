@@ -165,7 +165,7 @@ impl Store {
         let (gone, used): (i64, Option<String>) = (row.get(0), row.get(1));
         match used {
             Some(execution) => Err(StoreError::InUse(format!(
-                "Snapshot `{}` is in use by execution {execution}: wait for its end, or cancel it",
+                "Snapshot `{}` is in use by execution {execution}: wait for it to finish, or cancel it",
                 own.id()
             ))),
             None if gone == 0 => Err(own.unknown()),
@@ -188,7 +188,7 @@ impl Store {
             "failed" => return Err(StoreError::Illegal("Failed snapshot cannot be restored".into())),
             "creating" => {
                 return Err(StoreError::Illegal(format!(
-                    "Snapshot `{id}` is still being created: wait for that"
+                    "Snapshot `{id}` is still being created: wait until it has finished"
                 )));
             }
             _ => {}
@@ -201,7 +201,7 @@ impl Store {
         let (has_blueprints, active): (bool, Option<String>) = (state.get(0), state.get(1));
         if let Some(active) = active {
             return Err(StoreError::Illegal(format!(
-                "A snapshot is restored only while no execution runs. Wait for these or cancel them: {active}"
+                "A snapshot cannot be restored while executions are running. Wait for these or cancel them: {active}"
             )));
         }
         if has_blueprints && !force {
@@ -215,7 +215,7 @@ impl Store {
         let close = "INSERT INTO restoration (snapshot_id, execution_id) VALUES ($1, $2)";
         let closed = transaction.execute(close, &[&id, &job.execution.0]).await;
         closed.map_err(|error| match StoreError::writing(error) {
-            StoreError::Conflict(_) => StoreError::Illegal("A snapshot is being restored already".into()),
+            StoreError::Conflict(_) => StoreError::Illegal("A snapshot is already being restored".into()),
             other => other,
         })?;
         transaction.commit().await.map_err(StoreError::writing)

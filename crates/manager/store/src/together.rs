@@ -67,7 +67,7 @@ impl<T: Clone + Send + Sync + 'static> Together<T> {
     {
         let round = self.join(key, question);
         let _caller = Caller { together: self, key };
-        let late = |_| StoreError::Unavailable("no answer in time".into());
+        let late = |_| StoreError::Unavailable("timed out waiting for a response".into());
         tokio::time::timeout(self.patience, round).await.map_err(late)?
     }
 

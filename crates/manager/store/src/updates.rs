@@ -168,7 +168,10 @@ impl Store {
             let part = "UPDATE plugins_update_parts SET execution_id = $3
                 WHERE plugins_update_id = $1 AND deployment_row_id = $2 AND execution_id IS NULL AND refusal IS NULL";
             if execute(&transaction, part, &[&whole, &deployment, &execution.id.0]).await? == 0 {
-                let begun = format!("deployment {} has been begun by another manager", new.deployment);
+                let begun = format!(
+                    "another manager has started the update of deployment {}",
+                    new.deployment
+                );
                 return Err(StoreError::Conflict(begun));
             }
         }

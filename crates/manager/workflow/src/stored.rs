@@ -36,7 +36,7 @@ enum Former {
 
 /// A stored task cannot be read: it was made by a later version, or the record is damaged.
 #[derive(Debug, thiserror::Error)]
-#[error("it is no task that this version knows: {0}")]
+#[error("this version does not recognize the task: {0}")]
 pub struct UnreadableTask(#[from] serde_json::Error);
 
 impl Task {

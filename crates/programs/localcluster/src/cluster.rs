@@ -87,7 +87,7 @@ pub trait Progress: Send + Sync {
 #[derive(Debug, thiserror::Error)]
 pub enum UpError {
     /// Somebody else listens there.
-    #[error("port {port} on {address} is in use by {holder}: end it, or choose another port", port = address.port(), address = address.ip())]
+    #[error("port {port} on {address} is in use by {holder}: stop that process, or choose another port", port = address.port(), address = address.ip())]
     PortInUse {
         /// Where we wanted to listen.
         address: SocketAddr,
@@ -95,7 +95,8 @@ pub enum UpError {
         holder: String,
     },
     /// The folder holds a cluster that does not fit what was asked for.
-    #[error("{dir} holds a cluster of {found} nodes, and {wanted} were asked for: use `conclave local down --dir {dir} --wipe` first, or another --dir", dir = dir.display())]
+    #[error("{dir} contains a cluster of {found} nodes, but {wanted} were requested: run `conclave local down --dir \
+         {dir} --wipe` first, or use another --dir", dir = dir.display())]
     OtherCluster {
         /// The folder.
         dir: PathBuf,
@@ -105,7 +106,7 @@ pub enum UpError {
         wanted: u8,
     },
     /// There is no cluster in the folder.
-    #[error("{0} holds no cluster: start one with `conclave local up`")]
+    #[error("there is no cluster in {0}: start one with `conclave local up`")]
     NoCluster(PathBuf),
     /// A file or process operation failed.
     #[error("{what}: {source}")]
@@ -260,7 +261,7 @@ impl LocalCluster {
         let init = inside(namespaces, 1, &spec.program);
         let said = run(init, &["cluster", "init", "--json", "--config"], &node.config_file()).await?;
         let admin: Admin = serde_json::from_value(said["admin"].clone())
-            .map_err(|error| system("read the answer of `conclave cluster init`")(error.into()))?;
+            .map_err(|error| system("read the output of `conclave cluster init`")(error.into()))?;
         let ca = said["ca_certificate"].as_str().unwrap_or_default();
         std::fs::write(layout.ca_file(), ca).map_err(system(format!("write {}", layout.ca_file().display())))?;
         let facts = Facts {
@@ -271,7 +272,8 @@ impl LocalCluster {
             first_address: layout.first_address(),
             namespaces: namespaces.to_vec(),
         };
-        let text = serde_json::to_vec_pretty(&facts).map_err(|error| system("write facts")(error.into()))?;
+        let text =
+            serde_json::to_vec_pretty(&facts).map_err(|error| system("write the cluster description")(error.into()))?;
         write_private(&layout.facts_file(), &text)?;
         progress.step("created the cluster and its CA on node1");
         Ok(Self { layout, facts })
@@ -490,7 +492,8 @@ fn check_ports(node: &NodeLayout, rest_port: u16) -> Result<(), UpError> {
             if error.kind() != std::io::ErrorKind::AddrInUse {
                 return Err(system(format!("listen on {address}"))(error));
             }
-            let holder = holder_of(address).map_or_else(|| "somebody unknown".to_owned(), |holder| holder.to_string());
+            let holder =
+                holder_of(address).map_or_else(|| "an unknown process".to_owned(), |holder| holder.to_string());
             return Err(UpError::PortInUse { address, holder });
         }
     }
@@ -593,6 +596,6 @@ async fn run(program: std::process::Command, arguments: &[&str], config: &Path) 
     }
     serde_json::from_slice(&output.stdout).map_err(|error| UpError::Program {
         command: command(),
-        output: format!("unreadable answer: {error}"),
+        output: format!("invalid output: {error}"),
     })
 }

@@ -64,14 +64,15 @@ pub struct Step {
 pub enum DrillError {
     /// A step can't be read.
     #[error(
-        "{0:?} is no step: write kill, kill-database, freeze or cut, a colon, and primary, standby, leader or a name such as node2"
+        "{0:?} is not a valid step: write kill, kill-database, freeze or cut, then a colon, then primary, standby, \
+         leader or a node name such as node2"
     )]
     Step(String),
     /// A step names nobody.
     #[error("{0}: this cluster has no such node")]
     Nobody(String),
     /// The network can't be cut here.
-    #[error("a cut takes root and the package nftables (nft: {0}); freeze takes neither")]
+    #[error("cut requires root and the nftables package (nft: {0}); freeze requires neither")]
     NoCut(String),
     /// The cluster is not healthy before or after a step.
     #[error(transparent)]

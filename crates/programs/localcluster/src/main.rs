@@ -7,7 +7,7 @@ fn main() -> ExitCode {
     let program = match std::env::current_exe() {
         Ok(own) => own.with_file_name("conclave"),
         Err(error) => {
-            eprintln!("conclave-local: where it lies is not known: {error}");
+            eprintln!("conclave-local: failed to find its own path: {error}");
             return ExitCode::FAILURE;
         }
     };

@@ -33,7 +33,7 @@ impl Archive {
         let (Some(backup), Some(database)) = (&config.backup, database) else {
             return Ok(Self { status: None });
         };
-        let depot = Depot::open(&backup.target, &backup.s3).context("open the place for backups")?;
+        let depot = Depot::open(&backup.target, &backup.s3).context("open the backup target")?;
         let state = consensus.state();
         let owner: Owner = Arc::new(move || life_of(&state.borrow()));
         let status = start_archiver(depot, owner, database.clone(), tasks);
@@ -50,8 +50,8 @@ impl Archive {
         let cause = status.trouble.or_else(|| {
             let gap = status.gaps.last()?;
             Some(format!(
-                "log was removed before it was archived ({gap}), and no backup from after it is kept: make one by `conclave backup \
-                 create`"
+                "WAL was removed before it was archived ({gap}), and there is no later backup: create one with \
+                 `conclave backup create`"
             ))
         });
         (cause, details)

@@ -16,7 +16,7 @@ pub(crate) const ADMIN_SETTING: &str = "admin_password_hash";
 pub(crate) fn start(store: Store, consensus: Consensus, own: Option<Database>, tasks: &Tasks) -> watch::Receiver<bool> {
     let (done, ready) = watch::channel(false);
     let shutdown = tasks.shutdown();
-    tasks.spawn("record bootstrap", async move {
+    tasks.spawn("database bootstrap", async move {
         if run(&store, &consensus, own.as_ref(), &shutdown).await {
             done.send_replace(true);
         }
@@ -44,7 +44,7 @@ async fn run(store: &Store, consensus: &Consensus, own: Option<&Database>, shutd
             match shutdown.run_until(own.admit_manager()).await {
                 None => return false,
                 Some(Ok(())) => break,
-                Some(Err(error)) => tracing::debug!(%error, "the manager's role is not let in yet"),
+                Some(Err(error)) => tracing::debug!(%error, "the manager's database role is not set up yet"),
             }
             if !shutdown.sleep(backoff.next_delay()).await {
                 return false;
@@ -57,8 +57,8 @@ async fn run(store: &Store, consensus: &Consensus, own: Option<&Database>, shutd
         };
         match outcome {
             Ok(()) => return true,
-            Err(StoreError::Unavailable(why)) => tracing::debug!(why, "the record is not there yet"),
-            Err(error) => tracing::warn!(%error, "the record cannot be prepared; it is tried again"),
+            Err(StoreError::Unavailable(why)) => tracing::debug!(why, "the database is not ready yet"),
+            Err(error) => tracing::warn!(%error, "failed to prepare the database; retrying"),
         }
         if !shutdown.sleep(backoff.next_delay()).await {
             return false;

@@ -20,7 +20,7 @@ pub(crate) struct Room {
 pub(crate) fn watch(folder: PathBuf, tasks: &Tasks) -> watch::Receiver<Option<Room>> {
     let (publish, room) = watch::channel(None);
     let shutdown = tasks.shutdown();
-    tasks.spawn("disk room", async move {
+    tasks.spawn("disk space", async move {
         while !shutdown.is_requested() {
             let folder = folder.clone();
             let looking = tokio::task::spawn_blocking(move || look(&folder));

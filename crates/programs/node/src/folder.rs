@@ -29,7 +29,7 @@ impl Drop for DataFolder {
     /// Closing is not enough: a child that has not begun its own program yet shares the lock.
     fn drop(&mut self) {
         if let Err(error) = self.lock.unlock() {
-            tracing::warn!(%error, "the data folder stays locked until this process has ended");
+            tracing::warn!(%error, "the data directory stays locked until this process exits");
         }
     }
 }
@@ -54,7 +54,7 @@ impl DataFolder {
                 let mut holder = String::new();
                 file.read_to_string(&mut holder)?;
                 bail!(
-                    "{} is in use by another manager (process {}): every node needs a data_dir of its own",
+                    "{} is in use by another manager (process {}): every node needs its own data_dir",
                     data_dir.display(),
                     holder.trim()
                 );
@@ -65,7 +65,7 @@ impl DataFolder {
         }
         // Only the message above needs it: on a full disk the manager starts all the same.
         if let Err(error) = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id())) {
-            tracing::warn!(file = %path.display(), %error, "the lock does not say who holds it");
+            tracing::warn!(file = %path.display(), %error, "failed to write the process ID to the lock file");
         }
         check_format(data_dir)?;
         Ok(Self { lock: file })
@@ -82,10 +82,11 @@ fn check_format(data_dir: &Path) -> Result<()> {
     let format: u32 = text
         .trim()
         .parse()
-        .with_context(|| format!("{} holds no number", path.display()))?;
+        .with_context(|| format!("{} does not contain a number", path.display()))?;
     if format > FORMAT {
         bail!(
-            "{} was written by a newer conclave (format {format}; this one reads up to {FORMAT}) and is left as it is: start that one again",
+            "{} was written by a newer conclave (format {format}; this program reads up to {FORMAT}) and was not \
+             changed: start the newer version",
             data_dir.display()
         );
     }
@@ -99,7 +100,7 @@ fn check_format(data_dir: &Path) -> Result<()> {
 pub fn check_name(config: &NodeConfig, identity: &NodeIdentity) -> Result<()> {
     if config.node.name != identity.name {
         bail!(
-            "{} holds the data of {}, and node.name is {}: correct node.name, or give this node a data_dir of its own",
+            "{} contains the data of {}, but node.name is {}: correct node.name, or give this node its own data_dir",
             config.data_dir.display(),
             identity.name,
             config.node.name
@@ -113,7 +114,8 @@ pub(crate) fn check_address(config: &NodeConfig, identity: &NodeIdentity, state:
     let known = state.nodes().get(&conclave_catalog::NodeId(identity.node_id));
     if let Some(known) = known.filter(|known| known.address != config.node.address.to_string()) {
         bail!(
-            "the cluster knows {} at {}, and node.address is {}: correct node.address, or remove this node and let it join anew",
+            "the cluster knows {} at {}, but node.address is {}: correct node.address, or remove this node and \
+             join it again",
             identity.name,
             known.address,
             config.node.address
@@ -145,8 +147,8 @@ pub fn check_way(config: &NodeConfig) -> Result<()> {
         let closed = way.into_iter().find(|folder| !enters(&account, folder));
         let closed = closed.unwrap_or(&config.data_dir).display();
         bail!(
-            "data_dir: {name} ({key}) cannot enter {closed}, and its server keeps its data below {}: `chmod o+x {closed}`, or choose a \
-             folder elsewhere",
+            "data_dir: account {name} ({key}) cannot enter {closed}, but its server stores data below {}: run \
+             `chmod o+x {closed}`, or choose another directory",
             config.data_dir.display()
         );
     }
@@ -172,11 +174,11 @@ pub(crate) fn clear(folder: &Path, tasks: &Tasks) -> Result<()> {
                 std::fs::remove_file(&path)
             };
             if let Err(error) = removed {
-                tracing::warn!(path = %path.display(), %error, "what a killed manager has left cannot be removed");
+                tracing::warn!(path = %path.display(), %error, "failed to remove temporary files of an earlier manager process");
             }
         }
     };
-    tasks.spawn("what was left", async move {
+    tasks.spawn("temporary file cleanup", async move {
         // The log says what has happened when it failed.
         let _done = compute(remove).await;
     });

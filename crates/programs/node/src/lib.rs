@@ -135,7 +135,7 @@ async fn run_until(
     let listeners = Listeners::bind(&config).await?;
     let identity = NodeIdentity::load(&identity_dir(&config.data_dir)).with_context(|| {
         format!(
-            "{} holds no identity: run `conclave cluster init` or `conclave cluster join` first",
+            "{} has no node identity: run `conclave cluster init` or `conclave cluster join` first",
             config.data_dir.display()
         )
     })?;
@@ -146,7 +146,7 @@ async fn run_until(
         node = identity.name,
         id = identity.node_id,
         cluster = identity.cluster_id,
-        "node starts"
+        "starting node"
     );
     // They stop one after the other: nothing loses the database or the broker that it still writes to.
     let owners = Owners {
@@ -161,7 +161,8 @@ async fn run_until(
         () = stop_request() => {}
         Ok(_) = node.restart.wait_for(|restart| *restart) => ended = Ended::Restart,
         () = removed(&node.consensus) => tracing::warn!(
-            "this node has been removed from its cluster: it stops, and its data directory is to be wiped before it joins one again"
+            "this node has been removed from its cluster and is stopping; wipe its data directory before it joins \
+             a cluster again"
         ),
     }
     tracing::info!("stopping");
@@ -181,10 +182,10 @@ async fn run_until(
     };
     tokio::select! {
         reports = orderly => if reports != (StopReport::Clean, StopReport::Clean) {
-            tracing::warn!("some tasks were left behind");
+            tracing::warn!("some tasks did not stop in time");
         },
         () = stop_request() => {
-            tracing::warn!("told twice: stopping at once");
+            tracing::warn!("received a second signal; stopping immediately");
             ended = Ended::Stopped;
         }
     }
@@ -472,12 +473,12 @@ async fn start_node(
     let local = |port| std::net::SocketAddr::new(config.loopback(), port);
     let influxdb = conclave_rest::as_influxdb(state.clone());
     services.spawn(
-        "queries of metrics",
+        "metrics queries",
         loopback::metrics(local(config.ports.metrics), influxdb, services.shutdown()),
     );
     let gets_through = move || reporter.get().is_some_and(Reporter::lines_get_through);
     services.spawn(
-        "probe of logs",
+        "log probe",
         loopback::logs_probe(local(config.ports.logs_probe), gets_through, services.shutdown()),
     );
     let rest = requests.count(rest);
@@ -504,7 +505,7 @@ async fn start_node(
         rest.merge(conclave_rest::for_agents(state)),
     );
     services.spawn(
-        "folders of operations",
+        "working directory cleanup",
         clear_leftovers(
             store.clone(),
             config.data_dir.join("operations/deployments"),
@@ -522,7 +523,7 @@ async fn start_node(
     );
     let (order, restart) = watch::channel(false);
     services.spawn(
-        "restart orders",
+        "restart requests",
         restart::obey(
             config.data_dir.clone(),
             consensus.clone(),

@@ -26,18 +26,18 @@ fn fault(
     match peer.verdict {
         Verdict::Unknown | Verdict::Gone => None,
         Verdict::Lossy => Some(format!(
-            "datagrams of {who} do not arrive, though it answers over TCP: UDP is lost on the way"
+            "UDP heartbeats from {who} are being lost, although it responds over TCP"
         )),
         Verdict::Suspected => {
             let hears_it = |other: &PeerView| other.verdict == Verdict::Alive && other.hears.contains(&id);
             let (witness, _) = view.iter().find(|(_, other)| hears_it(other))?;
             Some(format!(
-                "{who} is not heard here, but {} hears it: the way from it is cut",
+                "one-way network partition from {who}: its heartbeats reach {}, but not this node",
                 name(*witness)
             ))
         }
         Verdict::Alive if peer.hears_us == Some(false) => Some(format!(
-            "{who} is heard, but does not hear this node: the way to it is cut"
+            "one-way network partition to {who}: it does not receive this node's heartbeats"
         )),
         Verdict::Alive => None,
     }
@@ -86,7 +86,7 @@ mod tests {
         let cut = of(well(), peer(Verdict::Suspected, None, &[])).unwrap();
         assert_eq!(
             cut,
-            "node3 is not heard here, but node2 hears it: the way from it is cut"
+            "one-way network partition from node3: its heartbeats reach node2, but not this node"
         );
         assert!(
             of(well(), peer(Verdict::Lossy, Some(true), &[]))
@@ -96,7 +96,7 @@ mod tests {
         assert!(
             of(well(), peer(Verdict::Alive, Some(false), &[2]))
                 .unwrap()
-                .contains("does not hear this node")
+                .contains("one-way network partition to")
         );
     }
 

@@ -45,10 +45,10 @@ async fn on(key: &'static str, address: IpAddr, port: u16) -> Result<TcpListener
     bind(SocketAddr::new(address, port)).await.map_err(|error| {
         let advice = match &error {
             NetError::Listen { source, .. } => match source.kind() {
-                ErrorKind::AddrInUse => format!("{key}: another process listens there: end it, or choose another port"),
-                ErrorKind::AddrNotAvailable => "node.address: this machine does not have it".to_owned(),
+                ErrorKind::AddrInUse => format!("{key}: the port is in use: stop the process that is using it, or choose another port"),
+                ErrorKind::AddrNotAvailable => "node.address: this machine does not have that address".to_owned(),
                 ErrorKind::PermissionDenied => {
-                    format!("{key}: this account may not listen there: choose a port from 1024 on, or start as root")
+                    format!("{key}: this account is not permitted to use the port: choose a port from 1024 up, or start as root")
                 }
                 _ => key.to_owned(),
             },
@@ -69,7 +69,7 @@ mod tests {
         let error = on("ports.rest", address.ip(), address.port()).await.unwrap_err();
         let text = format!("{error:#}");
         assert!(
-            text.starts_with("ports.rest: another process") && text.contains(&address.to_string()),
+            text.starts_with("ports.rest: the port is in use") && text.contains(&address.to_string()),
             "{text}"
         );
         let elsewhere = on("ports.rest", [192, 0, 2, 1].into(), 8443).await.unwrap_err();

@@ -25,7 +25,7 @@ const OF_SERVERS: [&str; 3] = [
 pub(crate) async fn contribute(store: Store, node: String, data_dir: PathBuf, shutdown: Shutdown) {
     while shutdown.sleep(LOOK_EVERY).await {
         if let Some(Err(error)) = shutdown.run_until(look(&store, &node, &data_dir)).await {
-            tracing::debug!(%error, "nothing was given to log bundles; it is tried again");
+            tracing::debug!(%error, "failed to contribute to a log bundle; retrying");
         }
     }
 }

@@ -14,7 +14,7 @@ async fn listen(key: &str, address: SocketAddr) -> Option<TcpListener> {
     let bound = TcpListener::bind(address).await;
     bound
         .inspect_err(
-            |error| tracing::warn!(%error, "{key}: {address} is not served: end who has it, or choose another port"),
+            |error| tracing::warn!(%error, "{key}: cannot listen on {address}: stop the process that is using the port, or choose another port"),
         )
         .ok()
 }
@@ -32,7 +32,7 @@ pub(crate) async fn metrics(address: SocketAddr, routes: Router, shutdown: Shutd
         .layer(axum::middleware::map_request(with_address))
         .into_make_service_with_connect_info::<SocketAddr>();
     if let Some(Err(error)) = shutdown.run_until(axum::serve(listener, routes).into_future()).await {
-        tracing::warn!(%error, "ports.metrics is not served any more");
+        tracing::warn!(%error, "the listener on ports.metrics has stopped");
     }
 }
 

@@ -48,7 +48,7 @@ impl Messages {
         let access = Access::of_managers(identity);
         let outlet = EventOutlet::start(store.clone(), services);
         services.spawn(
-            "old events",
+            "event retention",
             conclave_events::expire(store.clone(), config.retention.events_days, services.shutdown()),
         );
         let options = PipelineOptions {
@@ -72,10 +72,10 @@ impl Messages {
         let cause = match (broker.state, &broker.cause) {
             (BrokerState::Starting, None) => Some("it is starting".to_owned()),
             (BrokerState::Starting, Some(why)) => Some(format!("it is starting ({why})")),
-            (BrokerState::Failed, None) => Some("it does not run".to_owned()),
+            (BrokerState::Failed, None) => Some("it is not running".to_owned()),
             (BrokerState::Failed | BrokerState::Running, Some(why)) => Some(why.clone()),
             (BrokerState::Running, None) if !pipeline.consuming => {
-                Some("nobody takes logs and events from it yet".to_owned())
+                Some("its logs and events have no consumer yet".to_owned())
             }
             (BrokerState::Running, None) => None,
         };

@@ -81,7 +81,7 @@ impl Supplies for ManagerSupplies {
         let host = PluginHost::Manager(self.me.clone());
         let told = patiently(|| self.store.plugin_state_set(plugin, &host, state, error)).await;
         if let Err(error) = told {
-            tracing::info!(%plugin, state, %error, "the state of a plugin's environment was not written down");
+            tracing::info!(%plugin, state, %error, "failed to record a plugin's installation state");
         }
     }
 }
@@ -94,7 +94,7 @@ impl ManagerSupplies {
                 .store
                 .plugins_pending(&self.me)
                 .await
-                .inspect_err(|error| tracing::debug!(%error, "plugins are looked for later"));
+                .inspect_err(|error| tracing::debug!(%error, "failed to look up plugins; will retry later"));
             for plugin in wanted.unwrap_or_default() {
                 let id = plugin.id;
                 match environments.install(plugin.into()).await {

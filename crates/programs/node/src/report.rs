@@ -180,9 +180,9 @@ impl Reporter {
             None => "changing",
         };
         let cause = if !leadership.has_quorum {
-            Some("it hears no majority".to_owned())
+            Some("no quorum: a majority of the nodes is unreachable".to_owned())
         } else if voters.is_none() {
-            Some("the voters are being changed".to_owned())
+            Some("a membership change is in progress".to_owned())
         } else {
             None
         };
@@ -218,9 +218,11 @@ impl Reporter {
         };
         let cause = match &status.error {
             Some(error) => Some(error.clone()),
-            None if is_late && status.missing > 0 => Some(format!("{} files are on their way", status.missing)),
+            None if is_late && status.missing > 0 => {
+                Some(format!("{} files are still being replicated", status.missing))
+            }
             None if status.watch_failure.is_some() => status.watch_failure.clone(),
-            None if is_late => Some("the tree follows the manifest".to_owned()),
+            None if is_late => Some("in sync".to_owned()),
             None => None,
         };
         self.part("files", cause, serde_json::to_value(&status).unwrap_or(Value::Null))
@@ -253,7 +255,7 @@ impl Reporter {
         let overdue = validity.renewal() + (validity.until.duration_since(validity.renewal())) / 2;
         let cause = (clock::now() > overdue).then(|| {
             format!(
-                "it expires at {} and has not been renewed; the log says why",
+                "it expires at {} and has not been renewed; the manager's log has the cause",
                 validity.until
             )
         });
@@ -296,9 +298,9 @@ impl Reporter {
 
     fn store(&self) -> Part {
         let cause = if !*self.schema.borrow() {
-            Some("the record is being prepared".to_owned())
+            Some("the database schema is being prepared".to_owned())
         } else if !*self.store_answers.borrow() {
-            Some("the database does not answer through this node".to_owned())
+            Some("the database is not responding through this node".to_owned())
         } else {
             None
         };

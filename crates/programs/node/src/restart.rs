@@ -94,15 +94,15 @@ pub(crate) async fn obey(
         let order = order.filter(|order| order.holds(clock::now()) && !obeyed.contains(&order.id));
         if let Some(order) = order {
             match obeyed.add(&order.id) {
-                Err(error) => tracing::warn!(%error, "an order to restart cannot be written down, and is not obeyed"),
+                Err(error) => tracing::warn!(%error, "failed to record a restart request; ignoring it"),
                 Ok(()) if order.postgres_only => {
-                    tracing::info!("PostgreSQL is restarted, as ordered");
+                    tracing::info!("restarting PostgreSQL as requested");
                     if let Some(database) = &database {
                         database.restart();
                     }
                 }
                 Ok(()) => {
-                    tracing::info!("the manager restarts, as ordered");
+                    tracing::info!("restarting the manager as requested");
                     restart.send_replace(true);
                     return;
                 }

@@ -50,7 +50,7 @@ pub(crate) fn follow(
                     epoch: rule.epoch.cast_signed(),
                 })
             {
-                tracing::warn!(%error, "a change of the primary is missing from the history");
+                tracing::warn!(%error, "failed to record a primary change in the history");
             }
             tokio::select! {
                 Ok(()) = states.changed() => {}
@@ -62,11 +62,11 @@ pub(crate) fn follow(
     let writing = async move {
         while let Some(switch) = switches.recv().await {
             if let Err(error) = patiently(|| store.switch_add(&switch)).await {
-                tracing::warn!(%error, "a change of the primary is missing from the history");
+                tracing::warn!(%error, "failed to record a primary change in the history");
             }
         }
     };
-    tasks.spawn("changes of the primary", async move {
+    tasks.spawn("primary change history", async move {
         shutdown.run_until(async { tokio::join!(watching, writing) }).await;
     });
     told

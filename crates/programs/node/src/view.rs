@@ -154,7 +154,7 @@ impl ClusterView for RaftView {
         let (wanted, admin) = (self.record(name)?, Arc::clone(&self.admin));
         let moving = self
             .tasks
-            .spawn("planned move", async move { admin.make_active(&wanted).await });
+            .spawn("planned switchover", async move { admin.make_active(&wanted).await });
         let ended = moving.join().await;
         ended
             .map_err(|error| ClusterError::Unavailable(error.to_string()))?

@@ -76,7 +76,7 @@ const ENDS: [(&str, &str, Option<u32>, &[&str]); 17] = [
         "creating",
         Some(1),
         &[
-            "failed -> NonRecoverableError: Unhandled exception occurred in operation dispatch (rc=1): the log of the deployment's operations has more",
+            "failed -> NonRecoverableError: Unhandled exception occurred in operation dispatch (rc=1): see operations.log in the deployment's working directory",
         ],
     ),
     (
@@ -136,7 +136,7 @@ const ENDS: [(&str, &str, Option<u32>, &[&str]); 17] = [
         "creating",
         None,
         &[
-            "failed -> NonRecoverableError: the script windows.sh has line ends of Windows after \"#!/bin/bash\": save it with line ends of Unix",
+            "failed -> NonRecoverableError: the script windows.sh has Windows line endings after \"#!/bin/bash\": save it with Unix line endings",
         ],
     ),
     ("waits_for_final", "uninitialized", None, &[]),

@@ -1,5 +1,5 @@
 //! Who may do what: every route as every role, in the own and in a foreign tenant, and every route to a single thing with a private one, one of the
-//! tenant and a global one. What has to be answered stands in docs/security.md and nowhere else.
+//! tenant and a global one. What has to be answered stands in docs/permissions.md and nowhere else.
 
 mod page;
 mod people;
@@ -79,7 +79,7 @@ async fn everybody_may_what_the_page_says_and_no_more() {
         let is_route = |line: &Route| line.method == route.method.as_str() && line.path == route.path;
         assert!(
             page.routes.iter().any(is_route),
-            "docs/security.md has no line for {route:?}"
+            "docs/permissions.md has no line for {route:?}"
         );
     }
     let test = TestCluster::in_process(1).await;

@@ -1,4 +1,4 @@
-//! What docs/security.md says, as its readers see it.
+//! What docs/permissions.md says, as its readers see it.
 
 use std::collections::BTreeMap;
 
@@ -52,9 +52,9 @@ fn table(text: &str, first: &str) -> Vec<Line> {
 
 impl Page {
     pub fn read() -> Self {
-        let text = std::fs::read_to_string(package_dir().join("../docs/security.md")).expect("the page is there");
+        let text = std::fs::read_to_string(package_dir().join("../docs/permissions.md")).expect("the page is there");
         let route = |line: Line| {
-            let (method, path) = line["route"].split_once(' ').expect("a method and a path");
+            let (method, path) = line["Route"].split_once(' ').expect("a method and a path");
             Route {
                 method: method.to_owned(),
                 path: path.to_owned(),
@@ -62,8 +62,8 @@ impl Page {
             }
         };
         Self {
-            routes: table(&text, "route").into_iter().map(route).collect(),
-            sights: table(&text, "what is").into_iter().collect(),
+            routes: table(&text, "Route").into_iter().map(route).collect(),
+            sights: table(&text, "Visibility").into_iter().collect(),
         }
     }
 
@@ -73,16 +73,16 @@ impl Page {
             ("global", true) => "global, its executions",
             _ => visibility,
         };
-        let line = self.sights.iter().find(|line| line["what is"] == name);
+        let line = self.sights.iter().find(|line| line["Visibility"] == name);
         let column = match beholder {
-            Beholder::Owner => "its owner",
-            Beholder::Manager => "sys_admin, and manager there",
-            Beholder::Member => "other roles there",
-            Beholder::Foreigner => "other tenants",
+            Beholder::Owner => "Owner",
+            Beholder::Manager => "sys_admin or the tenant's manager",
+            Beholder::Member => "Other roles in the tenant",
+            Beholder::Foreigner => "Other tenants",
         };
         match line.expect("the page names each visibility")[column].as_str() {
-            "changes" => Sight::Changes,
-            "sees" => Sight::Sees,
+            "read, write" => Sight::Changes,
+            "read" => Sight::Sees,
             _ => Sight::Nothing,
         }
     }
@@ -91,10 +91,10 @@ impl Page {
 impl Route {
     /// Whether somebody may who has this role in the tenant of the request, or none.
     pub fn admits(&self, role: Option<&str>) -> bool {
-        !self.line[role.unwrap_or("no role there")].is_empty()
+        !self.line[role.unwrap_or("No role")].is_empty()
     }
 
     pub fn is_open(&self) -> bool {
-        self.line["asks for"] == "nothing"
+        self.line["Permission"] == "none"
     }
 }

@@ -71,7 +71,7 @@ pub(crate) async fn check(test: &TestCluster, [one, two, three]: &[Cfy; 3]) {
     let texts = "SELECT count(*)::text FROM secrets WHERE position(convert_to('horse', 'UTF8') IN value) > 0";
     assert_eq!(test.database(1).run(texts).await, Ok(vec!["0".into()]));
     let log = test.log(1);
-    assert!(log.contains("node starts"), "the log was not captured");
+    assert!(log.contains("starting node"), "the log was not captured");
     assert!(
         !log.contains("horse") && !log.contains("open sesame"),
         "the managers log secrets"

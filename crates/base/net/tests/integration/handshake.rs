@@ -141,7 +141,7 @@ async fn an_expired_certificate_is_refused_and_the_log_says_why() {
     tasks.stop(Duration::from_secs(5)).await;
     let text = log.text();
     assert!(
-        text.contains("connection refused in the TLS handshake") && text.contains("expired"),
+        text.contains("TLS handshake failed") && text.contains("expired"),
         "{text}"
     );
 }

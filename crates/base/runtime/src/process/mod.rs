@@ -55,7 +55,7 @@ pub struct Process {
 
 /// A process that does not even end when it is killed.
 #[derive(Debug, thiserror::Error)]
-#[error("process {pid} was killed and has not ended after {} s: it may be waiting for a disk", KILL_LIMIT.as_secs())]
+#[error("process {pid} was killed but has not exited after {} s: it may be blocked on disk I/O", KILL_LIMIT.as_secs())]
 pub struct NotEnded {
     /// Its number.
     pub pid: i32,
@@ -137,7 +137,7 @@ impl Process {
             let started = proc::Stat::read(pid)?.started;
             Some(Self { pid, started })
         };
-        found().ok_or_else(|| io::Error::other("the process has ended already"))
+        found().ok_or_else(|| io::Error::other("the process has already exited"))
     }
 
     /// The process that [`Self::remember`] wrote down, if it still runs.
@@ -193,7 +193,7 @@ impl Process {
     /// Resolves when it has ended.
     pub async fn ended(&self) {
         while let Err(error) = self.wait().await {
-            tracing::debug!(pid = self.pid, %error, "the end of a process cannot be waited for; it is looked for");
+            tracing::debug!(pid = self.pid, %error, "cannot wait for a process to exit; polling instead");
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
@@ -230,7 +230,7 @@ impl Process {
             return Ok(());
         }
         let seconds = grace.as_secs_f32();
-        tracing::warn!(pid = self.pid, name = self.name(), %signal, seconds, "a process did not end in time and is killed");
+        tracing::warn!(pid = self.pid, name = self.name(), %signal, seconds, "a process did not exit in time; killing it");
         self.kill().await
     }
 

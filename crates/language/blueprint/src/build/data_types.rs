@@ -61,7 +61,7 @@ pub(super) fn build(context: &mut Context<'_>) -> DataTypes {
         let Some(properties) = properties else { continue };
         let weight = weigh(&properties, &weights);
         if weight > DEFAULT_VALUES_MAX {
-            let message = format!("the defaults of '{name}' hold more than {DEFAULT_VALUES_MAX} values");
+            let message = format!("the defaults of '{name}' contain more than {DEFAULT_VALUES_MAX} values");
             context.fail(
                 Fault::new(Class::Limit, message, format!("{SECTION}.{name}")),
                 entry.key.place,
@@ -147,7 +147,7 @@ pub(super) fn check_written(context: &mut Context<'_>, properties: Option<&Node>
     for (key, value) in properties.and_then(Node::as_map).unwrap_or_default() {
         if value.is_null() {
             let message = format!(
-                "the property '{}' has no schema: write '{{}}' where it may be anything",
+                "the property '{}' has no schema: write '{{}}' to allow any value",
                 key.key_text()
             );
             let path = format!("{path}.properties.{}", key.key_text());

@@ -170,7 +170,7 @@ impl Schemas<'_> {
 
     fn check_constraint(&self, context: &mut Context<'_>, constraint: &Node, path: &str) {
         let Value::Map(definition) = Value::from(constraint) else {
-            let message = "a constraint is a mapping of one operator";
+            let message = "a constraint must be a mapping with one operator";
             context.fail(Fault::new(Class::Type, message, path), constraint.place);
             return;
         };

@@ -343,7 +343,7 @@ pub(super) fn report(context: &mut Context<'_>, (fault, suggestion): (Fault, Opt
 
 /// The fault of a workflow that says nothing.
 pub(super) fn empty_mapping(name: &str) -> Fault {
-    let message = format!("the workflow '{name}' maps to nothing");
+    let message = format!("the workflow '{name}' has no mapping");
     Fault::new(Class::Value, message, format!("workflows.{name}"))
 }
 

@@ -98,7 +98,7 @@ fn check_weekdays(context: &mut Context<'_>, node: &Node, path: &str) {
     const DAYS: [&str; 7] = ["su", "mo", "tu", "we", "th", "fr", "sa"];
     for day in node.get("weekdays").and_then(Node::as_seq).unwrap_or_default() {
         let Some(text) = day.as_str() else {
-            let message = "a weekday is a text";
+            let message = "a weekday must be a string";
             context.fail(Fault::new(Class::Type, message, format!("{path}.weekdays")), day.place);
             continue;
         };

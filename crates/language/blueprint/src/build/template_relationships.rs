@@ -113,7 +113,7 @@ impl<'t> RelationshipReader<'t> {
             let fault = Fault::coded(
                 crate::Class::Format,
                 1,
-                "a relationship has a type and a target",
+                "a relationship must have a type and a target",
                 path(),
             );
             context.fail(fault, item.place);

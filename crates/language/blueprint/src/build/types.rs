@@ -58,7 +58,7 @@ pub(super) fn is_empty_type(context: &mut Context<'_>, section: &str, name: &str
     if !entry.value.is_null() {
         return false;
     }
-    let message = format!("the type '{name}' is expected to be a dictionary: write '{{}}' where it adds nothing");
+    let message = format!("the type '{name}' is expected to be a dictionary: write '{{}}' for an empty type");
     context.fail(
         Fault::new(Class::Key, message, format!("{section}.{name}")),
         entry.key.place,

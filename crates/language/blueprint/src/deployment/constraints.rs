@@ -142,9 +142,9 @@ impl Check<'_> {
     /// A value that names something in the model.
     fn id(&self, value: &Value, type_name: &str) -> Result<(), Fault> {
         let Some(search) = self.search else {
-            return Err(
-                self.violated("values of this type can only be checked where there is a model to search".into())
-            );
+            return Err(self.violated(
+                "values of this type can only be validated by a manager, when a deployment is created".into(),
+            ));
         };
         let (name, deployment) = (self.name, search.has_deployment() || self.has("deployment_id"));
         let of_blueprint = matches!(type_name, "scaling_group" | "operation_name" | "node_id" | "node_type");
@@ -180,9 +180,9 @@ impl Check<'_> {
             }
         }
         let Some(search) = self.search else {
-            return Err(
-                self.violated("values of this type can only be checked where there is a model to search".into())
-            );
+            return Err(self.violated(
+                "values of this type can only be validated by a manager, when a deployment is created".into(),
+            ));
         };
         let constraints: Vec<(&str, &Value)> = constraints
             .iter()

@@ -61,7 +61,7 @@ pub(super) fn entries_of(document: &Document, is_main: bool, minor: Option<u32>,
         let fault = if node.is_null() {
             Fault::new(
                 Class::Type,
-                "a list of imports is expected, but nothing follows",
+                "a list of imports is expected, but the section is empty",
                 "imports",
             )
         } else {
@@ -81,7 +81,7 @@ pub(super) fn entries_of(document: &Document, is_main: bool, minor: Option<u32>,
             Kind::Str(text) => (text.to_string(), None),
             Kind::Map(map) if !map.is_empty() => (map[0].0.key_text(), Some(map[0].1.clone())),
             _ => {
-                let message = format!("an import is a text, found '{}'", item.type_name());
+                let message = format!("an import must be a string, found '{}'", item.type_name());
                 report.add(Fault::new(Class::Type, message, "imports"), item.place);
                 continue;
             }

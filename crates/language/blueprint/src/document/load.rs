@@ -258,7 +258,7 @@ impl Loader<'_> {
             .as_ref()
             .is_some_and(|name| name.matches("--").count() >= NAMESPACES_MAX)
         {
-            let message = format!("name spaces are nested deeper than {NAMESPACES_MAX} levels");
+            let message = format!("namespaces are nested deeper than {NAMESPACES_MAX} levels");
             return Err(Some(Fault::new(Class::Limit, message, "imports")));
         }
         let mut failure = None;
@@ -464,7 +464,7 @@ impl Loader<'_> {
                 Fault::logic(28, message, "tosca_definitions_version")
             }
             _ => {
-                let message = format!("'{}' is no version of the language", node.key_text());
+                let message = format!("'{}' is not a valid DSL version", node.key_text());
                 Fault::new(Class::Value, message, "tosca_definitions_version")
             }
         };

@@ -132,7 +132,9 @@ impl Merger<'_> {
                 .collect();
         }
         if let Some(place) = renamer.fault() {
-            let message = format!("a call in '{name}' has an argument that the name space '{namespace}' cannot rename");
+            let message = format!(
+                "a function call in '{name}' has an argument that cannot be renamed into the namespace '{namespace}'"
+            );
             self.report.add(Fault::new(Class::Value, message, name), place);
         }
         from
@@ -163,7 +165,7 @@ impl Merger<'_> {
     }
 
     fn broken(&mut self, name: &str, place: conclave_yaml::Place) {
-        let message = format!("Import failed: '{name}' cannot be merged, as it is no mapping here");
+        let message = format!("Import failed: '{name}' cannot be merged, because it is not a mapping here");
         self.report.add(Fault::new(Class::Value, message, name), place);
     }
 

@@ -82,8 +82,7 @@ pub(super) fn find(spec: &str, resolver: &dyn Resolver, minor: u32) -> Result<(S
         .filter(fits)
         .max_by_key(|plugin| Version::parse(&plugin.version));
     let Some(plugin) = found else {
-        let message =
-            format!("Plugin {spec} not found: no stored plugin has this name and fulfils what is asked of it");
+        let message = format!("Plugin {spec} not found: no uploaded plugin matches this name and these constraints");
         return Err(invalid(message));
     };
     let Some(file) = file_for(&plugin.files, minor) else {

@@ -47,7 +47,7 @@ impl<'v> Arguments<'v> {
             FunctionName::GetInput => input(call),
             FunctionName::GetProperty | FunctionName::GetAttribute | FunctionName::GetAttributesList => {
                 let items = argument.as_list().filter(|items| is_path(items, 2));
-                let items = items.ok_or_else(|| illegal(call, "a list of a node's name and a way into it"))?;
+                let items = items.ok_or_else(|| illegal(call, "a list of a node name and a property path"))?;
                 Ok(Self::Entity {
                     node: &items[0],
                     path: &items[1..],
@@ -120,7 +120,7 @@ fn input<'v>(call: &Call<'v>) -> Result<Arguments<'v>, Fault> {
         _ => {
             return Err(illegal(
                 call,
-                "a name, a function, or a list of a name and a way into the value",
+                "a name, a function, or a list of a name and a path into the value",
             ));
         }
     };
@@ -132,7 +132,7 @@ fn input<'v>(call: &Call<'v>) -> Result<Arguments<'v>, Fault> {
 }
 
 fn entity_paths<'v>(call: &Call<'v>) -> Result<Arguments<'v>, Fault> {
-    let expected = "a list of a node's name and names of attributes or ways to them";
+    let expected = "a list of a node name and attribute names or paths";
     let items = call.argument.as_list().ok_or_else(|| illegal(call, expected))?;
     let (node, rest) = items.split_first().ok_or_else(|| illegal(call, expected))?;
     let mut paths: Vec<&[Value]> = Vec::with_capacity(rest.len());
@@ -143,7 +143,7 @@ fn entity_paths<'v>(call: &Call<'v>) -> Result<Arguments<'v>, Fault> {
             return Err(illegal(call, expected));
         }
         let name = attribute_name(path).ok_or_else(|| {
-            let message = format!("every part of an attribute of {} must be a text", call.name);
+            let message = format!("every part of an attribute path of {} must be a string", call.name);
             Fault::new(Class::Type, message, "")
         })?;
         if !names.insert(name.clone()) {
@@ -179,7 +179,7 @@ fn secret<'v>(call: &Call<'v>) -> Result<Arguments<'v>, Fault> {
 
 /// `list_at` is the position up to which lists of names are taken: position 1 of a group's capability.
 fn capability<'v>(call: &Call<'v>, list_at: usize) -> Result<Arguments<'v>, Fault> {
-    let expected = "a list of at least 2 elements: whose capability, which, and a way into it";
+    let expected = "a list of at least 2 elements: the owner, the capability name, and an optional path";
     let items = call.argument.as_list().filter(|items| items.len() >= 2);
     let items = items.ok_or_else(|| illegal(call, expected))?;
     let fits =

@@ -21,7 +21,7 @@ pub(crate) fn concat(items: &[Value]) -> Result<Option<Value>, Fault> {
         if joined.len() > TEXT_BYTES_MAX {
             return Err(Fault::new(
                 Class::Limit,
-                format!("the text that concat makes has more than {TEXT_BYTES_MAX} bytes"),
+                format!("the result of concat exceeds {TEXT_BYTES_MAX} bytes"),
                 "",
             ));
         }
@@ -163,7 +163,7 @@ fn replace(haystack: &str, needle: &str, replacement: &str, count: Option<&Value
         .saturating_mul(replacement.len())
         .saturating_add(haystack.len());
     if grown > TEXT_BYTES_MAX {
-        let message = format!("the text that string_replace makes may have more than {TEXT_BYTES_MAX} bytes");
+        let message = format!("the result of string_replace may exceed {TEXT_BYTES_MAX} bytes");
         return Err(Fault::new(Class::Limit, message, ""));
     }
     Ok(haystack.replacen(needle, replacement, limit).into())
@@ -179,7 +179,7 @@ fn split(text: &str, separator: &str, index: Option<&Value>) -> Result<Value, Fa
     let parts: Vec<&str> = text.split(separator).collect();
     let Some(number) = whole(index) else {
         let class = if is_whole(index) { Class::Index } else { Class::Type };
-        let message = format!("{} is no position in a list", python::literal(index));
+        let message = format!("{} is not a valid list index", python::literal(index));
         return Err(Fault::new(class, message, ""));
     };
     let part = position(number, parts.len()).map(|position| parts[position]);

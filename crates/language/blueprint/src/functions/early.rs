@@ -134,7 +134,7 @@ impl<'p> Early<'p> {
     fn resolve(&self, node: &Value, site: &Site<'_, EarlyContext>) -> Result<(usize, EarlyContext), Fault> {
         let name = python::text(node);
         let context = *site.context;
-        let missing = |what: &str| Fault::new(Class::Key, format!("{name} names no {what} here"), "");
+        let missing = |what: &str| Fault::new(Class::Key, format!("{name} does not refer to any {what} here"), "");
         match name.as_str() {
             "SELF" => {
                 expect_scope(&name, Scope::Node, site)?;

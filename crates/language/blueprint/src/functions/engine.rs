@@ -195,7 +195,7 @@ impl Budget {
     fn step(&mut self) -> Result<(), Fault> {
         self.steps += 1;
         if self.steps > STEPS_MAX {
-            let message = format!("the evaluation looks at more than {STEPS_MAX} values");
+            let message = format!("the evaluation visits more than {STEPS_MAX} values");
             return Err(Fault::new(Class::Limit, message, ""));
         }
         Ok(())
@@ -204,7 +204,7 @@ impl Budget {
     fn text(&mut self, bytes: usize) -> Result<(), Fault> {
         self.bytes = self.bytes.saturating_add(bytes);
         if self.bytes > RESULT_BYTES_MAX {
-            let message = format!("functions give more than {RESULT_BYTES_MAX} bytes of text");
+            let message = format!("the functions produce more than {RESULT_BYTES_MAX} bytes of text");
             return Err(Fault::new(Class::Limit, message, ""));
         }
         Ok(())

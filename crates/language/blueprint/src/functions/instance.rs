@@ -1,4 +1,4 @@
-//! Which instance a call of `get_attribute` means (docs/reference/language.md#which-instance-is-meant).
+//! Which instance a call of `get_attribute` means (docs/reference/language.md#resolving-a-node-to-an-instance).
 
 use std::sync::Arc;
 
@@ -95,7 +95,7 @@ impl Late<'_> {
         }
         let found = all.iter().find(|instance| instance.id == *first).cloned();
         found.map(Some).ok_or_else(|| {
-            let why = format!("'{id}' has a relationship to '{first}', which is no instance of '{node}'");
+            let why = format!("'{id}' has a relationship to '{first}', which is not an instance of '{node}'");
             failed(FunctionName::GetAttribute, why)
         })
     }
@@ -172,7 +172,7 @@ impl Late<'_> {
             })?;
             current = self.storage.instance(target)?;
         }
-        let why = format!("'{}' lies in more than {CONTAINERS_MAX} containers", instance.id);
+        let why = format!("'{}' is nested in more than {CONTAINERS_MAX} containers", instance.id);
         Err(failed(FunctionName::GetAttribute, why))
     }
 }

@@ -112,7 +112,7 @@ impl<'s> Late<'s> {
             );
             Fault::new(Class::Value, message, "")
         };
-        let unknown = || Fault::new(Class::Key, format!("{name} names no node here"), "");
+        let unknown = || Fault::new(Class::Key, format!("{name} does not refer to a node here"), "");
         let (node, properties, context) = match name.as_str() {
             "SELF" => {
                 if site.scope != Scope::Node {

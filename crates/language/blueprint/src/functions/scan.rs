@@ -1,4 +1,4 @@
-//! The places of a plan that are looked at for calls (docs/reference/language.md#where-calls-are-looked-for).
+//! The places of a plan that are looked at for calls (docs/reference/language.md#where-functions-are-evaluated).
 
 use rustc_hash::{FxHashMap as HashMap, FxHashSet as HashSet};
 

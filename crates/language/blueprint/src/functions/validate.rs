@@ -125,7 +125,7 @@ impl Check<'_> {
             ("SELF" | "SOURCE" | "TARGET", Scope::Relationship) => &["SELF"],
             ("SELF" | "SOURCE" | "TARGET", Scope::Node) => &["SOURCE", "TARGET"],
             ("SELF" | "SOURCE" | "TARGET", Scope::Section(section)) => {
-                let message = format!("{name} means nothing in {section}");
+                let message = format!("{name} cannot be used in {section}");
                 return Err(Fault::new(Class::Key, message, ""));
             }
             ("SELF" | "SOURCE" | "TARGET", Scope::Free) => &[],

@@ -137,7 +137,9 @@ pub fn into_capability(whose: &str, name: &Value, value: &Value, path: &[Value])
             let why = match missed {
                 Missed::Key => format!("Attribute '{key}' doesn't exist in '{before}' in deployment '{whose}'."),
                 Missed::Beyond => format!("The list '{before}' in deployment '{whose}' has no item {key}."),
-                Missed::NoPosition => format!("'{key}' is no position in the list '{before}' in deployment '{whose}'."),
+                Missed::NoPosition => {
+                    format!("'{key}' is not a valid index of the list '{before}' in deployment '{whose}'.")
+                }
                 Missed::Scalar => format!("Object '{before}' in deployment '{whose}' has no attribute {key}"),
             };
             let message = format!("Unable to evaluate get_capability function: {why}");

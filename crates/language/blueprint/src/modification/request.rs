@@ -35,9 +35,9 @@ impl Changes {
                 None | Some(Value::Null) => Ok(Vec::new()),
                 Some(Value::List(ids)) => {
                     let ids: Option<Vec<Text>> = ids.iter().map(|id| id.as_str().map(Into::into)).collect();
-                    ids.ok_or_else(|| wrong("has a hint that names no instance"))
+                    ids.ok_or_else(|| wrong("has a hint that does not name an instance"))
                 }
-                Some(_) => Err(wrong("has a hint that is no list")),
+                Some(_) => Err(wrong("has a hint that is not a list")),
             };
             let count = wanted.get("instances").and_then(Value::as_i64);
             let instances = count

@@ -105,7 +105,7 @@ impl World {
         let broken = |why: String| Fault::new(Class::Key, why, instance.id.to_string());
         let node = graph
             .vertex(&instance.node_id)
-            .ok_or_else(|| broken(format!("'{}' is an instance of no node", instance.id)))?;
+            .ok_or_else(|| broken(format!("'{}' is not an instance of any node", instance.id)))?;
         let mut links: IndexMap<Text, Option<InstanceRelationship>, FxBuildHasher> = IndexMap::default();
         let mut container = None;
         for relationship in &instance.relationships {

@@ -106,7 +106,7 @@ impl Expansion {
         let name = &graph.vertices[vertex].name;
         let added = usize::try_from(added).unwrap_or(usize::MAX);
         if self.placed.len().saturating_add(kept.len()).saturating_add(added) > INSTANCES_MAX {
-            let message = format!("there are more than {INSTANCES_MAX} instances with those of '{name}'");
+            let message = format!("the instances of '{name}' bring the total above the limit of {INSTANCES_MAX}");
             return Err(Fault::new(Class::Limit, message, format!("nodes.{name}")));
         }
         for existing in kept {

@@ -44,7 +44,7 @@ fn count_of(properties: &Map, path: &[&str]) -> Result<u64, Fault> {
     };
     count.ok_or_else(|| {
         let shown = value.map_or_else(|| "nothing".to_owned(), Value::to_string);
-        let message = format!("the number of instances is {shown}, which is no number");
+        let message = format!("the number of instances is {shown}, which is not a number");
         Fault::new(Class::Type, message, path.join("."))
     })
 }

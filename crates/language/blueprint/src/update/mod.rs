@@ -1,4 +1,4 @@
-//! Updates of a deployment: what two plans differ in, as steps (docs/workflows.md#updating-a-deployment).
+//! Updates of a deployment: what two plans differ in, as steps (docs/deployment-updates.md).
 //!
 //! A step says add, remove or modify of the outermost thing that differs: a node that is added is one step, whatever it has. The
 //! instances that come and go are [`crate::modification::modify`]'s business, with the nodes of both plans.

@@ -1,4 +1,4 @@
-//! Measures the host: the operations of the Diamond plugin, without Diamond (docs/metrics.md#measuring-hosts).
+//! Measures the host: the operations of the Diamond plugin, without Diamond (docs/metrics.md#collecting-host-metrics).
 
 mod collectors;
 mod processes;
@@ -76,7 +76,7 @@ impl Monitoring {
     ) -> Result<(), OperationError> {
         let Subject::NodeInstance(end) = &call.subject else {
             return Err(OperationError::non_recoverable(
-                "monitoring is for node instances, not for relationships",
+                "monitoring is supported for node instances, not for relationships",
             ));
         };
         let input = |name: &str| call.inputs.get(name).cloned().unwrap_or_default();
@@ -86,14 +86,18 @@ impl Monitoring {
             .is_some_and(|handlers| !handlers.is_empty())
         {
             return Err(OperationError::non_recoverable(
-                "diamond_config.handlers: metrics go to the managers alone; query them there",
+                "diamond_config.handlers is not supported: metrics are sent only to the managers, where you can \
+                 query them",
             ));
         }
         for (name, given) in input("collectors_config").as_object().into_iter().flatten() {
             if !COLLECTORS.iter().any(|(known, ..)| known == name) {
                 let known = COLLECTORS.map(|(name, ..)| name).join(", ");
                 services
-                    .log("warning", &format!("{name} is not collected: this agent has {known}"))
+                    .log(
+                        "warning",
+                        &format!("collector {name} is not supported; this agent supports {known}"),
+                    )
                     .await;
                 continue;
             }
@@ -175,7 +179,7 @@ impl Collected {
             .await
             .unwrap_or_else(|failed| Err(failed.into()));
         let readings: Vec<Reading> = read.unwrap_or_else(|error| {
-            tracing::debug!(%error, self.collector, "nothing was measured");
+            tracing::debug!(%error, self.collector, "failed to collect metrics");
             Vec::new()
         });
         let (name, time) = (

@@ -26,10 +26,10 @@ pub enum LdapError {
     #[error("{0}")]
     Settings(String),
     /// The server is not reached, or refuses.
-    #[error("the LDAP server: {0}")]
+    #[error("LDAP server error: {0}")]
     Server(#[from] ldap3::LdapError),
     /// It is too slow, or has hung up.
-    #[error("the LDAP server does not answer")]
+    #[error("the LDAP server is not responding")]
     Silent,
     /// The settings are not sealed or opened.
     #[error(transparent)]
@@ -113,7 +113,7 @@ impl Ldap {
         };
         let settings = serde_json::from_str(&self.secrets.open(&place(), &sealed).await?);
         let settings =
-            settings.map_err(|_| LdapError::Settings("LDAP's settings can't be read: set them anew".into()))?;
+            settings.map_err(|_| LdapError::Settings("failed to read the LDAP settings: set them again".into()))?;
         let Some(groups) = self.in_turn(Session::log_in(&settings, username, password)).await? else {
             return Ok(None);
         };
@@ -122,7 +122,7 @@ impl Ldap {
             tracing::info!(
                 username,
                 ?groups,
-                "LDAP knows the user, but no group of users has one of these names"
+                "the LDAP user belongs to no group that is mapped to a user group"
             );
         }
         Ok(id)

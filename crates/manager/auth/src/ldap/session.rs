@@ -111,7 +111,7 @@ impl<'s> Session<'s> {
             return Ok(true);
         }
         Err(LdapError::Settings(format!(
-            "the LDAP server does not take ldap_password for {name}"
+            "the LDAP server rejected ldap_password for {name}"
         )))
     }
 

@@ -61,19 +61,19 @@ impl LdapSettings {
             ),
             (
                 self.ca_cert.is_none() || address.scheme_str() == Some("ldaps"),
-                "ldap_ca_cert is for an ldaps:// server",
+                "ldap_ca_cert requires an ldaps:// server",
             ),
             (
                 self.username.is_some() == self.password.is_some(),
-                "ldap_username and ldap_password come together",
+                "ldap_username and ldap_password must be given together",
             ),
             (
                 self.domain.is_some() || self.base_dn.is_some(),
-                "ldap_domain or ldap_base_dn is needed",
+                "ldap_domain or ldap_base_dn is required",
             ),
             (
                 self.base_dn.is_none() || self.dn_extra.is_none(),
-                "ldap_base_dn and ldap_dn_extra say two things: give one",
+                "ldap_base_dn and ldap_dn_extra are mutually exclusive",
             ),
             (
                 (1..=LEVELS_MAX).contains(&self.nested_levels),

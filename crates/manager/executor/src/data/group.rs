@@ -15,7 +15,7 @@ pub(super) fn capability(known: &Known<'_>, path: &[Value]) -> Result<Value, Fau
     let [group, asked, way @ ..] = path else {
         return Err(illegal("a group and a capability are expected"));
     };
-    let group = group.as_str().ok_or_else(|| illegal("the group's id is no text"))?;
+    let group = group.as_str().ok_or_else(|| illegal("the group ID must be a string"))?;
     let (by_deployment, names) = match asked {
         Value::List(names) => (false, names.iter().map(Value::as_str).collect()),
         single => {
@@ -26,7 +26,7 @@ pub(super) fn capability(known: &Known<'_>, path: &[Value]) -> Result<Value, Fau
             }
         }
     };
-    let names = names.ok_or_else(|| illegal("the names of capabilities are texts"))?;
+    let names = names.ok_or_else(|| illegal("capability names must be strings"))?;
     let value_of = |member: &GroupMember, name: &str| {
         if !member.capabilities.iter().any(|known| known == name) {
             return Ok(Value::Null);

@@ -340,7 +340,7 @@ impl Storage for Known<'_> {
         let parent = self.label(PARENT).ok().and_then(|values| values.into_iter().next());
         parent.ok_or_else(|| {
             let message = format!(
-                "The deployment `{}` has no environment: its label `{PARENT}` would name one",
+                "The deployment `{}` has no environment: it has no `{PARENT}` label",
                 self.facts.id
             );
             Fault::new(Class::FunctionEvaluation, message, "")

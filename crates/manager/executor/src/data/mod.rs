@@ -250,7 +250,7 @@ impl DeploymentData {
             }
             self.read(known, missing, round).await?;
         }
-        let message = format!("its functions ask each other for more than {ROUNDS_MAX} things in a row");
+        let message = format!("its functions are nested more than {ROUNDS_MAX} lookups deep");
         Err(DataError::Value(Fault::new(Class::Limit, message, "")))
     }
 
@@ -330,7 +330,7 @@ impl DeploymentData {
             };
             if self.distance >= DEPLOYMENTS_MAX {
                 let message = format!(
-                    "capabilities lead through more than {DEPLOYMENTS_MAX} deployments: do they name each other?"
+                    "capabilities refer through more than {DEPLOYMENTS_MAX} deployments: check for a reference cycle"
                 );
                 return Ok(all(Fault::new(Class::Limit, message, "")));
             }

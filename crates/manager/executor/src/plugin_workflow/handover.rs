@@ -57,7 +57,7 @@ impl Handover {
                     let _unheard = this.words.send(Word::Reply { id, reply }).await;
                 }
                 Ok(None) | Err(Stop::Stopping) => {}
-                Err(_fenced) => tracing::info!(execution = %this.claim.id, operation = id, "not recorded: the execution has another owner"),
+                Err(_fenced) => tracing::info!(execution = %this.claim.id, operation = id, "the result was not recorded: another manager has taken over the execution"),
             }
         });
     }
@@ -67,12 +67,12 @@ impl Handover {
         let refuse = |error: OperationError| Ok(Outcome::Failed(error).to_reply());
         let Ok(id) = operation.id.parse::<OperationId>() else {
             return refuse(OperationError::non_recoverable(format!(
-                "{} is no operation's id",
+                "{} is not a valid operation ID",
                 operation.id
             )));
         };
         if self.claim.is_dry_run {
-            return refuse(OperationError::non_recoverable("a dry run runs no operations"));
+            return refuse(OperationError::non_recoverable("a dry run cannot run operations"));
         }
         let task = match library::task(operation.kwargs, operation.target.as_deref()) {
             Ok(task) => task,

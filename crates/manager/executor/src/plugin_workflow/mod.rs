@@ -50,7 +50,7 @@ impl Run {
         }
         let parameters = self.patiently(|| self.parameters()).await?;
         let parameters = parameters
-            .map_err(|fault| Stop::Impossible(format!("the parameters of the workflow have no value: {fault}")))?;
+            .map_err(|fault| Stop::Impossible(format!("failed to evaluate the workflow's parameters: {fault}")))?;
         let _registered = Registered::new(self, &operations);
         let call = self.workflow_call(workflow, &parameters, is_resumed);
         let process = self.start_code(call, &code);
@@ -152,7 +152,7 @@ impl Run {
         }
         Ok(Some(match outcome {
             Ok(Outcome::Failed(error)) => format!("{}: {}", error.type_name, error.message),
-            _ => "the workflow's process has ended without a word about the execution's end".to_owned(),
+            _ => "the workflow process exited without reporting the execution's result".to_owned(),
         }))
     }
 

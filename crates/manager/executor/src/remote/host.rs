@@ -93,7 +93,7 @@ impl Attempt {
                     .map(|user| Principal { user, execution: None });
                 if user.is_none_or(|user| user.authorize("execution_operation_inputs", Some(tenant)).is_err()) {
                     return Ok(Err(format!(
-                        "{} may not run code in tenant {tenant}, where its proxy is",
+                        "{} is not permitted to run code in tenant {tenant}, which owns the proxy agent",
                         reader.user
                     )));
                 }
@@ -101,7 +101,7 @@ impl Attempt {
             }
             next.clone_into(&mut instance);
         }
-        Ok(Err("its proxies go in a circle".into()))
+        Ok(Err("its proxy agents form a cycle".into()))
     }
 
     async fn follow_agent(&self, host: &str) -> Result<Outcome, DataError> {
@@ -112,8 +112,8 @@ impl Attempt {
             Err(_) if self.task.function == STOP => return Ok(Outcome::Succeeded(Value::Null)),
             Err(why) => {
                 return Ok(Outcome::Failed(OperationError::non_recoverable(format!(
-                    "operation {} of {} belongs on its host {host}, where no agent runs: {why}. \
-                     To run it on the manager, give it the executor central_deployment_agent",
+                    "operation {} of {} must run on its host {host}, but no agent is running there: {why}. To run \
+                     it on the manager, set its executor to central_deployment_agent",
                     self.task.operation, self.task.instance
                 ))));
             }
@@ -170,7 +170,9 @@ impl Attempt {
                 (Some(Verdict::Restarted), _) => Some(lost(format!(
                     "Agent {name} or its host restarted while the operation ran"
                 ))),
-                (Some(Verdict::Lost), _) => Some(lost(format!("Agent {name} fell silent while the operation ran"))),
+                (Some(Verdict::Lost), _) => {
+                    Some(lost(format!("Agent {name} stopped responding while the operation ran")))
+                }
                 (Some(Verdict::Absent), _) => Some(lost(format!("Timed out waiting for agent: {name}"))),
             };
             match (given_up, task) {

@@ -110,7 +110,7 @@ impl Attempt {
                         .ask(&agent, "cancel-operation", execution, POLL)
                         .await
                     {
-                        tracing::info!(%error, "an agent learns of a cancel with its next heartbeat");
+                        tracing::info!(%error, "failed to notify an agent of a cancellation; its next heartbeat will deliver it");
                     }
                 }
                 news_of(self.id, &mut news, POLL).await;

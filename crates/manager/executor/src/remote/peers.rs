@@ -88,7 +88,7 @@ impl Executor {
                 news = news.resubscribe();
                 let looked = self.look_for_tasks(&mut running, &tasks).await;
                 if let Err(error) = &looked {
-                    tracing::debug!(%error, "no look for the tasks of other managers");
+                    tracing::debug!(%error, "failed to poll for tasks from other managers");
                 }
                 if cleared.elapsed() >= CLEARING && store.remote_tasks_clear().await.is_ok() {
                     cleared = Instant::now();
@@ -158,7 +158,7 @@ impl Executor {
         }
         self.inner.options.logs.flush().await;
         if let Err(error) = patiently(|| self.reply(&task.offer, &outcome)).await {
-            tracing::error!(%error, operation = %task.offer.id, "an outcome cannot be stored");
+            tracing::error!(%error, operation = %task.offer.id, "failed to store an operation's result");
         }
     }
 }

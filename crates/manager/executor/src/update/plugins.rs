@@ -50,7 +50,7 @@ fn next(update: &OpenPluginsUpdate) -> Next<'_> {
     let failed: Vec<String> = parts
         .filter_map(|(deployment, state)| match state {
             PartState::Failed(why) => Some(format!("{deployment}: {why}")),
-            PartState::Waiting => Some(format!("{deployment}: it was not begun")),
+            PartState::Waiting => Some(format!("{deployment}: the update was not started")),
             _ => None,
         })
         .collect();
@@ -69,7 +69,7 @@ impl Executor {
     pub(crate) async fn update_plugins(self, shutdown: Shutdown) {
         loop {
             if let Some(Err(error)) = shutdown.run_until(self.plugins_updates_advance()).await {
-                tracing::debug!(%error, "no look for updates of plugins");
+                tracing::debug!(%error, "failed to poll for plugin updates");
             }
             tokio::select! {
                 () = shutdown.requested() => return,

@@ -47,7 +47,7 @@ impl Layout {
             return Ok(());
         }
         if before.is_some() && self.database().exists() {
-            tracing::warn!(programs = %home.display(), "the broker is of another version now, and begins empty");
+            tracing::warn!(programs = %home.display(), "the RabbitMQ version has changed; starting the broker with empty queues");
             std::fs::remove_dir_all(self.database()).map_err(MessagingError::file("remove", self.database()))?;
         }
         let file = self.written_by_file();
@@ -185,7 +185,7 @@ pub(crate) fn put(path: &Path, text: &str, mode: u32, account: &Account) -> Resu
     let _absent = std::fs::remove_file(&side);
     write().map_err(MessagingError::file("write", &side))?;
     account.own(&side)?;
-    std::fs::rename(&side, path).map_err(MessagingError::file("put in place", path))
+    std::fs::rename(&side, path).map_err(MessagingError::file("move into place", path))
 }
 
 #[cfg(test)]

@@ -201,7 +201,7 @@ impl Task {
                 None => break,
                 Some(error) => {
                     let text = error.to_string();
-                    tracing::warn!(error = text, "the broker failed; it is started anew");
+                    tracing::warn!(error = text, "the broker failed; restarting it");
                     self.status.send_modify(|status| {
                         status.state = BrokerState::Failed;
                         status.cause = Some(text);
@@ -219,7 +219,10 @@ impl Task {
         }
         if let Some(server) = Server::recall(&self.layout) {
             if self.kept.load(Ordering::Relaxed) {
-                tracing::info!(pid = server.process.pid, "rabbitmq-server is left to the next manager");
+                tracing::info!(
+                    pid = server.process.pid,
+                    "leaving rabbitmq-server running for the next manager process"
+                );
                 return;
             }
             server.stop(STOP_GRACE).await;
@@ -285,13 +288,16 @@ impl Task {
         let running = Server::recall(&self.layout);
         match (Step::decide(running.as_ref(), &launch.fingerprint()), running) {
             (Step::Adopt, Some(server)) => {
-                tracing::info!(pid = server.process.pid, "rabbitmq-server runs already and is adopted");
+                tracing::info!(
+                    pid = server.process.pid,
+                    "rabbitmq-server is already running; adopting it"
+                );
                 return Ok((server, None));
             }
             (Step::Replace, Some(server)) => {
                 tracing::info!(
                     pid = server.process.pid,
-                    "rabbitmq-server runs with other settings and is started anew"
+                    "rabbitmq-server is running with outdated settings; restarting it"
                 );
                 server.stop(STOP_GRACE).await;
             }
@@ -332,7 +338,7 @@ impl Task {
                 Ok(session) => {
                     if std::mem::take(&mut is_first) {
                         let start_ms = u64::try_from(begun.elapsed().as_millis()).ok().filter(|_| is_new);
-                        tracing::info!(start_ms, broker = %self.address, "the broker takes messages");
+                        tracing::info!(start_ms, broker = %self.address, "the broker is accepting messages");
                         self.status.send_modify(|status| status.start_ms = start_ms);
                     }
                     let why = self.watch(&session).await;
@@ -342,7 +348,7 @@ impl Task {
                     limit = SILENCE_MAX;
                 }
                 Err(error) => {
-                    let text = format!("it does not answer yet: {error}");
+                    let text = format!("it is not responding yet: {error}");
                     self.status.send_if_modified(|status| {
                         let is_news = status.cause.as_ref() != Some(&text);
                         status.cause = Some(text);
@@ -352,7 +358,7 @@ impl Task {
             }
             if Instant::now() >= patience {
                 return MessagingError::Timeout {
-                    what: "waiting for rabbitmq-server to answer",
+                    what: "waiting for rabbitmq-server to respond",
                     seconds: limit.as_secs(),
                 };
             }
@@ -366,7 +372,7 @@ impl Task {
             .map_err(MessagingError::from)
             .and_then(|account| self.layout.write_certificate(&self.options.identity, &account));
         if let Err(error) = written {
-            tracing::warn!(%error, "the broker did not get the renewed certificate; it is tried again");
+            tracing::warn!(%error, "failed to give the broker its renewed certificate; retrying");
         }
     }
 
@@ -389,7 +395,7 @@ impl Task {
                     status.state = BrokerState::Running;
                     status.cause = canary
                         .is_blocked()
-                        .then(|| "it is short of memory or disk and takes no messages".to_owned());
+                        .then(|| "it is low on memory or disk space and is not accepting messages".to_owned());
                     status.backlog = Some(backlog);
                 }),
                 Err(error) => break error.to_string(),
@@ -402,7 +408,7 @@ impl Task {
         };
         self.status.send_modify(|status| {
             status.state = BrokerState::Failed;
-            status.cause = Some(format!("it does not answer: {why}"));
+            status.cause = Some(format!("it is not responding: {why}"));
             status.backlog = None;
         });
         canary.close().await;

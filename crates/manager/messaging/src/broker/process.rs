@@ -102,7 +102,7 @@ impl Server {
     /// Asks it to end; kills it when it does not within `grace`.
     pub(crate) async fn stop(&self, grace: Duration) {
         if let Err(error) = self.process.end(Signal::SIGTERM, grace).await {
-            tracing::error!(%error, "rabbitmq-server cannot be ended");
+            tracing::error!(%error, "failed to stop rabbitmq-server");
         }
         self.process.reap();
     }

@@ -114,7 +114,7 @@ impl Arguments {
             )),
             Some(Value::Object(variables)) => Ok(variables),
             Some(other) => Err(Failure::of_type(format!(
-                "template_variables is a mapping, not {}",
+                "template_variables must be a mapping, not {}",
                 python_text::display(&other)
             ))),
         }

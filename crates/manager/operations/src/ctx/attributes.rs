@@ -358,7 +358,7 @@ fn host_ip(instance: &InstanceView) -> Result<Value, Failure> {
             Some(host) => {
                 format!("node instance {id} has no host_ip: its host {host} has no property or runtime property ip")
             }
-            None => format!("node instance {id} has no host_ip: it is on no host"),
+            None => format!("node instance {id} has no host_ip: it is not contained in a host"),
         })
     };
     instance.host_ip.as_ref().map(|ip| json!(ip)).ok_or_else(missing)

@@ -1,4 +1,4 @@
-//! The `ctx` object of a running operation: what scripts read, set and ask for (docs/scripts.md#the-command-ctx).
+//! The `ctx` object of a running operation: what scripts read, set and ask for (docs/scripts.md#the-ctx-command).
 //!
 //! Pure: a request is answered from memory, or turned into an [`Effect`] that the session carries out. Requests name a path
 //! through the object, one word per argument; templates walk through the same object.

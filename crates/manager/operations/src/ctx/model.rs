@@ -383,7 +383,7 @@ impl CtxModel {
                 self.properties_mut(which)?.clear();
                 Value::Null
             }
-            other => return Err(Failure::runtime(format!("{other:?} is no method of a mapping"))),
+            other => return Err(Failure::runtime(format!("{other:?} is not a mapping method"))),
         };
         Ok(result(value))
     }
@@ -483,7 +483,7 @@ fn file_effect(function: Function, arguments: &Arguments) -> Result<Effect, Fail
             modified: arguments.optional_text("src_file_mtime"),
         }),
         Function::DeleteDeploymentFile => Ok(Effect::DeleteFile(text("file_path")?)),
-        other => Err(Failure::runtime(format!("{other:?} has nothing to do with files"))),
+        other => Err(Failure::runtime(format!("{other:?} is not a file operation"))),
     }
 }
 

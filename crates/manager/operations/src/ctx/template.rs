@@ -36,10 +36,10 @@ pub(crate) fn render(
 ) -> Result<String, Failure> {
     let failed = |why: &dyn fmt::Display| Failure {
         type_name: "TemplateError",
-        message: format!("{path} can't be filled in: {why}"),
+        message: format!("failed to render template {path}: {why}"),
     };
     if content.len() > LARGEST {
-        return Err(failed(&format_args!("it has more than {LARGEST} bytes")));
+        return Err(failed(&format_args!("it is larger than {LARGEST} bytes")));
     }
     let text = std::str::from_utf8(content).map_err(|error| failed(&error))?;
     let mut environment = Environment::new();
@@ -61,7 +61,7 @@ pub(crate) fn render(
     template
         .and_then(|template| template.render(variables))
         .map_err(|error| match error.kind() {
-            ErrorKind::OutOfFuel => failed(&"it takes too long or makes too much text"),
+            ErrorKind::OutOfFuel => failed(&"rendering takes too long or produces too much output"),
             _ => failed(&error),
         })
 }
@@ -245,7 +245,7 @@ mod tests {
         ] {
             let error = fill(template).unwrap_err();
             assert!(
-                error.contains("takes too long or makes too much"),
+                error.contains("takes too long or produces too much"),
                 "{template}: {error}"
             );
         }

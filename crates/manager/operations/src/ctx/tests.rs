@@ -125,7 +125,7 @@ fn says_what_is_not_there() {
             &mut model(Subject::NodeInstance(nowhere)),
             json!(["instance", "host-ip"])
         )),
-        "node instance web_1 has no host_ip: it is on no host"
+        "node instance web_1 has no host_ip: it is not contained in a host"
     );
     assert!(message(ask(&mut ctx, json!([]))).contains("no JSON form"));
     assert!(message(ask(&mut ctx, json!(["node", "id", "x"]))).contains("cannot be processed"));

@@ -93,9 +93,9 @@ impl Link {
                             return;
                         }
                     }
-                    Ok(Err(error)) => tracing::warn!(%error, "a workflow's process said what is no operation"),
+                    Ok(Err(error)) => tracing::warn!(%error, "a workflow process sent an invalid operation request"),
                     Err(error) => {
-                        tracing::warn!(%error, "a workflow's process can't be heard any more");
+                        tracing::warn!(%error, "failed to read from a workflow process");
                         return;
                     }
                 }
@@ -110,7 +110,7 @@ impl Link {
         tokio::select! {
             () = listen => {}
             // Its end is seen by whoever waits for it.
-            Err(error) = speak => tracing::debug!(%error, "a workflow's process does not listen any more"),
+            Err(error) = speak => tracing::debug!(%error, "failed to write to a workflow process"),
         }
     }
 

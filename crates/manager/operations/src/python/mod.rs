@@ -249,7 +249,7 @@ impl Inner {
         if *published != now {
             match publish(&self.options.files, CERTIFICATES, &now) {
                 Ok(_) => *published = now,
-                Err(error) => tracing::warn!(%error, "operations have the manager's former certificates"),
+                Err(error) => tracing::warn!(%error, "failed to update the CA certificates that operations use"),
             }
         }
         self.options.files.join(CERTIFICATES)
@@ -309,5 +309,5 @@ fn module(function: &str) -> &str {
 
 /// This machine's trouble, not the operation's: another attempt may succeed.
 fn local(error: &dyn std::fmt::Display) -> OperationError {
-    OperationError::recoverable(format!("the operation can't be run on this machine: {error}"))
+    OperationError::recoverable(format!("failed to run the operation on this machine: {error}"))
 }

@@ -73,13 +73,13 @@ pub(super) struct ForkOrder {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ServerError {
     /// The server takes no orders any more; the operation was not begun.
-    #[error("its fork server has ended")]
+    #[error("its fork server has exited")]
     Ended,
     /// The server went away, or did not answer; what it had started of the operation is gone.
-    #[error("its fork server went away")]
+    #[error("its fork server disconnected")]
     Lost,
     /// None could be started.
-    #[error("the interpreter {} does not start: {reason}", python.display())]
+    #[error("failed to start the interpreter {}: {reason}", python.display())]
     Start {
         /// The environment's interpreter.
         python: PathBuf,
@@ -190,7 +190,7 @@ impl ForkServer {
 
 /// What a server said that did not start.
 async fn last_words(errors: &mut Lines<BufReader<impl AsyncRead + Unpin>>) -> String {
-    let mut last = "it ended, or did not answer in time".to_owned();
+    let mut last = "it exited, or did not respond in time".to_owned();
     while let Ok(Ok(Some(line))) = tokio::time::timeout(Duration::from_secs(1), errors.next_line()).await {
         last = line;
     }
@@ -229,7 +229,7 @@ impl Served {
                     Some(request) => {
                         last += 1;
                         if let Err(error) = self.order(last, request).await {
-                            tracing::warn!(%error, "a fork server takes no orders");
+                            tracing::warn!(%error, "failed to send a request to a fork server");
                             break;
                         }
                     }
@@ -238,7 +238,7 @@ impl Served {
                 line = answers.next_line() => match line {
                     Ok(Some(line)) => self.answer(&line),
                     Ok(None) | Err(_) => {
-                        tracing::warn!(operations = self.awaited.len(), "a fork server has ended by itself");
+                        tracing::warn!(operations = self.awaited.len(), "a fork server exited unexpectedly");
                         break;
                     }
                 },
@@ -255,7 +255,7 @@ impl Served {
         drop(self.stdin);
         if tokio::time::timeout(GRACE, self.child.wait()).await.is_err() {
             // `kill_on_drop`.
-            tracing::warn!("a fork server did not end when it was told to; it is killed");
+            tracing::warn!("a fork server did not exit when requested; killing it");
         }
     }
 
@@ -297,7 +297,7 @@ impl Served {
                     let _forgotten = ended.send(End { code, output });
                 }
             }
-            Err(error) => tracing::warn!(%error, line, "a fork server gave an answer that is none"),
+            Err(error) => tracing::warn!(%error, line, "a fork server sent an invalid response"),
         }
     }
 }
@@ -326,10 +326,7 @@ impl Forked {
     pub(super) async fn kill(&mut self) {
         self.signal(Signal::SIGTERM);
         if tokio::time::timeout(GRACE, &mut self.end).await.is_err() {
-            tracing::info!(
-                pid = self.group.as_raw(),
-                "an operation ignored the request to end; it is killed"
-            );
+            tracing::info!(pid = self.group.as_raw(), "an operation ignored SIGTERM; killing it");
         }
         self.signal(Signal::SIGKILL);
         self.ended = true;

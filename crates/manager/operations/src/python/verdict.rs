@@ -46,7 +46,8 @@ pub(super) fn judge(code: i32, output: &[u8]) -> Result<Value, OperationError> {
             "Process terminated (rc={code})"
         ))),
         _ => Err(OperationError::non_recoverable(format!(
-            "Unhandled exception occurred in operation dispatch (rc={code}): the log of the deployment's operations has more"
+            "Unhandled exception occurred in operation dispatch (rc={code}): see operations.log in the \
+             deployment's working directory"
         ))),
     }
 }

@@ -166,7 +166,7 @@ fn environment(
         let value = python_text::environment_value(value);
         if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
             return Err(wrong(&format!(
-                "the input {name:?} can't be an environment variable: it holds = or NUL"
+                "the input {name:?} can't be an environment variable: it contains = or NUL"
             )));
         }
         environment.insert(name.clone(), value);

@@ -204,7 +204,7 @@ impl Minder {
                         let _gone = killpg(script, signal);
                     }
                     Some(Order::Run(_)) => {
-                        let text = format!("{} still runs", assignment.command);
+                        let text = format!("{} is still running", assignment.command);
                         return Err(io::Error::other(text));
                     }
                 }

@@ -240,7 +240,7 @@ impl Inner {
                 ServiceError::NotFound(_) => OperationError::non_recoverable(format!(
                     "the script {path} was not found: neither the blueprint nor the deployment has such a file"
                 )),
-                error => OperationError::recoverable(format!("the script {path} can't be fetched: {error}")),
+                error => OperationError::recoverable(format!("failed to download the script {path}: {error}")),
             })
     }
 
@@ -408,11 +408,11 @@ fn refuse_dos_line_ends(name: &str, content: &[u8]) -> Result<(), OperationError
     }
     let interpreter = String::from_utf8_lossy(first).trim_end().to_owned();
     Err(OperationError::non_recoverable(format!(
-        "the script {name} has line ends of Windows after {interpreter:?}: save it with line ends of Unix"
+        "the script {name} has Windows line endings after {interpreter:?}: save it with Unix line endings"
     )))
 }
 
 /// This machine's trouble, not the script's: another attempt may succeed.
 fn local_failure(error: &std::io::Error) -> OperationError {
-    OperationError::recoverable(format!("the operation can't be run on this machine: {error}"))
+    OperationError::recoverable(format!("failed to run the operation on this machine: {error}"))
 }

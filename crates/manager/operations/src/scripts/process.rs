@@ -70,7 +70,7 @@ impl Spawner {
             match minder.run(&assignment, text.clone()).await {
                 Ok(Ok(process)) => return Ok(process),
                 Ok(Err(refused)) => return Err(refused),
-                Err(error) => tracing::info!(%error, "a waiting minder of scripts is gone; another is started"),
+                Err(error) => tracing::info!(%error, "an idle script supervisor has exited; starting another"),
             }
         }
         Minder::start(&self.workplace)?.run(&assignment, text).await?
@@ -81,7 +81,7 @@ impl Spawner {
         let left = process.exited.is_none_or(|(_, left)| left);
         let mut minder = process.minder;
         if let Err(error) = minder.connection.order(&Order::Release).await {
-            tracing::warn!(%error, "the minder of a script is gone");
+            tracing::warn!(%error, "the script supervisor has exited");
         } else if left {
             // Until it reads the outputs itself, nobody else may close them.
             let _closed = tokio::time::timeout(GRACE, minder.connection.0.next()).await;
@@ -102,7 +102,7 @@ impl Minder {
         command.env_clear().stdin(Stdio::from(OwnedFd::from(theirs)));
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         goes_first(&child);
-        let missing = || std::io::Error::other("a minder was started without outputs");
+        let missing = || std::io::Error::other("a script supervisor was started without output pipes");
         Ok(Self {
             connection: Connection::new(UnixStream::from_std(ours)?),
             stdout: child.stdout.take().ok_or_else(missing)?,
@@ -121,7 +121,9 @@ impl Minder {
                 exited: None,
             })),
             Report::Failed(reason) => Ok(Err(std::io::Error::other(reason))),
-            Report::Exited { .. } => Err(std::io::Error::other("a minder spoke of another script")),
+            Report::Exited { .. } => Err(std::io::Error::other(
+                "a script supervisor reported on the wrong script",
+            )),
         }
     }
 }
@@ -138,7 +140,7 @@ impl Connection {
 
     /// The next report. Dropping the future loses nothing.
     async fn report(&mut self) -> std::io::Result<Report> {
-        let gone = || std::io::Error::other("the process that minds the script was ended");
+        let gone = || std::io::Error::other("the script supervisor was killed");
         let text = self.0.next().await.ok_or_else(gone)??;
         Ok(serde_json::from_slice(&text)?)
     }
@@ -169,10 +171,10 @@ impl RunningProcess {
         };
         match tokio::time::timeout(GRACE, ended).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::info!(pid = self.id, %error, "the end of a killed script was not seen"),
+            Ok(Err(error)) => tracing::info!(pid = self.id, %error, "failed to observe the exit of a killed script"),
             Err(_) => tracing::warn!(
                 pid = self.id,
-                "a killed script is still there: does it wait for a disk?"
+                "a killed script is still running; it may be blocked on disk I/O"
             ),
         }
     }
@@ -192,7 +194,9 @@ impl Watch<'_> {
                 *self.exited = Some((code, left));
                 Ok(code)
             }
-            other => Err(std::io::Error::other(format!("a minder said {other:?}"))),
+            other => Err(std::io::Error::other(format!(
+                "unexpected message from a script supervisor: {other:?}"
+            ))),
         }
     }
 
@@ -204,8 +208,8 @@ impl Watch<'_> {
         };
         match tokio::time::timeout(GRACE, asked).await {
             Ok(Ok(_)) => {}
-            Ok(Err(error)) => tracing::info!(%error, "a script could not be asked to end"),
-            Err(_) => tracing::info!("a script ignored the request to end; it is killed"),
+            Ok(Err(error)) => tracing::info!(%error, "failed to send SIGTERM to a script"),
+            Err(_) => tracing::info!("a script ignored SIGTERM; killing it"),
         }
     }
 }

@@ -271,7 +271,7 @@ async fn a_conflict_fails_the_operation() {
     let error = failure(bench.run("ctx instance runtime-properties a 1").await);
     assert_eq!(error.kind, ErrorKind::Recoverable);
     assert!(
-        error.message.contains("web_abc123 was changed by somebody else"),
+        error.message.contains("web_abc123 was modified concurrently"),
         "{}",
         error.message
     );
@@ -333,7 +333,7 @@ async fn resources_are_downloaded() {
     assert_eq!(error.kind, ErrorKind::NonRecoverable);
     let dos = call(json!({"script_path": "dos.sh"}));
     let error = failure(bench.run_call(dos, Shutdown::never()).await);
-    assert!(error.message.contains("line ends of Windows"), "{}", error.message);
+    assert!(error.message.contains("Windows line endings"), "{}", error.message);
 }
 
 fn instance(node: &str, id: &str, properties: Value) -> End {
@@ -383,9 +383,9 @@ async fn templates_are_filled_in_with_what_ctx_knows() {
     for part in [
         "<out> web for all: 10.0.0.9",
         "web for you: 10.0.0.9",
-        "wrong can't be filled in: ",
-        "web_abc123 has no host_ip: it is on no host (in wrong:2)",
-        "endless can't be filled in: it takes too long",
+        "failed to render template wrong: ",
+        "web_abc123 has no host_ip: it is not contained in a host (in wrong:2)",
+        "failed to render template endless: rendering takes too long",
     ] {
         assert!(lines.contains(part), "{part} in {lines}");
     }
@@ -459,11 +459,11 @@ async fn scripts_at_addresses_are_fetched() {
     let private = run(&format!("me:secret@{server}/private.sh")).await;
     assert_eq!(private, Outcome::Succeeded("private".into()));
     for (path, kind, why) in [
-        ("nothing.sh", ErrorKind::NonRecoverable, "answers 404"),
-        ("private.sh", ErrorKind::NonRecoverable, "answers 401"),
-        ("circle", ErrorKind::NonRecoverable, "leads on more than 5 times"),
-        ("large", ErrorKind::NonRecoverable, "more than 67108864 bytes"),
-        ("broken", ErrorKind::Recoverable, "answers 502"),
+        ("nothing.sh", ErrorKind::NonRecoverable, "responded with 404"),
+        ("private.sh", ErrorKind::NonRecoverable, "responded with 401"),
+        ("circle", ErrorKind::NonRecoverable, "too many redirects (limit: 5)"),
+        ("large", ErrorKind::NonRecoverable, "larger than 67108864 bytes"),
+        ("broken", ErrorKind::Recoverable, "responded with 502"),
     ] {
         let error = failure(run(&format!("{server}/{path}")).await);
         assert_eq!(error.kind, kind, "{}", error.message);

@@ -22,18 +22,21 @@ fn series(count: usize, samples: i64) -> Vec<Series> {
 #[test]
 fn what_is_not_served_is_refused_by_name() {
     for (text, named) in [
-        ("rate(a[5m:1m])", "a subquery is not served"),
-        ("a @ 5", "the modifier @ is not served"),
-        ("count_values('b', a)", "count_values is not served"),
-        ("hour()", "the function hour is not served"),
-        ("absent_over_time(a[1m])", "the function absent_over_time is not served"),
-        ("a atan2 a", "the operator atan2 is not served"),
-        ("a + fill(0) b", "the modifier fill is not served"),
-        ("a{b='c' or d='e'}", "`or` between matchers is not served"),
-        ("a offset 200y", "100 years at most"),
+        ("rate(a[5m:1m])", "a subquery is not supported"),
+        ("a @ 5", "the modifier @ is not supported"),
+        ("count_values('b', a)", "count_values is not supported"),
+        ("hour()", "the function hour is not supported"),
+        (
+            "absent_over_time(a[1m])",
+            "the function absent_over_time is not supported",
+        ),
+        ("a atan2 a", "the operator atan2 is not supported"),
+        ("a + fill(0) b", "the modifier fill is not supported"),
+        ("a{b='c' or d='e'}", "`or` between matchers is not supported"),
+        ("a offset 200y", "must not exceed 100 years"),
         (
             &format!("a{{{}}}", "b!~'c',".repeat(13)),
-            "12 regular expressions at most",
+            "more than 12 regular expressions",
         ),
         ("a[1m]", "apply a function"),
         ("sum(", "in `sum(`"),
@@ -58,7 +61,7 @@ fn the_deepest_texts_fit_the_stack_of_a_thread() {
         let text = format!("abs({}a{})", before.repeat(times), after.repeat(times));
         let refusal = Query::parse(&text, hours(1)).err().map(|refusal| refusal.to_string());
         assert!(
-            refusal.is_none_or(|refusal| refusal.contains("deep at most")),
+            refusal.is_none_or(|refusal| refusal.contains("must not nest more than")),
             "{before}"
         );
     }
@@ -66,7 +69,7 @@ fn the_deepest_texts_fit_the_stack_of_a_thread() {
         Query::parse(&"(".repeat(3000), hours(1))
             .unwrap_err()
             .to_string()
-            .contains("bytes at most")
+            .contains("must not exceed")
     );
 }
 
@@ -81,7 +84,7 @@ fn too_much_is_refused() {
     };
     assert!(refusal("last_over_time(a[1y])", series(2001, 1)).contains("2000000 values"));
     assert!(refusal("last_over_time(a[1y])", series(9, 36_000)).contains("samples in its windows"));
-    assert!(refusal("a or (a or (a or (a or a)))", series(900, 1)).contains("selectors together"));
+    assert!(refusal("a or (a or (a or (a or a)))", series(900, 1)).contains("selector values in total"));
     let many = Vec::from_iter((0..21).map(|number| format!("a{number}"))).join("+");
     assert!(
         Query::parse(&many, hours(1))

@@ -134,7 +134,7 @@ async fn create(
         Some(agent) if agent.name == name => return Ok(Json(json!({}))),
         Some(agent) => {
             return Err(ApiError::conflict(format!(
-                "{} has the agent {} already",
+                "{} already has the agent {}",
                 agent.host, agent.name
             )));
         }
@@ -156,7 +156,9 @@ async fn update(
     caller.own(&state, Resource::AGENTS, &name).await?;
     let Json(agent) = shown(&state, &caller, Resource::AGENTS, &name, None).await?;
     if agent["state"] == "deleted" {
-        return Err(ApiError::illegal(format!("agent {name} is deleted: install another")));
+        return Err(ApiError::illegal(format!(
+            "agent {name} has been deleted: install a new one"
+        )));
     }
     state
         .store
@@ -209,7 +211,7 @@ async fn replace_certificates(State(state): State<RestState>, body: Body) -> Res
             .ask(&agent, "replace-ca-certs", kwargs.clone(), Duration::from_secs(10))
             .await;
         usize::from(
-            told.inspect_err(|error| tracing::warn!(%error, "an agent lacks the new authorities"))
+            told.inspect_err(|error| tracing::warn!(%error, "failed to send the new CA certificates to an agent"))
                 .is_ok(),
         )
     });

@@ -51,7 +51,7 @@ impl Asked {
         for (name, value) in pairs(query) {
             let number = || {
                 let number = value.parse().ok().filter(|number| (0..=SIZE_MAX).contains(number));
-                number.ok_or_else(|| ApiError::bad(format!("{name}: {value:?} is no number from 0 to {SIZE_MAX}")))
+                number.ok_or_else(|| ApiError::bad(format!("{name}: {value:?} is not an integer from 0 to {SIZE_MAX}")))
             };
             match name.as_str() {
                 "size" => asked.size = number()?,
@@ -85,7 +85,7 @@ async fn list(State(state): State<RestState>, RawQuery(query): RawQuery) -> Resu
 async fn truncate(State(state): State<RestState>, RawQuery(query): RawQuery) -> Result<Json<Object>, ApiError> {
     let asked = Asked::read(query.as_deref())?;
     if !asked.has_end {
-        let message = "before is missing: the time up to which records are deleted";
+        let message = "before is missing: it gives the time up to which records are deleted";
         return Err(ApiError::new(
             StatusCode::UNPROCESSABLE_ENTITY,
             "bad_parameters_error",
@@ -126,7 +126,7 @@ async fn next(state: &RestState, request: &Parts, cursor: &mut AuditCursor) -> O
         match look.await {
             Ok(records) if !records.is_empty() => return Some(records.join("\n\n") + "\n\n"),
             Err(error) if !error.is_passing() => {
-                tracing::info!(%error, "a stream of the audit log ends");
+                tracing::info!(%error, "an audit log stream failed");
                 return None;
             }
             _ => tokio::time::sleep(LOOK_EVERY).await,

@@ -88,7 +88,7 @@ async fn arrive(
     only(&parameters, &PARAMETERS)?;
     if truth(&parameters, "skip_execution")? {
         return Err(ApiError::bad(
-            "skip_execution: this manager reads every blueprint that it takes",
+            "skip_execution is not supported: this manager parses every uploaded blueprint",
         ));
     }
     let is_private = truth(&parameters, "private_resource")?.then_some(true);
@@ -168,7 +168,7 @@ async fn receive(state: &RestState, request: Request, archive: &FilePath) -> Res
 }
 
 fn two_archives() -> ApiError {
-    ApiError::bad(format!("an archive and {BY_ADDRESS} say two things: give one of them"))
+    ApiError::bad(format!("an archive and {BY_ADDRESS} are mutually exclusive"))
 }
 
 /// Where the archive is, when it does not come with the request.

@@ -69,7 +69,7 @@ async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): R
         .await?;
     if page.items.len() > PLANS_MAX {
         return Err(ApiError::bad(format!(
-            "_include: a page has {PLANS_MAX} plans at most; ask for that _size"
+            "_include: a page can contain at most {PLANS_MAX} plans; lower _size"
         )));
     }
     let mut items = Vec::new();
@@ -162,7 +162,7 @@ async fn change(
     let known = ["labels", "description", "creator", "visibility"];
     let own = caller.own(&state, Resource::BLUEPRINTS, &id).await?;
     if known.iter().all(|field| body.get(field).is_none()) {
-        return Err(ApiError::bad(format!("one of {} is needed", known.join(", "))));
+        return Err(ApiError::bad(format!("one of {} is required", known.join(", "))));
     }
     let mut change = BlueprintChange {
         description: body.text("description")?.map(str::to_owned),
@@ -207,7 +207,7 @@ async fn set_icon(
             .put_file(&path, std::io::Cursor::new(icon), 0o644, None, Expected::Anything)
             .await?;
     } else {
-        return Err(ApiError::bad("an icon is a PNG file"));
+        return Err(ApiError::bad("an icon must be a PNG file"));
     }
     shown(&state, &caller, Resource::BLUEPRINTS, &id, None).await
 }

@@ -37,7 +37,9 @@ fn expired(cursor: i64) -> ApiError {
     ApiError::new(
         StatusCode::GONE,
         "cursor_expired",
-        format!("what came after {cursor} is not known: begin without a cursor, then read the lists anew"),
+        format!(
+            "the changes after {cursor} are no longer available: reconnect without a cursor, then reload the lists"
+        ),
     )
 }
 
@@ -62,7 +64,7 @@ async fn stream(State(state): State<RestState>, request: Parts) -> Result<Respon
             .map_err(|_| ApiError::bad("cursor: the id of an event is expected"))?,
         None => tokio::time::timeout(6 * BEAT, state.store.changes_begin())
             .await
-            .map_err(|_| ApiError::unavailable("a long change is under way; try again"))??,
+            .map_err(|_| ApiError::unavailable("a long transaction is in progress; try again"))??,
     };
     if !state.store.changes_follow().await?.contains(&cursor) {
         return Err(expired(cursor));
@@ -109,7 +111,7 @@ impl Follower {
             match self.look(begun.elapsed() >= patience).await {
                 Ok(Some(text)) => return Some(text),
                 Err(error) if !error.is_passing() || begun.elapsed() > 3 * BEAT => {
-                    tracing::info!(%error, "a stream of changes ends");
+                    tracing::info!(%error, "a change stream failed");
                     return None;
                 }
                 _ => tokio::time::sleep(LOOK).await,

@@ -91,7 +91,7 @@ const TLS: &str = "SSL enabled";
 async fn keep_tls(body: Body) -> Result<Json<&'static str>, ApiError> {
     match body.flag("state")? {
         Some(true) => Ok(Json(TLS)),
-        _ => Err(ApiError::illegal("state: a manager always speaks TLS")),
+        _ => Err(ApiError::illegal("state: TLS cannot be disabled")),
     }
 }
 

@@ -91,7 +91,7 @@ async fn set(
     let is_fraction = found["schema"]["type"] == "integer" && value.is_f64();
     if !value.is_null() && (is_fraction || !jsonschema::is_valid(&found["schema"], &value)) {
         return Err(ApiError::conflict(format!(
-            "{wanted}: {value} does not fit {}",
+            "{wanted}: {value} does not match {}",
             found["schema"]
         )));
     }
@@ -121,7 +121,7 @@ async fn provider_context_set(
     let is_update = flag(query.as_deref(), "update");
     if !state.store.provider_context_put(name, &context, is_update).await? {
         return Err(ApiError::conflict(
-            "there is another provider context already: update=true replaces it",
+            "a provider context already exists: use update=true to replace it",
         ));
     }
     let code = if is_update { StatusCode::OK } else { StatusCode::CREATED };

@@ -189,7 +189,7 @@ async fn extend(state: &RestState, caller: &Caller, id: &str, new: Vec<Value>) -
     let blueprint = group["default_blueprint_id"].as_str();
     let blueprint = blueprint.ok_or_else(|| {
         ApiError::conflict(format!(
-            "group {id} has no blueprint that deployments could be made of: set one first"
+            "group {id} has no default blueprint for new deployments: set one first"
         ))
     })?;
     let mould = state.intake.mould(caller.creator()?, blueprint).await?;
@@ -241,7 +241,8 @@ fn specified(group: &Object, mould: &Mould, specification: &Value, number: i64) 
     let template = template.unwrap_or_else(|| "{group_id}-{uuid}".into());
     if text("id").is_none() && !template.contains("{uuid}") && !template.contains("{count}") {
         return Err(ApiError::conflict(format!(
-            "id_template of blueprint {}: {template} gives all deployments one id; {{uuid}} or {{count}} must be in it",
+            "id_template of blueprint {}: {template} would give all deployments the same ID; it must contain \
+             {{uuid}} or {{count}}",
             mould.blueprint()
         )));
     }

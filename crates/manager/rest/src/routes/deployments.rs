@@ -91,7 +91,8 @@ async fn get(
     let (mut object, query) = (whole(&state, &caller, &id).await?, query.as_deref());
     if flag(query, "include_workdir") {
         return Err(ApiError::bad(
-            "this manager does not support include_workdir: /resources/deployments/TENANT/ID/?archive=true has the files",
+            "this manager does not support include_workdir: download the files from \
+             /resources/deployments/TENANT/ID/?archive=true",
         ));
     }
     let is_lowered =
@@ -182,7 +183,7 @@ pub(super) fn order(caller: &Caller, id: &str, body: &Value) -> Result<Deploymen
     let text = |key: &str| match &body[key] {
         Value::Null => Ok(None),
         Value::String(text) => Ok(Some(text.clone()).filter(|text| !text.is_empty())),
-        other => Err(ApiError::bad(format!("{key}: a text is expected, not {other}"))),
+        other => Err(ApiError::bad(format!("{key}: a string is expected, not {other}"))),
     };
     let is_private = truth(body, "private_resource")?;
     let asked = body["visibility"].as_str().filter(|_| !is_private);
@@ -213,7 +214,7 @@ async fn change(
     let known = ["labels", "display_name", "creator"];
     let own = caller.own(&state, Resource::DEPLOYMENTS, &id).await?;
     if known.iter().all(|field| body.get(field).is_none()) {
-        return Err(ApiError::bad(format!("one of {} is needed", known.join(", "))));
+        return Err(ApiError::bad(format!("one of {} is required", known.join(", "))));
     }
     let mut change = DeploymentChange {
         display_name: body.text("display_name")?.map(display_name).transpose()?,
@@ -287,7 +288,7 @@ async fn set_site(
     site.map_or(Ok(()), |name| check_id("site_name", name))?;
     let own = caller.own(&state, Resource::DEPLOYMENTS, &id).await?;
     if site.is_some() == (body.flag("detach_site")? == Some(true)) {
-        return Err(ApiError::bad("either site_name or a true detach_site is needed"));
+        return Err(ApiError::bad("either site_name or detach_site=true is required"));
     }
     let user = caller.principal.user.id;
     state.store.deployment_site_set(&own, user, site).await?;

@@ -61,7 +61,7 @@ async fn delete(
     }
     if names("type").is_none_or(|(_, kinds)| !kinds.iter().any(|kind| kind == "cloudify_event")) {
         return Err(ApiError::bad(
-            "type: cloudify_event is needed; cloudify_log may come with it",
+            "type: cloudify_event is required; cloudify_log may be added",
         ));
     }
     let deleted = state.store.events_delete(&asked.narrowed(&state.store).await?).await?;
@@ -88,7 +88,7 @@ async fn create(
             Value::Array(messages) => messages,
             other => return Err(ApiError::bad(format!("{key}: expected a list, got {other}"))),
         };
-        let refused = |reason| ApiError::bad(format!("{key}: one of them can't be recorded: {reason}"));
+        let refused = |reason| ApiError::bad(format!("{key}: an item is invalid: {reason}"));
         lines.extend(posted(&poster, kind, messages, clock::now()).map_err(refused)?);
     }
     if lines.is_empty() {
@@ -105,21 +105,23 @@ async fn create(
 async fn execution(state: &RestState, caller: &Caller, body: &Value) -> Result<ExecutionId, ApiError> {
     if !body["execution_group_id"].is_null() {
         return Err(ApiError::bad(
-            "execution_group_id: lines belong to one of its executions",
+            "execution_group_id is not supported: give the execution_id of one of the group's executions",
         ));
     }
     let named: Option<ExecutionId> = match &body["execution_id"] {
         Value::Null => None,
         Value::String(id) => Some(
             id.parse()
-                .map_err(|_| ApiError::bad(format!("execution_id: {id} is none")))?,
+                .map_err(|_| ApiError::bad(format!("execution_id: {id} is not a valid execution ID")))?,
         ),
-        other => return Err(ApiError::bad(format!("execution_id: expected a text, got {other}"))),
+        other => return Err(ApiError::bad(format!("execution_id: expected a string, got {other}"))),
     };
     match (&caller.principal.execution, named) {
         (Some((own, _)), Some(named)) if *own != named => {
             // Not 403, which clients repeat for a minute.
-            Err(ApiError::bad(format!("execution_id: the token is of execution {own}")))
+            Err(ApiError::bad(format!(
+                "execution_id: the token belongs to execution {own}"
+            )))
         }
         (Some((own, _)), _) => Ok(*own),
         (None, Some(named)) => {

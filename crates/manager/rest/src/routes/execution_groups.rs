@@ -1,4 +1,4 @@
-//! Groups of executions (docs/workflows.md#many-deployments-at-once).
+//! Groups of executions (docs/execution-groups.md).
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};

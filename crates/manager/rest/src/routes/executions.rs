@@ -81,7 +81,7 @@ async fn delete(
         .map(|text| conclave_schedules::moment(text, clock::now()));
     if keep == Some(0) || keep.is_some() && until.is_some() {
         return Err(ApiError::bad(
-            "either `to_datetime` or `keep_last`, a number from 1 on, is expected",
+            "either `to_datetime` or a positive `keep_last` is required",
         ));
     }
     let (until, keep) = (until.transpose()?, keep.unwrap_or_default());
@@ -125,7 +125,7 @@ fn scheduled_time(body: &Value) -> Result<Option<Timestamp>, ApiError> {
     let parsed = jiff::fmt::strtime::parse("%Y%m%d%H%M%z", text).and_then(|time| time.to_timestamp());
     let wrong = |error| {
         ApiError::bad(format!(
-            "scheduled_time: {text:?} is no time of the form YYYYMMDDHHMM+HHMM: {error}"
+            "scheduled_time: {text:?} is not a time of the form YYYYMMDDHHMM+HHMM: {error}"
         ))
     };
     parsed.map(Some).map_err(wrong)
@@ -182,7 +182,7 @@ async fn create_once(
     request: NewRequest,
 ) -> Result<ExecutionId, ApiError> {
     let parsed: Option<ExecutionId> = id.as_str().and_then(|id| id.parse().ok());
-    let id = parsed.ok_or_else(|| ApiError::bad(format!("id: {id} is no UUID")))?;
+    let id = parsed.ok_or_else(|| ApiError::bad(format!("id: {id} is not a UUID")))?;
     let same = ListQuery::all(caller.scope())
         .with("id", &id.to_string())
         .with("deployment_id", &request.deployment)

@@ -62,7 +62,7 @@ fn of(subject: &'static Subject, filters: Resource, all: &'static str, one: &'st
 
 fn refuse_reserved(id: &str) -> Result<(), ApiError> {
     if id.to_lowercase().starts_with(RESERVED) {
-        let message = format!("filter_id: ids that begin with {RESERVED} are reserved for filters that nobody changes");
+        let message = format!("filter_id: IDs that begin with {RESERVED} are reserved for built-in filters");
         return Err(ApiError::bad(message));
     }
     Ok(())
@@ -122,7 +122,7 @@ async fn update(
     let rules = body.get("filter_rules").map(|rules| subject.rules(rules)).transpose()?;
     let visibility = visibility::asked(&caller, &body)?;
     if rules.is_none() && visibility.is_none() {
-        return Err(ApiError::bad("filter_rules or visibility: one of them is needed"));
+        return Err(ApiError::bad("either filter_rules or visibility is required"));
     }
     let rules = rules.as_deref().map(rules::shown);
     state.store.filter_update(&own, rules.as_ref(), visibility).await?;

@@ -1,4 +1,4 @@
-//! `/cluster`, as 4.x knew it (docs/operations.md#with-cfy-of-4x): who is a member, who is the active one.
+//! `/cluster`, as 4.x knew it (docs/reference/cfy.md#cfy-4x): who is a member, who is the active one.
 //!
 //! There, managers were installed first and made into a cluster through their API. Here a node belongs to a cluster before
 //! its manager starts, so what founds and joins is refused, and says which command does it.
@@ -64,7 +64,7 @@ fn shown(state: &RestState, fields: &[&str], since: Option<&str>) -> Result<Obje
                 .map(|line| json!({"message": line.text, "timestamp": line.at, "cursor": line.cursor}))
                 .collect(),
             other => {
-                let message = format!("there is no field {other}; there are {}", FIELDS.join(", "));
+                let message = format!("there is no field {other}; the fields are {}", FIELDS.join(", "));
                 return Err(ApiError::new(
                     StatusCode::BAD_REQUEST,
                     "no_such_include_field_error",
@@ -86,8 +86,8 @@ async fn found(Json(body): Json<Value>) -> Result<Json<Object>, ApiError> {
     required(&body, "host_ip")?;
     required(&body, "node_name")?;
     Err(ApiError::conflict(
-        "This manager is a member of a cluster already: a node founds one with `conclave cluster init`, or joins one with \
-         `conclave cluster join --token TOKEN --peer HOST:PORT`, before its manager starts",
+        "This manager is already a member of a cluster. Use `conclave cluster init` to create a cluster, or \
+         `conclave cluster join --token TOKEN --peer HOST:PORT` to join one, before the node's manager starts",
     ))
 }
 
@@ -95,8 +95,8 @@ async fn update(State(state): State<RestState>, Json(body): Json<Value>) -> Resu
     let settings = settings(&body)?;
     if let Some(unknown) = settings.keys().find(|key| *key != "master") {
         return Err(ApiError::illegal(format!(
-            "The cluster has no setting {unknown:?} here: `master` hands over to another node; what `conclave manager` reads from \
-             its configuration file is set there"
+            "The cluster setting {unknown:?} is not supported. Only `master`, which switches the active node, can \
+             be set here; other settings are in each node's configuration file"
         )));
     }
     if let Some(wanted) = settings.get("master") {
@@ -135,7 +135,7 @@ async fn invite(
     let (address, own_name) = (required(&body, "host_ip")?, required(&body, "node_name")?);
     if own_name != name {
         return Err(ApiError::bad(format!(
-            "node_name: {own_name:?} is not the {name:?} of the path"
+            "node_name: {own_name:?} does not match {name:?} in the path"
         )));
     }
     let members = state.cluster.nodes().await;
@@ -162,8 +162,8 @@ async fn node_update(
     let node = one(&state, &name).await?;
     if let Some(option) = settings(&body)?.keys().next() {
         return Err(ApiError::illegal(format!(
-            "A node has no option {option:?} here: it is set up by its own configuration file, which `conclave manager` reads when \
-             it starts, and `conclave cluster status` shows how it is"
+            "The node option {option:?} is not supported. A node reads its settings from its configuration file at \
+             startup; `conclave cluster status` shows its state"
         )));
     }
     Ok(Json(detailed(&node)))
@@ -190,7 +190,7 @@ async fn one(state: &RestState, name: &str) -> Result<NodeView, ApiError> {
     let found = nodes.iter().find(|node| node.name == name).cloned();
     found.ok_or_else(|| {
         let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
-        ApiError::not_found(format!("no node is named {name:?}; there are {}", names.join(", ")))
+        ApiError::not_found(format!("no node is named {name:?}; the nodes are {}", names.join(", ")))
     })
 }
 

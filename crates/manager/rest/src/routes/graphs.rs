@@ -101,11 +101,11 @@ fn record(state: &RestState, caller: &Caller, body: &Value) -> Result<WorkflowRe
     }
     // Not 403, which clients repeat for a minute.
     let Some((execution, _)) = &caller.principal.execution else {
-        return Err(ApiError::bad("this is written by the process of a workflow alone"));
+        return Err(ApiError::bad("only a workflow process may write this"));
     };
     let missing = || {
         ApiError::bad(format!(
-            "execution {execution} is not a plugin's workflow that this manager runs"
+            "execution {execution} is not a plugin workflow that this manager is running"
         ))
     };
     state.executor.workflow_record(*execution).ok_or_else(missing)
@@ -114,12 +114,12 @@ fn record(state: &RestState, caller: &Caller, body: &Value) -> Result<WorkflowRe
 fn text<'b>(body: &'b Value, key: &str) -> Result<&'b str, ApiError> {
     body[key]
         .as_str()
-        .ok_or_else(|| ApiError::bad(format!("{key}: a text is needed")))
+        .ok_or_else(|| ApiError::bad(format!("{key}: a string is required")))
 }
 
 fn id(text: &str) -> Result<OperationId, ApiError> {
     text.parse()
-        .map_err(|_| ApiError::bad(format!("{text} is no operation's id")))
+        .map_err(|_| ApiError::bad(format!("{text} is not a valid operation ID")))
 }
 
 fn state_of(text: &str) -> Result<OperationState, ApiError> {
@@ -158,7 +158,7 @@ async fn create(
     let operations = match body["operations"].take() {
         Value::Null => Vec::new(),
         Value::Array(operations) => operations,
-        _ => return Err(ApiError::bad("operations: a list is needed")),
+        _ => return Err(ApiError::bad("operations: a list is required")),
     };
     let operations = operations.into_iter().map(|mut operation| {
         let id = id(text(&operation, "id")?)?;
@@ -179,7 +179,7 @@ async fn operation_create(
     let record = record(&state, &caller, &body)?;
     let graph: GraphId = text(&body, "graph_id")?
         .parse()
-        .map_err(|_| ApiError::bad("graph_id: it is none"))?;
+        .map_err(|_| ApiError::bad("graph_id: not a valid graph ID"))?;
     let operation = stored(&mut body, id(&path)?)?;
     record.operation_create(graph, operation).await?;
     let object = shown(&state, &caller, Resource::OPERATIONS, &path, None).await?;
@@ -197,7 +197,7 @@ async fn operation_update(
     if let Some(AtWork { agent, task, .. }) = AtWork::of(&state, &headers).await? {
         let (hash, life) = (&task.offer.token_hash, agent.life.as_deref().unwrap_or("python"));
         if body["state"] == "started" && !state.store.remote_task_take(hash, hash, life).await? {
-            return Err(ApiError::conflict(format!("operation {path} is not wanted any more")));
+            return Err(ApiError::conflict(format!("operation {path} was cancelled")));
         }
         state
             .store
@@ -240,7 +240,7 @@ async fn execution_update(
         .as_ref()
         .is_some_and(|(own, _)| own.to_string() != id)
     {
-        return Err(ApiError::bad("the token is of another execution"));
+        return Err(ApiError::bad("the token belongs to another execution"));
     }
     let status: ExecutionStatus = text(&body, "status")?
         .parse()

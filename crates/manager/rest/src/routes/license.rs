@@ -57,7 +57,7 @@ async fn list(State(state): State<RestState>) -> Result<Json<Object>, ApiError> 
 }
 
 async fn upload(State(state): State<RestState>, caller: Caller, file: Bytes) -> Result<Json<Object>, ApiError> {
-    let wrong = |why: String| ApiError::bad_as("invalid_yaml_format", format!("this is no license file: {why}"));
+    let wrong = |why: String| ApiError::bad_as("invalid_yaml_format", format!("this is not a license file: {why}"));
     let text = conclave_yaml::decode(file.to_vec()).map_err(|error| wrong(error.to_string()))?;
     // The signature is binary, and nothing checks it.
     let file = conclave_yaml::to_json(&text.replace("!!binary", "")).map_err(|error| wrong(error.to_string()))?;
@@ -72,7 +72,7 @@ async fn name_customer(State(state): State<RestState>, caller: Caller, body: Bod
         .text("customer_id")?
         .ok_or_else(|| ApiError::bad("customer_id is missing"))?;
     if stored(&state).await?.is_some() {
-        return Err(ApiError::conflict("there is a license already: remove it first"));
+        return Err(ApiError::conflict("a license already exists: remove it first"));
     }
     keep(&state, &caller, &json!({"customer_id": customer})).await
 }

@@ -1,4 +1,4 @@
-//! The logs of all nodes in one file (docs/operations.md#log-bundles).
+//! The logs of all nodes in one file (docs/operations/troubleshooting.md#log-bundles).
 
 use std::io::Cursor;
 
@@ -88,7 +88,7 @@ async fn download(
     let Json(bundle) = shown(&state, &caller, Resource::LOG_BUNDLES, &id, None).await?;
     if bundle["status"] != "created" {
         let message = format!(
-            "log bundle `{id}` is {}: only a created one can be downloaded",
+            "log bundle `{id}` is {}: it can only be downloaded once it has been created",
             bundle["status"]
         );
         return Err(ApiError::bad_as("log_bundle_action_error", message));

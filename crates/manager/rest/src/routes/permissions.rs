@@ -76,7 +76,8 @@ fn check_change(role: &str, permission: &str) -> Result<(), ApiError> {
     }
     if role == "sys_admin" || ["administrators", "all_tenants"].contains(&permission) {
         return Err(ApiError::illegal(
-            "what sys_admin may, and who holds administrators and all_tenants, is fixed: give the user another role",
+            "the permissions of sys_admin, and the holders of administrators and all_tenants, cannot be changed: \
+             give the user another role instead",
         ));
     }
     Ok(())
@@ -89,7 +90,9 @@ async fn allow(
 ) -> Result<Json<Object>, ApiError> {
     check_change(&role, &permission)?;
     if caller.principal.role_holds(&role, &permission) {
-        return Err(ApiError::conflict(format!("{role} holds {permission} already")));
+        return Err(ApiError::conflict(format!(
+            "{role} already has the permission {permission}"
+        )));
     }
     state.store.permission_set(&role, &permission, true).await?;
     Ok(Json(json!({"role": role, "permission": permission})))
@@ -102,7 +105,9 @@ async fn disallow(
 ) -> Result<StatusCode, ApiError> {
     check_change(&role, &permission)?;
     if !caller.principal.role_holds(&role, &permission) {
-        return Err(ApiError::not_found(format!("{role} does not hold {permission}")));
+        return Err(ApiError::not_found(format!(
+            "{role} does not have the permission {permission}"
+        )));
     }
     state.store.permission_set(&role, &permission, false).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -88,7 +88,7 @@ async fn install(
             .filter(|agent| agent.life.is_some());
         agents.push(agent.ok_or_else(|| {
             ApiError::illegal(format!(
-                "agent {name} has not started, or is a Python agent: it installs a plugin when it needs it"
+                "agent {name} has not started, or is a Python agent: it will install the plugin on first use"
             ))
         })?);
     }

@@ -84,7 +84,7 @@ impl Wishes {
                 "title" => wishes.title = Some(value),
                 "id" => {
                     let id = Uuid::parse_str(&value);
-                    wishes.id = Some(id.map_err(|_| ApiError::bad(format!("id: {value:?} is no UUID")))?);
+                    wishes.id = Some(id.map_err(|_| ApiError::bad(format!("id: {value:?} is not a UUID")))?);
                 }
                 _ => {
                     return Err(ApiError::bad(format!(

@@ -1,4 +1,4 @@
-//! Updates of the plugins of a blueprint's deployments (docs/plugins.md#new-versions).
+//! Updates of the plugins of a blueprint's deployments (docs/plugins.md#updating-plugins).
 
 use std::collections::HashMap;
 
@@ -77,7 +77,7 @@ impl Wish {
         };
         let (all_to_latest, all_to_minor) = (body.flag("all_to_latest")?, body.flag("all_to_minor")?.unwrap_or(false));
         if all_to_latest == Some(true) && all_to_minor {
-            return Err(ApiError::bad("all_to_latest and all_to_minor exclude each other"));
+            return Err(ApiError::bad("all_to_latest and all_to_minor are mutually exclusive"));
         }
         Ok(Self {
             names: list("plugin_names")?,
@@ -132,7 +132,7 @@ async fn initiate(
     let unknown = wish.names.iter().chain(&wish.to_latest).chain(&wish.to_minor);
     if let Some(name) = unknown.into_iter().find(|name| !there.contains_key(*name)) {
         return Err(ApiError::bad(format!(
-            "blueprint {blueprint} uses no uploaded plugin {name}"
+            "blueprint {blueprint} does not use an uploaded plugin named {name}"
         )));
     }
     let constraints = there.iter().filter_map(|(package, version)| {
@@ -155,7 +155,7 @@ async fn initiate(
     };
     let text = match new.plan {
         Some(_) => "Starting 'update_plugin' workflow execution",
-        None => "There are no other versions of the plugins that were asked for: nothing is updated",
+        None => "The requested plugins have no other versions: nothing to update",
     };
     let event = state
         .executor

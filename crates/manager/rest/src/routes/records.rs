@@ -114,7 +114,7 @@ async fn node_instance_update(
         _ => Err(ApiError::bad(format!("{key}: an object is expected"))),
     };
     let patch = InstancePatch {
-        version: version.ok_or_else(|| ApiError::bad("version: a number from 0 on is needed"))?,
+        version: version.ok_or_else(|| ApiError::bad("version: a non-negative integer is required"))?,
         state: body["state"].as_str().map(str::to_owned),
         runtime_properties: object("runtime_properties")?,
         system_properties: object("system_properties")?,

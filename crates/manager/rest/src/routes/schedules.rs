@@ -1,4 +1,4 @@
-//! Schedules of deployments (docs/workflows.md#schedules).
+//! Schedules of deployments (docs/schedules.md).
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};

@@ -123,7 +123,7 @@ pub(super) async fn stored_text(value: &Value, schema: Option<&Value>) -> Result
     let Some(schema) = schema else {
         let text = value.as_str().filter(|text| !text.is_empty());
         return text.map(str::to_owned).ok_or_else(|| {
-            ApiError::bad("value: a text that is not empty is expected; values of other types need a schema")
+            ApiError::bad("value: a non-empty string is expected; values of other types need a schema")
         });
     };
     let (value, schema) = (value.clone(), schema.clone());

@@ -236,7 +236,7 @@ impl Import<'_> {
             if existing.is_hidden && !is_trusted(self.caller, existing) {
                 return refused(
                     "key",
-                    format!("the value of `{key}` is hidden, and not yours to modify"),
+                    format!("the value of `{key}` is hidden, and you are not permitted to modify it"),
                 );
             }
             let change = SecretChange {
@@ -330,7 +330,9 @@ impl Import<'_> {
         }
         for (field, at) in [("created_at", &mut new.created_at), ("updated_at", &mut new.updated_at)] {
             if let Some(text) = text(field) {
-                let read = text.parse().map_err(|_| ApiError::bad(format!("{text:?} is no time")));
+                let read = text
+                    .parse()
+                    .map_err(|_| ApiError::bad(format!("{text:?} is not a valid time")));
                 match self.caller.may("set_timestamp").and(read) {
                     Ok(time) => *at = Some(time),
                     Err(error) => note(field, Err(error)),
@@ -384,7 +386,8 @@ impl Import<'_> {
             }
         };
         let parsed = match schema {
-            Some(_) => serde_json::from_str(&text).map_err(|_| ApiError::bad("It has a schema, and is no JSON"))?,
+            Some(_) => serde_json::from_str(&text)
+                .map_err(|_| ApiError::bad("The secret has a schema, but its value is not JSON"))?,
             None => Value::String(text),
         };
         stored_text(&parsed, schema).await

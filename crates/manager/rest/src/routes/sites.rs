@@ -68,7 +68,7 @@ async fn update(
 ) -> Result<Json<Object>, ApiError> {
     let own = caller.own(&state, Resource::SITES, &name).await?;
     if CHANGEABLE.iter().all(|field| body.get(field).is_none()) {
-        return Err(ApiError::bad(format!("one of {} is needed", CHANGEABLE.join(", "))));
+        return Err(ApiError::bad(format!("one of {} is required", CHANGEABLE.join(", "))));
     }
     let new_name = body.text("new_name")?;
     new_name.map_or(Ok(()), |new_name| check_id("new_name", new_name))?;
@@ -109,7 +109,8 @@ fn location(text: &str) -> Result<Option<Location>, ApiError> {
     let both = both.and_then(|(latitude, longitude)| Some((degrees(latitude, 90.0)?, degrees(longitude, 180.0)?)));
     both.map(Some).ok_or_else(|| {
         ApiError::bad(format!(
-            "location: {text:?} is no latitude from -90 to 90 and longitude from -180 to 180 in degrees, such as 32.071072,34.787274"
+            "location: {text:?} is invalid; expected a latitude from -90 to 90 and a longitude from -180 to 180, \
+             such as 32.071072,34.787274"
         ))
     })
 }

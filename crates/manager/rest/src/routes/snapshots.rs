@@ -99,7 +99,7 @@ async fn create(
     body.number("listener_timeout")?;
     if body.flag("include_metrics")? == Some(true) {
         return Err(ApiError::bad(
-            "this manager does not support include_metrics: they stay on the nodes, where a query exports them",
+            "this manager does not support include_metrics: export metrics with a query instead",
         ));
     }
     let new = NewSnapshot {
@@ -159,7 +159,7 @@ async fn download(
         Some("failed") => return Err(refused("Failed snapshot cannot be downloaded")),
         Some("creating") => {
             return Err(refused(format!(
-                "Snapshot `{id}` is still being created: wait for that"
+                "Snapshot `{id}` is still being created: wait until it has finished"
             )));
         }
         _ => {}
@@ -233,7 +233,7 @@ async fn restore(
     }
     if body.flag("restore_certificates")? == Some(true) {
         return Err(ApiError::bad(
-            "this manager does not support restore_certificates: each node keeps its own, whatever is restored",
+            "this manager does not support restore_certificates: nodes always keep their own certificates",
         ));
     }
     if body.flag("no_reboot")? == Some(true) {

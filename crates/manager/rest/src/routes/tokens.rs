@@ -64,7 +64,7 @@ async fn create(
     let text = |key: &str| match body.get(key) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone())),
-        Some(other) => Err(ApiError::bad(format!("{key}: expected a text, got {other}"))),
+        Some(other) => Err(ApiError::bad(format!("{key}: expected a string, got {other}"))),
     };
     let expires_at = text("expiration_date")?
         .map(|text| expiry(&text, clock::now()))

@@ -1,4 +1,4 @@
-//! Updates of deployments, and previews of them (docs/workflows.md#updating-a-deployment).
+//! Updates of deployments, and previews of them (docs/deployment-updates.md).
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};

@@ -29,7 +29,7 @@ impl Keys {
                 .map_or(Ok(Value::Null), |file| json(&file))
         };
         let (security, salt) = (read(SECURITY)?, read(SALT)?);
-        let key = |text| Passphrase::of_key(text).ok_or_else(|| damaged(SECURITY, "encryption_key is no key"));
+        let key = |text| Passphrase::of_key(text).ok_or_else(|| damaged(SECURITY, "encryption_key is not a valid key"));
         Ok(Self {
             salt: security["hash_salt"].as_str().or(salt.as_str()).map(str::to_owned),
             encryption: security["encryption_key"].as_str().map(key).transpose()?,
@@ -48,9 +48,12 @@ impl Keys {
 
     pub(super) fn advice(&self) -> &'static str {
         match self.salt {
-            Some(_) => "The first administrator keeps the password of this cluster, other users their own",
+            Some(_) => {
+                "The first administrator keeps the password of this cluster; other users keep their own passwords"
+            }
             None => {
-                "The first administrator keeps the password of this cluster. Other users need `cfy users set-password`: the snapshot lacks the salt of theirs"
+                "The first administrator keeps the password of this cluster. Other users need `cfy users \
+                 set-password`, because the snapshot has no password salt"
             }
         }
     }
@@ -73,7 +76,7 @@ impl Keys {
                     key.decrypt(&token).ok_or_else(|| {
                         damaged(
                             format!("{kind}, {name}"),
-                            format!("the key in {SECURITY} does not open it"),
+                            format!("the key in {SECURITY} cannot decrypt it"),
                         )
                     })?
                 }

@@ -201,7 +201,7 @@ fn rows(dump: &Path, mut take: impl FnMut(&str, Row) -> Result<(), SnapshotError
         }
     }
     block.map_or(Ok(()), |(table, _)| {
-        Err(damaged(DUMP, format!("it ends amid the rows of {table}")))
+        Err(damaged(DUMP, format!("it ends in the middle of the rows of {table}")))
     })
 }
 

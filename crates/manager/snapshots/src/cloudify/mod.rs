@@ -1,4 +1,4 @@
-//! Snapshots that Cloudify's managers have made (docs/snapshots.md#coming-from-cloudify). Blocking.
+//! Snapshots that Cloudify's managers have made (docs/operations/migrating.md). Blocking.
 //!
 //! Both of their formats become one stream of objects, shaped as Cloudify's API shows them, of which the record makes rows. Nothing in one is run.
 
@@ -73,7 +73,7 @@ pub(crate) fn has_made(unpacked: &Path) -> Result<bool, SnapshotError> {
     match version.split('.').next().and_then(|major| major.parse().ok()) {
         Some(major) if VERSIONS.contains(&major) => Ok(true),
         _ => Err(SnapshotError::Archive(format!(
-            "the snapshot is of Cloudify {version}; those of 4.x to 7.x are restored"
+            "the snapshot is from Cloudify {version}; only versions 4.x to 7.x can be restored"
         ))),
     }
 }
@@ -124,12 +124,17 @@ pub(crate) async fn convert(
     file.flush().map_err(SnapshotError::system("write", into))?;
 
     let counts: Vec<_> = left_out.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
-    let mut notes = vec![keys.advice().to_owned(), "Schedules are disabled, and executions that had not ended are cancelled: the former manager may still run them".into()];
+    let mut notes = vec![
+        keys.advice().to_owned(),
+        "Schedules were disabled and unfinished executions were cancelled, because the old manager may still be \
+         running them"
+            .into(),
+    ];
     notes.extend((!counts.is_empty()).then(|| format!("Left out: {}", counts.join(", "))));
     notes.extend(
         left_out
             .contains_key("agents")
-            .then(|| "`cfy agents install` gives hosts an agent of this cluster".to_owned()),
+            .then(|| "Run `cfy agents install` to install this cluster's agent on the hosts".to_owned()),
     );
     Ok(notes)
 }

@@ -34,13 +34,13 @@ pub(super) fn read(bytes: &[u8]) -> Result<Value, String> {
         let at = bytes.len() - machine.left.len();
         machine
             .step()
-            .ok_or_else(|| format!("byte {at} of the pickle is no plain data"))?;
+            .ok_or_else(|| format!("byte {at} of the pickle is not plain data"))?;
     }
     let value = machine
         .stack
         .last()
         .and_then(|top| machine.unfold(*top, 0, &mut { UNFOLDED_MAX }));
-    value.ok_or_else(|| "the pickle is empty, holds itself or is too large".into())
+    value.ok_or_else(|| "the pickle is empty, recursive or too large".into())
 }
 
 impl<'a> Machine<'a> {
@@ -239,9 +239,9 @@ for protocol in range(2, 6): print(pickle.dumps(plan, protocol).hex())";
         );
         assert_eq!(
             read(b"cos\nsystem\nU\x04true\x85R.").unwrap_err(),
-            "byte 18 of the pickle is no plain data"
+            "byte 18 of the pickle is not plain data"
         );
-        assert!(read(b"]q\x01h\x01a.").unwrap_err().contains("holds itself"));
+        assert!(read(b"]q\x01h\x01a.").unwrap_err().contains("recursive"));
     }
 
     #[test]

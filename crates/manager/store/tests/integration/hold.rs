@@ -20,7 +20,7 @@ async fn a_hold_stops_who_was_still_logging_in() {
     assert!(futures::poll!(&mut asking).is_pending());
     holder.send_replace(true);
     let refused = asking.await.unwrap_err().to_string();
-    assert!(refused.contains("the primary is being changed"), "{refused}");
+    assert!(refused.contains("a failover or switchover is in progress"), "{refused}");
     holder.send_replace(false);
     store.revision().await.unwrap();
 }

@@ -322,7 +322,7 @@ async fn nobody_takes_the_id_of_what_all_tenants_see() {
     create(NORTH, "a", global()).await.unwrap();
     refused(
         create(SOUTH, "a", Visibility::PRIVATE).await,
-        "global one of another tenant",
+        "global resource of another tenant",
     );
     create(SOUTH, "b", Visibility::PRIVATE).await.unwrap();
     refused(create(NORTH, "b", global()).await, "cannot be global");

@@ -42,7 +42,7 @@ pub(super) fn graph(
     let is_given = |key: &str| parameters[key].as_str().is_some_and(|text| !text.is_empty());
     if is_given("install_script") {
         return Err(PlanError::Parameter(
-            "install_script is not supported: agents get their program from the managers".into(),
+            "install_script is not supported: agents download their program from the managers".into(),
         ));
     }
     let (hosts, mut graph) = (hosts(parameters, topology)?, Graph::default());

@@ -100,8 +100,8 @@ fn with_inputs(mut call: OperationTask, inputs: &Value, may_override: bool) -> R
         .collect();
     if !taken.is_empty() && !may_override {
         return Err(PlanError::Parameter(format!(
-            "operation {} of {} has its own values for these inputs, which operation_kwargs would replace: {}; set \
-             allow_kwargs_override to true if it shall",
+            "operation {} of {} already defines these inputs, which operation_kwargs would override: {}; set \
+             allow_kwargs_override to true to allow this",
             call.operation,
             call.instance,
             taken.join(", ")

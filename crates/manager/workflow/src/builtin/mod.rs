@@ -47,7 +47,7 @@ pub enum PlanError {
     #[error("{0}")]
     Parameter(String),
     /// Instances wait for each other.
-    #[error("node instances depend on each other in a circle: {0}")]
+    #[error("node instances have a dependency cycle: {0}")]
     Circle(String),
     /// The workflow finds that it may not go on.
     #[error("{0}")]

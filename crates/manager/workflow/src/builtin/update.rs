@@ -1,4 +1,4 @@
-//! Updating a deployment to another blueprint or other inputs (docs/workflows.md#updating-a-deployment).
+//! Updating a deployment to another blueprint or other inputs (docs/deployment-updates.md).
 //!
 //! While it is under way, what comes and what goes are there side by side. What fails is taken back: the deployment is what it was, and what had
 //! run before runs again.
@@ -114,7 +114,7 @@ fn failure(parameters: &Value, phase: &Phase) -> Option<String> {
             let failed: Vec<&str> = phase.passed_over.iter().map(String::as_str).collect();
             let why = || {
                 format!(
-                    "these could not be updated, and skip_reinstall forbids to install them anew: {}",
+                    "these instances could not be updated, and skip_reinstall prevents reinstalling them: {}",
                     failed.join(", ")
                 )
             };
@@ -155,7 +155,7 @@ pub(super) fn next(parameters: &Value, past: &[Phase]) -> Next {
     });
     let failed: String = failed.collect();
     Next::End(Verdict::Failed(format!(
-        "{why}\nThe update was rolled back: the deployment has its former blueprint and inputs.{failed}"
+        "{why}\nThe update was rolled back: the deployment has its previous blueprint and inputs.{failed}"
     )))
 }
 

@@ -449,7 +449,7 @@ impl Engine {
         }
         match self.errors.as_slice() {
             [] if self.tasks.is_empty() => Some(Verdict::Succeeded),
-            [] => Some(Verdict::Failed("tasks are left that nothing leads to".into())),
+            [] => Some(Verdict::Failed("some tasks are unreachable".into())),
             errors => Some(Verdict::Failed(report::all_failures(errors))),
         }
     }

@@ -285,7 +285,7 @@ fn what_has_changed_is_updated_or_installed_anew_with_its_contents() {
     );
     let (verdict, _) = run(&update, json!({"skip_reinstall": true}), &cannot);
     assert!(
-        matches!(verdict, Verdict::Failed(why) if why.contains("skip_reinstall forbids to install them anew: host_1"))
+        matches!(verdict, Verdict::Failed(why) if why.contains("skip_reinstall prevents reinstalling them: host_1"))
     );
     // It says itself that nothing has to be done.
     assert_eq!(run(&["check_drift"], json!({}), &|_| false).1, ["host_1:check_drift"]);

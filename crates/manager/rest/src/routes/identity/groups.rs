@@ -41,7 +41,7 @@ pub(super) async fn create(State(state): State<RestState>, body: Body) -> Result
     check_id("group_name", name)?;
     if name == "users" {
         return Err(ApiError::bad(
-            "a group can't be called `users`: that is an address of the API",
+            "a group can't be called `users`: that name is reserved by the API",
         ));
     }
     let role = body.text("role")?.unwrap_or("default");

@@ -116,5 +116,7 @@ fn check_role(role: &str, kind: &str) -> Result<(), ApiError> {
     }
     let names = fitting.by_ref().collect::<Vec<_>>().join(", ");
     let kind = kind.replace('_', " ");
-    Err(ApiError::bad(format!("{role:?} is no {kind}; there are {names}")))
+    Err(ApiError::bad(format!(
+        "{role:?} is not a valid {kind}; the valid ones are {names}"
+    )))
 }

@@ -63,12 +63,12 @@ pub(super) async fn create(
         .is_ok_and(|body| !body["rabbitmq_password"].is_null() && body["rabbitmq_password"] != "")
     {
         return Err(ApiError::bad(
-            "rabbitmq_password: tenants have no account at the brokers; each agent gets its own",
+            "rabbitmq_password is not supported: tenants have no broker account; each agent has its own",
         ));
     }
     if TAKEN.contains(&name.as_str()) {
         return Err(ApiError::bad(format!(
-            "a tenant can't be called `{name}`: that is an address of the API"
+            "a tenant can't be called `{name}`: that name is reserved by the API"
         )));
     }
     state.store.tenant_create(&name).await?;

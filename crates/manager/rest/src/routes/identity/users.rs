@@ -82,7 +82,7 @@ pub(super) async fn update(
     let change = match (password, role, body.flag("show_getting_started")?) {
         (Some(_), ..) if Ldap::has_password_of(&user) => {
             return Err(ApiError::illegal(format!(
-                "the password of `{name}` is the LDAP server's: change it there"
+                "the password of `{name}` is managed by the LDAP server: change it there"
             )));
         }
         (Some(password), None, None) => UserChange::Password(hashed(password).await?),
@@ -171,7 +171,7 @@ fn not_the_first(user: &UserRow, what: &str) -> Result<(), ApiError> {
 
 async fn hashed(password: &str) -> Result<String, ApiError> {
     if !(5..=256).contains(&password.chars().count()) {
-        return Err(ApiError::bad("a password has 5 to 256 characters"));
+        return Err(ApiError::bad("a password must have 5 to 256 characters"));
     }
     let password = password.to_owned();
     let hashing = tokio::task::spawn_blocking(move || hash_password(&password));

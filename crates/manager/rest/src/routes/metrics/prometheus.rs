@@ -133,18 +133,18 @@ async fn evaluate(state: &RestState, form: &Form, steps: Steps) -> Answer {
             .iter()
             .filter_map(|selection| Some(selection.thinning?.interval))
             .max();
-        let infos = interval.map(|interval| format!("a long time is read as one sample in {} s", interval / 1000));
+        let infos = interval.map(|interval| {
+            format!(
+                "this long time range was downsampled to one sample per {} s",
+                interval / 1000
+            )
+        });
         compute(move || success(query.evaluate(&read)?, Vec::from_iter(infos))).await?
     };
     let timeout = form
         .milliseconds("timeout")?
         .map_or(Duration::MAX, |timeout| Duration::from_millis(timeout.unsigned_abs()));
-    let late = |_| {
-        failed(
-            ApiError::unavailable("the query takes longer than its timeout"),
-            "timeout",
-        )
-    };
+    let late = |_| failed(ApiError::unavailable("the query timed out"), "timeout");
     tokio::time::timeout(timeout, evaluating).await.map_err(late)?
 }
 
@@ -179,7 +179,11 @@ async fn matching(state: &RestState, form: &Form) -> Result<Vec<Labels>, ApiErro
     match selectors.len() {
         0 => selectors.push(r#"{__name__!=""}"#.to_owned()),
         1..=SELECTORS_MAX => {}
-        _ => return Err(refused(format!("match[]: {SELECTORS_MAX} at most are expected"))),
+        _ => {
+            return Err(refused(format!(
+                "match[]: at most {SELECTORS_MAX} selectors are allowed"
+            )));
+        }
     }
     let mut found = Vec::new();
     for selector in selectors {

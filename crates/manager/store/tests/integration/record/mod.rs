@@ -438,7 +438,7 @@ async fn an_update_is_finished_or_taken_back() {
         .execution_create(&new_execution(ExecutionId(Uuid::now_v7())))
         .await;
     assert!(
-        matches!(refused, Err(StoreError::Conflict(why)) if why.contains("update first has left deployment dep half-way"))
+        matches!(refused, Err(StoreError::Conflict(why)) if why.contains("update first of deployment dep was interrupted"))
     );
     assert!(store.execution_resume(claim.id, "hash", false).await.unwrap());
     let claim = store
