@@ -284,7 +284,14 @@ impl Driver {
     }
 
     pub(crate) fn outlook(&self) -> Outlook {
-        self.shared.outlook.borrow().clone()
+        // The versions are read on demand, so that they are correct as soon as a start or a clone has finished.
+        let layout = &self.shared.data;
+        let outlook = self.shared.outlook.borrow().clone();
+        Outlook {
+            version: version_of(&layout.data),
+            newer_version: layout.installed.newer(&layout.data),
+            ..outlook
+        }
     }
 
     pub(crate) fn trouble(&self) -> watch::Receiver<Option<String>> {

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::task::Task;
-use super::version_of;
 use crate::DatabaseError;
 
 /// Four segments of the log. A server that finds no room for the next one stops.
@@ -52,11 +51,8 @@ impl Task {
             &lags,
             &members,
         );
-        let layout = &self.programs.layout;
         self.shared.outlook.send_modify(|outlook| {
             outlook.lag = lags.into_iter().filter(|(name, _)| members.contains(name)).collect();
-            outlook.version = version_of(&layout.data);
-            outlook.newer_version = layout.installed.newer(&layout.data);
         });
         self.shared.concern.send_if_modified(|old| {
             let changed = *old != concern;
