@@ -9,8 +9,8 @@ use http::Request;
 use http_body_util::{BodyExt, Full};
 use serde_json::Value;
 
-/// Longer than an election, shorter than anybody's patience.
-const TIMEOUT: Duration = Duration::from_secs(5);
+/// Only ends a request that would otherwise hang.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Asks one node.
 #[derive(Clone)]

@@ -355,8 +355,10 @@ impl Drill {
     async fn primary(&self) -> Result<u8, String> {
         let found = within(WRITES, || async {
             for number in self.nodes() {
-                let status = self.test.client(number).get_status("/v1/cluster/status").await;
-                let Ok(status) = status else { continue };
+                // A frozen node never responds, so move on to the next one soon.
+                let client = self.test.client(number);
+                let status = tokio::time::timeout(STEP / 2, client.get_status("/v1/cluster/status")).await;
+                let Ok(Ok(status)) = status else { continue };
                 let id = status["database"]["primary"].as_u64();
                 if let (Some(id), Some(false)) = (id, status["minority"].as_bool()) {
                     return u8::try_from(id).ok();

@@ -13,8 +13,6 @@ use crate::cluster::Admin;
 
 /// Longer than a failover.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// A probe asks again soon.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -128,12 +126,12 @@ impl RestClient {
         Ok(self.client.send(request, timeout).await?)
     }
 
-    /// A short GET, for probes.
+    /// A GET on the REST API.
     ///
     /// # Errors
     /// When no answer comes.
     pub async fn get(&self, path: &str) -> Result<Response, RestError> {
-        self.call("GET", path, Bytes::new(), PROBE_TIMEOUT).await
+        self.call("GET", path, Bytes::new(), TIMEOUT).await
     }
 
     /// A GET on the status API.
@@ -142,7 +140,7 @@ impl RestClient {
     /// When no answer comes.
     pub async fn get_status(&self, path: &str) -> Result<Value, RestError> {
         let url = format!("{}{path}", self.status);
-        Ok(Response::from(self.send("GET", &url, Bytes::new(), PROBE_TIMEOUT).await?).body)
+        Ok(Response::from(self.send("GET", &url, Bytes::new(), TIMEOUT).await?).body)
     }
 
     /// A call that must succeed.
