@@ -166,7 +166,7 @@ async fn deployments_use_each_other_and_secrets() {
         (&["height=3", "beds=path"], "Parameter beds"),
         (
             &["height=3", r#"size={"depth": 1}"#],
-            "Parameter size is no garden.Size",
+            "Parameter size is not a valid garden.Size",
         ),
         (
             &["height=3", r#"soil={"get_input": "colour"}"#, "width=1"],

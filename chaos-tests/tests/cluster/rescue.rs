@@ -100,7 +100,7 @@ async fn a_cluster_outlives_its_majority_and_all_of_its_nodes() {
     assert!(!first.data_dir().exists());
     std::fs::create_dir_all(first.data_dir().join("postgres")).unwrap();
     let used = cluster(&test, 1, &["restore", &backup.to_string_lossy()]).unwrap_err();
-    assert!(used.contains("holds postgres already"), "{used}");
+    assert!(used.contains("already contains postgres"), "{used}");
     std::fs::remove_dir_all(first.data_dir()).unwrap();
     let restored = cluster(&test, 1, &["restore", &backup.to_string_lossy()]).unwrap_or_else(|error| test.fail(&error));
     assert_eq!(

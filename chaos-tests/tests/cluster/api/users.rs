@@ -64,7 +64,7 @@ async fn people_get_the_rights_that_an_administrator_gives_them() {
     ben.refuses(&["blueprints", "list"], "401");
     done(&["users", "activate", "ben"]);
     ben.shows(&["blueprints", "list"], &["Showing 0 of 0"]);
-    admin.refuses(&["users", "set-role", "ben", "-r", "user"], "no system role");
+    admin.refuses(&["users", "set-role", "ben", "-r", "user"], "not a valid system role");
     admin.refuses(&["users", "deactivate", "admin"], "first administrator");
 
     // What is still used stays.

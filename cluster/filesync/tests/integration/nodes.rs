@@ -239,7 +239,7 @@ fn damage_is_found_and_healed() {
     let modified = seen.metadata().unwrap().modified().unwrap();
     let mut bytes = large.clone();
     bytes[1 << 20] ^= 1;
-    fs::write(&seen, bytes).unwrap();
+    fs::write(&seen, &bytes).unwrap();
     fs::File::options()
         .write(true)
         .open(&seen)
@@ -262,7 +262,18 @@ fn damage_is_found_and_healed() {
     node.block_on(node.files().scrub()).unwrap();
     assert_eq!(fs::read(node.at("plugins/small")).unwrap(), b"small");
     assert!(!node.at("plugins/foreign").exists());
-    assert_eq!(fs::read_dir(node.dir.join("files/quarantine")).unwrap().count(), 3);
+    // An edit that the node notices halfway through is quarantined twice, so the number of files varies.
+    let quarantined = fs::read_dir(node.dir.join("files/quarantine")).unwrap();
+    let quarantined: Vec<Vec<u8>> = quarantined
+        .map(|file| fs::read(file.unwrap().path()).unwrap())
+        .collect();
+    for edit in [&bytes[..], b"something else", b"foreign"] {
+        assert!(
+            quarantined.iter().any(|content| content == edit),
+            "an edit of {} bytes is lost",
+            edit.len()
+        );
+    }
 }
 
 #[test]

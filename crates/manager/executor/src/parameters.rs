@@ -379,7 +379,7 @@ mod tests {
         assert!(refused(json!({"node_ids": ["path"]})).contains("'path'"));
         assert!(refused(json!({"operation": "i.fill"})).contains("'i.fill'"));
         assert!(refused(json!({"tags": "roses"})).contains("tags must be of type dict"));
-        assert!(refused(json!({"plot": {"height": 3}})).contains("Parameter plot is no garden.Plot"));
+        assert!(refused(json!({"plot": {"height": 3}})).contains("Parameter plot is not a valid garden.Plot"));
         assert!(refused(json!({"colour": 1})).contains("parameters declared: colour"));
         assert!(
             merged(json!({}))

@@ -426,7 +426,10 @@ mod tests {
             (rule("key", "contains", "label", json!(["x"])), "labels"),
             (rule("key", "contains", "attribute", json!([])), "values are missing"),
             (rule("key", "contains", "attribute", json!([1])), "list of strings"),
-            (json!({"filter_rules": [], "constraints": {"tenants": []}}), "exclude"),
+            (
+                json!({"filter_rules": [], "constraints": {"tenants": []}}),
+                "mutually exclusive",
+            ),
             (json!({"constraints": {"labels": []}}), "labels"),
         ] {
             let refused = read(&SECRETS, body).unwrap_err();
