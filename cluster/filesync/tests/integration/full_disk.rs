@@ -36,7 +36,8 @@ fn a_node_whose_disk_is_full_refuses_serves_and_catches_up() {
         return;
     }
     let cluster = Cluster::on(3, &[("node3", "size=420m")]);
-    let (first, large) = (noise(20 << 20, 1), noise(9 << 20, 2));
+    // A stream is stored in concurrent batches of 8 MiB. Neither batch of `large` fits into the 2 MiB that are left below.
+    let (first, large) = (noise(20 << 20, 1), noise(12 << 20, 2));
     cluster.nodes[0].put("plugins/first", &first);
     cluster.wait_equal();
     let (node, other) = (&cluster.nodes[2], &cluster.nodes[0]);
@@ -102,7 +103,7 @@ fn a_node_whose_disk_is_full_refuses_serves_and_catches_up() {
     wait("nothing to be told any more", || node.status().error.is_none());
     assert!(fs::read(node.at("plugins/large")).unwrap() == large);
     let received = node.status().bytes_received - before;
-    assert!(received < 11 * MIB, "{received} bytes came for 9 MiB");
+    assert!(received < 14 * MIB, "{received} bytes came for 12 MiB");
 }
 
 #[test]
