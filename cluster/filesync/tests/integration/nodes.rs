@@ -385,8 +385,8 @@ fn a_lost_store_is_filled_and_a_lost_tree_is_not_a_deletion() {
     fs::remove_dir(dir.join("resources")).unwrap();
     fs::rename(dir.join("elsewhere"), dir.join("resources")).unwrap();
     cluster.wait_equal();
-    // So much at once is no deletion; a person has to say so.
-    fs::remove_dir_all(cluster.nodes[1].at("tenant-resources/t")).unwrap();
+    // The mass-delete guard holds this back. The files leave in one step: of a slow deletion, the first ones are replicated.
+    fs::rename(cluster.nodes[1].at("tenant-resources/t"), dir.join("deleted")).unwrap();
     wait("the brake", || cluster.nodes[1].status().held_deletions > 0);
     assert!(cluster.nodes[1].status().error.unwrap().contains("disappeared"));
     assert!(cluster.nodes[0].at("tenant-resources/t/7").exists());
