@@ -11,8 +11,8 @@ use serde_json::Value;
 
 use crate::cluster::Admin;
 
-/// Longer than a failover.
-const TIMEOUT: Duration = Duration::from_secs(30);
+/// Longer than a failover, and than the 60 s for which a manager may queue an expensive request.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
