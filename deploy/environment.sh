@@ -193,5 +193,5 @@ need_cargo_deny() {
 
 need_cargo_fuzz() {
     export PATH="$cache/tools/bin:$PATH"
-    command -v cargo-fuzz >/dev/null 2>&1 || cargo install --quiet --debug --root "$cache/tools" --target-dir "$cache/target-tools" cargo-fuzz
+    command -v cargo-fuzz >/dev/null 2>&1 || cargo install --quiet --locked --debug --root "$cache/tools" --target-dir "$cache/target-tools" cargo-fuzz
 }
