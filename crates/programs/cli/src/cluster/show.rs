@@ -83,7 +83,8 @@ pub(super) async fn status(node: &Node) -> Result<ExitCode> {
 fn backlog(files: &Value) -> String {
     match (files["missing"].as_u64(), files["missing_chunks"].as_u64()) {
         (Some(0), Some(0)) => "in sync".to_owned(),
-        (Some(paths), Some(_)) => format!("{} pending", paths.max(1)),
+        (Some(0), Some(chunks)) => format!("needs {chunks} chunks"),
+        (Some(paths), Some(_)) => format!("needs {paths} files"),
         _ => "?".to_owned(),
     }
 }
