@@ -1,4 +1,4 @@
-//! The table of routes in docs/permissions.md is that of the program. `CONCLAVE_WRITE=1` writes it anew.
+//! Checks that the table in docs/permissions.md matches the routes. `CONCLAVE_WRITE=1` updates the page.
 
 #![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
 
@@ -76,7 +76,7 @@ fn the_page_shows_every_route_and_who_may_use_it() {
     };
     assert!(
         of_page == of_program,
-        "docs/permissions.md is not up to date: write it anew with CONCLAVE_WRITE=1.\nIt lacks\n{}\nand has\n{}",
+        "docs/permissions.md is out of date; rerun with CONCLAVE_WRITE=1.\nMissing rows:\n{}\nExtra rows:\n{}",
         only_in(&of_program, &of_page),
         only_in(&of_page, &of_program)
     );
