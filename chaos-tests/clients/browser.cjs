@@ -17,8 +17,25 @@ async function open() {
   return { browser, page, shows };
 }
 
+/** Runs in every document. Marks the document from the moment at which it starts to load another one. */
+function markNavigation() {
+  window.navigation.addEventListener('navigate', ({ destination, downloadRequest }) => {
+    if (!destination.sameDocument && downloadRequest === null) document.documentElement.toggleAttribute('data-navigating', true);
+  });
+}
+
+/**
+ * Waits until no form is being submitted and no navigation is pending.
+ * A live update can show the result of a form before the form's response arrives and replaces the document.
+ */
+async function settle(page) {
+  await page.locator('html:not([data-navigating], :has(form[aria-busy]))').waitFor({ state: 'attached' });
+  await page.waitForLoadState();
+}
+
 async function serve() {
   const { browser, page, shows } = await open();
+  await page.addInitScript(markNavigation);
   const complaints = [];
   page.on('pageerror', (error) => complaints.push(`${error}`));
   page.on('console', (line) => {
@@ -28,7 +45,7 @@ async function serve() {
   for await (const line of createInterface({ input: process.stdin })) {
     const [code, values] = JSON.parse(line);
     const run = serve.constructor('{ page, shows, complaints }', 'a', 'b', code);
-    const answer = await run({ page, shows, complaints }, ...values).then(
+    const answer = await settle(page).then(() => run({ page, shows, complaints }, ...values)).then(
       (value) => ({ value }),
       async (error) => ({ error: `${error}\n${page.url()}\n${await page.innerText('body')}\n${complaints}` }),
     );
