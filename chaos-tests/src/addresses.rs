@@ -22,16 +22,19 @@ impl AddressLock {
         let _file = lock_file(lock_path(0)).await.into();
         Self { _file }
     }
+}
 
-    /// Takes a free range in 127.0.100.0 to 127.0.199.255, and returns the address for its first node.
-    pub(crate) fn any_range() -> (Self, Ipv4Addr) {
-        let take = |range| {
-            let file = File::create(lock_path(range)).expect("failed to create an address lock");
-            file.try_lock().ok()?;
-            Some((Self { _file: file.into() }, Ipv4Addr::new(127, 0, range, 11)))
-        };
-        (100..200).find_map(take).expect("all address ranges are in use")
-    }
+/// Reserves a free range in 127.0.100.0 to 127.0.255.255, and returns the address for its first node.
+///
+/// The reservation lasts until the process exits, because a manager that ran in this process may keep a socket until then.
+pub(crate) fn reserve_range() -> Ipv4Addr {
+    let reserve = |range| {
+        let file = File::create(lock_path(range)).expect("failed to create an address lock");
+        file.try_lock().ok()?;
+        std::mem::forget(file);
+        Some(Ipv4Addr::new(127, 0, range, 11))
+    };
+    (100..=255).find_map(reserve).expect("all address ranges are in use")
 }
 
 fn lock_path(range: u8) -> std::path::PathBuf {

@@ -10,8 +10,9 @@ use conclave_runtime::ShutdownTrigger;
 use conclave_testkit::{TestDatabase, TestPostgres};
 use serde_json::{Map, Value, json};
 
+use crate::addresses::reserve_range;
 use crate::cluster::{Nodes, database_only, open_folder};
-use crate::{AddressLock, Quiet, TestCluster, program, wait_for};
+use crate::{Quiet, TestCluster, program, wait_for};
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -49,7 +50,6 @@ pub(crate) struct InProcessNodes {
     pub(crate) database: TestDatabase,
     threads: Vec<JoinHandle<anyhow::Result<conclave_node::Ended>>>,
     stop: ShutdownTrigger,
-    _addresses: AddressLock,
 }
 
 impl InProcessNodes {
@@ -115,14 +115,12 @@ impl TestCluster {
             program: program(),
             config,
         };
-        let (addresses, first_address) = AddressLock::any_range();
-        let cluster = LocalCluster::init(&spec, first_address, &[], &Quiet).await;
+        let cluster = LocalCluster::init(&spec, reserve_range(), &[], &Quiet).await;
         let cluster = cluster.expect("failed to create the cluster");
         let mut nodes = InProcessNodes {
             database,
             threads: Vec::new(),
             stop: ShutdownTrigger::new(),
-            _addresses: addresses,
         };
         nodes.start(&cluster, 1).await;
         for number in 2..=count {
