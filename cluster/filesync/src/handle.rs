@@ -4,10 +4,10 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use conclave_catalog::files::{Entry, Expected, FilePath, Live, Modified, Past, Step};
+use conclave_catalog::files::{Entry, Expected, FileEntry, FilePath, Live, Manifest, Modified, Past, Step};
 use conclave_consensus::Consensus;
 use conclave_net::{NodeIdentity, ServerTls, serve};
 use conclave_proto::files::contents_server::ContentsServer;
@@ -15,7 +15,7 @@ use conclave_proto::files::operator_server::OperatorServer;
 use conclave_runtime::{RESERVE_BYTES, Tasks, clock};
 use futures::TryStreamExt;
 use tokio::net::TcpListener;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Mutex, mpsc, watch};
 
 use crate::FileSyncError;
 use crate::error::parse;
@@ -94,6 +94,8 @@ pub struct FileSync {
     status: Arc<watch::Sender<FilesStatus>>,
     root: PathBuf,
     tasks: Tasks,
+    /// The start of the last successful linearizable read of [`Self::catch_up`].
+    last_read: Arc<Mutex<Option<Instant>>>,
 }
 
 impl FileSync {
@@ -138,6 +140,7 @@ impl FileSync {
             status: Arc::new(status.clone()),
             root: root.path().to_owned(),
             tasks: tasks.clone(),
+            last_read: Arc::default(),
         };
         let members = Members(consensus.clone());
         let contents = Service {
@@ -198,7 +201,7 @@ impl FileSync {
     /// # Errors
     /// [`FileSyncError::Conflict`] when something else is there, and as [`Self::put_tree`]; nothing is changed then.
     pub async fn put_trees(&self, trees: Vec<(Vec<u8>, PathBuf, Expected)>) -> Result<u64, FileSyncError> {
-        let spread = Spread::begin(&self.sources.store, &self.sources.peers, &self.tasks);
+        let spread = self.spread();
         let (store, tree) = (self.sources.store.clone(), self.root.clone());
         let steps = ingest(spread, move |feeder| {
             let sizes = trees.iter().map(|(_, folder, _)| bytes_within(folder));
@@ -247,7 +250,7 @@ impl FileSync {
     ) -> Result<u64, FileSyncError> {
         let path = parse(path)?;
         let modified = modified.unwrap_or_else(now);
-        let spread = Spread::begin(&self.sources.store, &self.sources.peers, &self.tasks);
+        let spread = self.spread();
         let name = path.clone();
         let found = ingest(spread, move |feeder| {
             feeder.cut(source).map_err(|error| too_large(&name, error))
@@ -263,6 +266,16 @@ impl FileSync {
     /// When the change cannot be committed.
     pub async fn remove(&self, root: impl AsRef<[u8]>) -> Result<u64, FileSyncError> {
         self.remove_if(root, Expected::Anything).await
+    }
+
+    /// Removes several trees in one change.
+    ///
+    /// # Errors
+    /// When the change cannot be committed.
+    pub async fn remove_all(&self, roots: &[String]) -> Result<u64, FileSyncError> {
+        let expected = Expected::Anything;
+        let step = |root| parse(root).map(|root| Step::Remove { root, expected });
+        self.change(roots.iter().map(step).collect::<Result<_, _>>()?).await
     }
 
     /// The same, if what is there is what is expected.
@@ -370,6 +383,53 @@ impl FileSync {
         tokio::time::timeout(limit, wait).await.map_err(|_| late())?
     }
 
+    /// Waits until this node's manifest has every change that any node has acknowledged. The contents may still be
+    /// on their way; readers fetch them from peers.
+    ///
+    /// # Errors
+    /// [`FileSyncError::Consensus`] when no leader responds.
+    pub async fn catch_up(&self) -> Result<(), FileSyncError> {
+        let called = Instant::now();
+        let mut last_read = self.last_read.lock().await;
+        // Concurrent callers share a read, but only one that started after their call.
+        if last_read.is_some_and(|started| started > called) {
+            return Ok(());
+        }
+        let started = Instant::now();
+        let version = self.consensus.linearizable().await?.files().version();
+        self.wait_applied(version).await?;
+        *last_read = Some(started);
+        Ok(())
+    }
+
+    /// Waits until this node's manifest has reached a version that is known to be committed.
+    pub(crate) async fn wait_applied(&self, version: u64) -> Result<(), FileSyncError> {
+        let mut state = self.consensus.state();
+        let applied = state.wait_for(|state| state.files().version() >= version);
+        match self.tasks.shutdown().run_until(applied).await {
+            Some(Ok(_)) => Ok(()),
+            Some(Err(_)) | None => Err(FileSyncError::CutOff),
+        }
+    }
+
+    pub(crate) fn manifest(&self) -> Manifest {
+        self.consensus.state().borrow().files().clone()
+    }
+
+    pub(crate) fn consensus(&self) -> &Consensus {
+        &self.consensus
+    }
+
+    /// Starts a transfer of new chunks to a majority of the nodes.
+    pub(crate) fn spread(&self) -> Spread {
+        Spread::begin(&self.sources.store, &self.sources.peers, &self.tasks)
+    }
+
+    /// Checks that the disk of a directory can take this many bytes besides the reserve.
+    pub(crate) fn check_space(&self, directory: &Path, bytes: u64) -> Result<(), FileSyncError> {
+        self.sources.store.check_space(directory, bytes)
+    }
+
     /// What is at a path, as this node knows it.
     pub fn entry(&self, path: impl AsRef<[u8]>) -> Option<Listing> {
         let path = parse(path).ok()?;
@@ -407,6 +467,19 @@ impl FileSync {
             return Err(shown());
         };
         FileReader::open(found.path.to_string(), file, found.version, &self.sources).await
+    }
+
+    /// Opens a file that was listed earlier, even if it has been replaced since. Unreferenced chunks stay for a day.
+    ///
+    /// # Errors
+    /// [`FileSyncError::ContentMissing`] when no reachable node has the content.
+    pub async fn open_entry(
+        &self,
+        path: &FilePath,
+        entry: &FileEntry,
+        version: u64,
+    ) -> Result<FileReader, FileSyncError> {
+        FileReader::open(path.to_string(), entry.clone(), version, &self.sources).await
     }
 
     /// Opens a previous version of a file, or the present one by its version.

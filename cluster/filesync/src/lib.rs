@@ -27,6 +27,7 @@ mod transfer;
 mod tree;
 mod upkeep;
 mod watch;
+mod working_copy;
 
 pub use conclave_catalog::files::{ContentHash, Entry, Expected, FileEntry, FilePath, Modified, Past};
 pub use error::FileSyncError;
@@ -35,3 +36,6 @@ pub use operator::{FilesClient, Shown};
 pub use reader::FileReader;
 pub use receive::{Budget, ReceiveError};
 pub use status::{FilesStatus, ScrubReport};
+pub use working_copy::{
+    ChangingFiles, Fence, FenceState, OnConflict, Quota, SyncError, WorkingCopy, WorkingCopyOptions, Writer,
+};

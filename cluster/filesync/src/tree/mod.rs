@@ -8,7 +8,7 @@ mod root;
 mod unsynced;
 
 pub(crate) use apply::{Done, Hands};
-pub(crate) use disk::{Disk, Kind, Stamp, children, is_nothing, open_beneath, stamp_at};
+pub(crate) use disk::{Disk, Kind, Stamp, children, is_nothing, open_beneath, stamp_at, times};
 pub(crate) use look::{Scan, has_content, scan};
 pub(crate) use open::{Beside, Opened, make_areas, open};
 pub(crate) use root::{Root, close};

@@ -8,3 +8,4 @@ mod nodes;
 mod receive;
 mod support;
 mod watch_limit;
+mod working_copy;

@@ -105,6 +105,10 @@ impl Node {
         &self.running().consensus
     }
 
+    pub fn runtime(&self) -> &tokio::runtime::Handle {
+        self.running().runtime.handle()
+    }
+
     pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
         self.running().runtime.block_on(work)
     }
