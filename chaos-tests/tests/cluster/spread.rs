@@ -26,7 +26,7 @@ async fn only_what_ran_on_a_dead_manager_is_run_again() {
     )]);
     let test = TestCluster::three_with(config.into_iter().chain(database_only()).collect()).await;
     let script = format!(
-        "#!/bin/sh -e\nof={}/$(ctx deployment id)\necho $(ctx instance id) $(pwd | grep -o '/node./') >> $of\n\
+        "#!/bin/sh -e\nof={}/$(ctx deployment id)\necho $(ctx instance id) $(echo $0 | grep -o '/node./') >> $of\n\
          until [ -e $of.go ]; do sleep 1; done\nctx instance runtime-properties done yes",
         test.dir().display()
     );

@@ -179,6 +179,7 @@ impl Agent {
             environment,
             closed: None,
             limits: Limits::NONE,
+            fixed_paths: false,
         };
         let python = PythonOptions {
             environments: Arc::new(environments.clone()),

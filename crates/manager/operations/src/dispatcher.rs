@@ -7,6 +7,7 @@ use serde_json::{Map, Value};
 
 use crate::api::ManagerApi;
 use crate::call::OperationCall;
+use crate::directories::Directories;
 use crate::fetch::is_address;
 use crate::outcome::{OperationError, Outcome};
 use crate::python::{PythonOptions, PythonRunner, Talk};
@@ -29,6 +30,7 @@ enum Runner {
 pub struct Dispatcher {
     scripts: ScriptRunner,
     python: PythonRunner,
+    directories: Arc<Directories>,
 }
 
 impl Dispatcher {
@@ -40,9 +42,15 @@ impl Dispatcher {
         let workplace = Arc::new(Workplace::prepare(options)?);
         let api = ManagerApi::new(python.api.clone());
         Ok(Self {
+            directories: Arc::clone(workplace.directories()),
             scripts: ScriptRunner::new(Arc::clone(&workplace), api),
             python: PythonRunner::new(workplace, python)?,
         })
+    }
+
+    /// Returns the directories that operations run in.
+    pub fn directories(&self) -> Arc<Directories> {
+        Arc::clone(&self.directories)
     }
 
     /// Runs one attempt at an operation until its end, its timeout, or until `shutdown` asks for its end.

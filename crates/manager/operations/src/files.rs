@@ -6,6 +6,7 @@ use std::process::{Output, Stdio};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
+use crate::directories::TEMPORARY;
 use crate::reach::Actor;
 
 /// The content of a file.
@@ -15,10 +16,12 @@ pub(crate) async fn read(actor: &Actor, path: &Path) -> std::io::Result<Vec<u8>>
     done(run(actor, command, b"").await?)
 }
 
-/// Writes a file; a relative path starts in `directory`.
+/// Writes a file; a relative path starts in `directory`, whose subdirectory for temporary files is created if needed.
 pub(crate) async fn write(actor: &Actor, directory: &Path, path: &Path, content: &[u8]) -> std::io::Result<()> {
     let mut command = Command::new("/bin/sh");
-    command.args(["-c", "exec cat > \"$1\"", "ctx"]).arg(path);
+    let script =
+        format!("case $1 in */{TEMPORARY}/*) [ -d {TEMPORARY} ] || mkdir -p {TEMPORARY};; esac; exec cat > \"$1\"");
+    command.args(["-c", &script, "ctx"]).arg(path);
     command.current_dir(directory);
     done(run(actor, command, content).await?).map(drop)
 }

@@ -24,12 +24,14 @@ mod commands;
 mod context;
 mod ctx;
 mod ctx_command;
+mod directories;
 mod dispatcher;
 mod download;
 mod environment;
 mod exact;
 mod fetch;
 mod files;
+mod fixed_paths;
 mod outcome;
 mod outside;
 mod proxy;
@@ -47,6 +49,7 @@ pub use call::{
     ContextError, End, EndOfRelationship, InstanceView, NodeView, OperationCall, OperationContext, Subject,
 };
 pub use commands::run_as_command;
+pub use directories::{Area, Directories, DirectoryName, is_node_local};
 pub use dispatcher::{Dispatcher, SCRIPT_TASK};
 pub use download::{DownloadError, DownloadLimits, download};
 pub use environment::{Environment, Environments, PluginNeed};

@@ -8,6 +8,7 @@ use serde_json::{Map, Value, json};
 use crate::api::{ManagerApi, encoded};
 use crate::call::{End, EndOfRelationship, OperationCall};
 use crate::ctx::{Question, related};
+use crate::directories::TEMPORARY;
 use crate::files;
 use crate::reach::Actor;
 use crate::services::{OperationServices, Origin, ServiceError};
@@ -205,7 +206,9 @@ impl Outside {
     fn new_path(&self, path: &str) -> PathBuf {
         let name = Path::new(path).file_name().unwrap_or("resource".as_ref());
         let unique = uuid::Uuid::new_v4().simple();
-        self.home.join(format!("{unique}-{}", name.to_string_lossy()))
+        self.home
+            .join(TEMPORARY)
+            .join(format!("{unique}-{}", name.to_string_lossy()))
     }
 
     /// The folder of the deployment's own files.

@@ -3,6 +3,7 @@
 //! All of them run under one account. Landlock closes the manager's folder to each, but for what belongs to its own deployment: every path
 //! stays what it is, what a script leaves running goes on, and it takes a fraction of a millisecond.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -16,6 +17,8 @@ use rustix::process::{Resource, getrlimit};
 use serde::{Deserialize, Serialize};
 use tokio::process::{Child, Command};
 use tokio::runtime::Handle;
+
+use crate::fixed_paths::FixedPaths;
 
 /// How much one process of an operation takes, and all of them together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +53,7 @@ pub(crate) struct Actor {
     pub(crate) account: Account,
     /// Everything when absent.
     pub(crate) reach: Option<Reach>,
+    pub(crate) fixed_paths: Option<FixedPaths>,
 }
 
 impl Limits {
@@ -103,18 +107,22 @@ impl ClosedFolder {
                 return Err(io::Error::other(text));
             }
         }
-        self.but(&[])?.within(|| Ok(()))
+        self.outside(&[])?.within(|| Ok(()))
     }
 
-    /// Everything but this folder, and of it `own` and what all may read.
-    pub(crate) fn but(&self, own: &[&Path]) -> io::Result<Reach> {
-        let mut open: Vec<PathBuf> = own.iter().map(|path| path.to_path_buf()).collect();
-        for (above, on_the_way) in self.path.ancestors().skip(1).zip(self.path.ancestors()) {
-            for entry in above.read_dir()? {
+    /// Returns everything except this directory and its `aliases`, and of this directory what all may read.
+    pub(crate) fn outside(&self, aliases: &[PathBuf]) -> io::Result<Reach> {
+        let closed: Vec<&PathBuf> = aliases.iter().chain([&self.path]).collect();
+        let parents: BTreeSet<&Path> = closed.iter().flat_map(|path| path.ancestors().skip(1)).collect();
+        let is_closed = |path: &Path| closed.iter().any(|closed| path.starts_with(closed));
+        let mut open = Vec::new();
+        for parent in parents.iter().filter(|parent| !is_closed(parent)) {
+            for entry in parent.read_dir()? {
                 let entry = entry?;
-                // What a link leads to has a name of its own. It may be the closed folder.
-                if entry.path() != on_the_way && !entry.file_type()?.is_symlink() {
-                    open.push(entry.path());
+                let path = entry.path();
+                // The target of a link has a name of its own. It may be the closed directory.
+                if !is_closed(&path) && !parents.contains(path.as_path()) && !entry.file_type()?.is_symlink() {
+                    open.push(path);
                 }
             }
         }
@@ -192,13 +200,19 @@ impl Actor {
     /// Starts a process.
     pub(crate) fn spawn(&self, command: &mut Command) -> io::Result<Child> {
         self.account.apply(command);
-        let Some(reach) = &self.reach else {
-            return command.spawn();
-        };
         let runtime = Handle::current();
-        reach.within(|| {
+        let mut spawn = || {
             let _entered = runtime.enter();
             command.spawn()
-        })
+        };
+        let mut confined = || match &self.reach {
+            Some(reach) => reach.within(&mut spawn),
+            None => spawn(),
+        };
+        // Landlock forbids mounting, so the mounts come first.
+        match &self.fixed_paths {
+            Some(paths) => paths.within(confined),
+            None => confined(),
+        }
     }
 }

@@ -1,14 +1,15 @@
 //! Where and as whom operations run: folders, account and environment variables.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Arc;
 
 use conclave_runtime::account::Account;
 
 use crate::call::OperationContext;
 use crate::commands;
+use crate::directories::{Area, Directories, DirectoryName, make_directory};
+use crate::fixed_paths::{self, FixedPaths};
 use crate::reach::{Actor, ClosedFolder, Limits};
 
 /// Variables of this process that operations see. Others may hold secrets.
@@ -29,8 +30,7 @@ const INHERITED: [&str; 11] = [
 /// Where and as whom operations run.
 #[derive(Debug, Clone)]
 pub struct WorkplaceOptions {
-    /// For scripts, downloads and as the working directory of operations (`<work_dir>/deployments/<tenant>/<deployment>`,
-    /// which whoever deletes a deployment may delete). Made if it is missing. Must allow execution.
+    /// The root of the [`Directories`], and the place for scripts. It is created if it is missing, and must allow execution.
     pub work_dir: PathBuf,
     /// This program, or another that calls [`crate::run_as_command`]: operations find it as `ctx` on their `PATH`, and it
     /// minds their scripts.
@@ -43,6 +43,8 @@ pub struct WorkplaceOptions {
     pub closed: Option<ClosedFolder>,
     /// How much they may take.
     pub limits: Limits,
+    /// Whether operations see their directories at Cloudify's paths below `/opt`, where the host allows that.
+    pub fixed_paths: bool,
 }
 
 /// Operations can't be run on this machine.
@@ -72,8 +74,10 @@ pub enum WorkplaceError {
 #[derive(Debug)]
 pub(crate) struct Workplace {
     options: WorkplaceOptions,
-    /// Held by who looks whether a deployment's folder is its own.
-    arriving: Mutex<()>,
+    directories: Arc<Directories>,
+    fixed_paths: Option<FixedPaths>,
+    /// The mount points that lead into the closed directory, and that the sandbox must therefore close too.
+    closed_aliases: Vec<PathBuf>,
 }
 
 impl Workplace {
@@ -83,23 +87,40 @@ impl Workplace {
             source,
         };
         let work_dir = std::path::absolute(&options.work_dir).map_err(unusable)?;
+        make_folders(&work_dir, &options.account).map_err(unusable)?;
+        let directories = Directories::prepare(work_dir.clone(), options.account.clone()).map_err(unusable)?;
         let mut workplace = Self {
             options: WorkplaceOptions { work_dir, ..options },
-            arriving: Mutex::default(),
+            directories: Arc::new(directories),
+            fixed_paths: None,
+            closed_aliases: Vec::new(),
         };
-        workplace
-            .make_folders()
-            .map_err(|source| WorkplaceError::WorkDirectory {
-                path: workplace.options.work_dir.clone(),
-                source,
-            })?;
         commands::install(
             &workplace.commands(),
             &workplace.options.program,
             &workplace.options.account,
         )?;
+        if workplace.options.fixed_paths
+            && let Err(error) = workplace.use_fixed_paths()
+        {
+            let (work, resources) = (fixed_paths::WORK, fixed_paths::RESOURCES);
+            tracing::warn!(
+                %error,
+                "failed to mount {work} and {resources} for operations, which needs root with CAP_SYS_ADMIN; plugins \
+                 that require these paths, such as Terraform, Ansible and Helm, will fail"
+            );
+        }
         workplace.close();
         Ok(workplace)
+    }
+
+    fn use_fixed_paths(&mut self) -> std::io::Result<()> {
+        let paths = FixedPaths::prepare(&self.options.work_dir)?;
+        for mount_point in [fixed_paths::WORK, fixed_paths::RESOURCES] {
+            self.closed_aliases.push(Path::new(mount_point).canonicalize()?);
+        }
+        self.fixed_paths = Some(paths);
+        Ok(())
     }
 
     /// Finds out whether the manager's folder can be closed to operations.
@@ -118,25 +139,36 @@ impl Workplace {
         }
     }
 
-    /// Operations may enter all of these, look around in none, and write only where their own files are.
-    fn make_folders(&self) -> std::io::Result<()> {
-        let work_dir = &self.options.work_dir;
-        let scripts = work_dir.join("scripts");
-        // What a manager that was killed left behind.
-        match std::fs::remove_dir_all(&scripts) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        for folder in [work_dir.clone(), work_dir.join("deployments"), self.commands()] {
-            make_directory(&folder, 0o711)?;
-        }
-        make_directory(&scripts, 0o700)?;
-        self.own(&scripts)
+    pub(crate) fn directories(&self) -> &Arc<Directories> {
+        &self.directories
     }
 
-    /// What all folders of operations lie in.
+    /// Returns the root of the directories, as operations see it.
     pub(crate) fn directory(&self) -> &Path {
-        &self.options.work_dir
+        match self.fixed_paths {
+            Some(_) => Path::new(fixed_paths::WORK),
+            None => &self.options.work_dir,
+        }
+    }
+
+    /// Returns the root of the deployments' resource directories and of the blueprints, as operations see it.
+    pub(crate) fn resources_directory(&self) -> PathBuf {
+        match self.fixed_paths {
+            Some(_) => fixed_paths::RESOURCES.into(),
+            None => self.options.work_dir.join("resources"),
+        }
+    }
+
+    /// Starts a helper that keeps this process's rights and sees the paths that operations see.
+    pub(crate) fn spawn_helper(&self, command: &mut tokio::process::Command) -> std::io::Result<tokio::process::Child> {
+        let Some(paths) = &self.fixed_paths else {
+            return command.spawn();
+        };
+        let runtime = tokio::runtime::Handle::current();
+        paths.within(|| {
+            let _entered = runtime.enter();
+            command.spawn()
+        })
     }
 
     /// Where this program lies under its other names.
@@ -156,12 +188,36 @@ impl Workplace {
         self.options.limits.command(program, self.account())
     }
 
-    /// Who runs with these files of the manager's folder in reach.
-    pub(crate) fn actor(&self, own: &[&Path]) -> std::io::Result<Actor> {
+    /// Returns the sandbox of an operation: its deployment's directories, and its blueprint for reading.
+    pub(crate) fn actor(&self, context: &OperationContext) -> std::io::Result<Actor> {
+        let deployment = DirectoryName::of_deployment(context);
+        let blueprint = DirectoryName::of_blueprint(context);
+        self.actor_with(
+            [Area::Work, Area::Resources].map(|area| self.directories.path(area, &deployment)),
+            self.directories.path(Area::Blueprints, &blueprint),
+        )
+    }
+
+    /// Returns the sandbox of a process that starts operations for all deployments of a tenant.
+    pub(crate) fn tenant_actor(&self, tenant: &str) -> std::io::Result<Actor> {
+        let of_tenant = |area: Area| self.options.work_dir.join(area.path()).join(tenant);
+        self.actor_with(
+            [Area::Work, Area::Resources].map(of_tenant),
+            of_tenant(Area::Blueprints),
+        )
+    }
+
+    fn actor_with(&self, open: [PathBuf; 2], readable: PathBuf) -> std::io::Result<Actor> {
         let closed = self.options.closed.as_ref();
+        let mut reach = closed.map(|closed| closed.outside(&self.closed_aliases)).transpose()?;
+        if let Some(reach) = &mut reach {
+            reach.open.extend(open);
+            reach.readable.push(readable);
+        }
         Ok(Actor {
             account: self.account().clone(),
-            reach: closed.map(|closed| closed.but(own)).transpose()?,
+            reach,
+            fixed_paths: self.fixed_paths.clone(),
         })
     }
 
@@ -176,46 +232,11 @@ impl Workplace {
         self.options.work_dir.join("scripts").join(name)
     }
 
-    /// The working directory of a deployment's operations. It outlives them: services that they start may use its files.
+    /// Creates the directories of an operation's deployment, and returns its working directory as the operation sees it.
     pub(crate) fn deployment_directory(&self, context: &OperationContext) -> std::io::Result<PathBuf> {
-        let tenant = as_file_name(context.tenant.as_deref().unwrap_or("default_tenant"));
-        let deployment = as_file_name(context.deployment_id.as_deref().unwrap_or("__system__"));
-        let of_tenant = self.options.work_dir.join("deployments").join(tenant);
-        let directory = of_tenant.join(&deployment);
-        let _turn = self.arriving.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(number) = context.deployment_number {
-            // No deployment's folder begins with a dot.
-            let numbers = of_tenant.join(".numbers");
-            let (number, noted) = (number.to_string(), numbers.join(&deployment));
-            let before = std::fs::read_to_string(&noted).ok();
-            if before.as_ref() != Some(&number) {
-                if before.is_some() && directory.exists() {
-                    self.clear_away(&directory)?;
-                }
-                make_directory(&of_tenant, 0o711)?;
-                make_directory(&numbers, 0o700)?;
-                std::fs::write(&noted, number)?;
-            }
-        }
-        if !directory.exists() {
-            make_directory(&of_tenant, 0o711)?;
-            make_directory(&directory, 0o700)?;
-            self.own(&directory)?;
-        }
-        Ok(directory)
-    }
-
-    /// Removes what a deleted deployment has left to another one of its name.
-    fn clear_away(&self, directory: &Path) -> std::io::Result<()> {
-        // What is still there when this process ends goes at the next start.
-        let aside = self.new_folder();
-        std::fs::rename(directory, &aside)?;
-        tokio::task::spawn_blocking(move || {
-            if let Err(error) = std::fs::remove_dir_all(&aside) {
-                tracing::warn!(%error, "{} is left over from a deleted deployment", aside.display());
-            }
-        });
-        Ok(())
+        let name = DirectoryName::of_deployment(context);
+        self.directories.create_deployment(&name, context.deployment_number)?;
+        Ok(self.directory().join(name.path_in(Area::Work)))
     }
 
     /// The variables of an operation: the machine's, the configuration's, the execution's, and `own`, the later ones first.
@@ -248,31 +269,18 @@ impl Workplace {
         environment.insert("PATH".into(), path);
         environment
     }
-
-    /// Gives `path` to the account.
-    pub(crate) fn own(&self, path: &Path) -> std::io::Result<()> {
-        self.account().own(path).map_err(std::io::Error::other)
-    }
 }
 
-fn make_directory(path: &Path, mode: u32) -> std::io::Result<()> {
-    std::fs::create_dir_all(path)?;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))
-}
-
-/// Ids become one path component each, and nothing else.
-fn as_file_name(id: &str) -> String {
-    let safe = |letter: char| {
-        if letter == '/' || letter.is_control() {
-            '_'
-        } else {
-            letter
-        }
-    };
-    let name: String = id.chars().map(safe).collect();
-    if name.is_empty() || name.starts_with('.') {
-        format!("_{name}")
-    } else {
-        name
+/// Creates the directories for commands and scripts. Operations may enter them, and write only below `scripts`.
+fn make_folders(work_dir: &Path, account: &Account) -> std::io::Result<()> {
+    let scripts = work_dir.join("scripts");
+    // A manager that was killed leaves files here.
+    match std::fs::remove_dir_all(&scripts) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
+        _ => {}
     }
+    make_directory(work_dir, 0o711)?;
+    make_directory(&work_dir.join("commands"), 0o711)?;
+    make_directory(&scripts, 0o700)?;
+    account.own(&scripts).map_err(std::io::Error::other)
 }

@@ -64,6 +64,7 @@ pub(crate) fn dispatcher(
             memory: config.operations.process_memory.saturating_mul(1 << 20),
             processes: config.operations.processes,
         },
+        fixed_paths: true,
     };
     let python = PythonOptions {
         environments: Arc::new(environments),

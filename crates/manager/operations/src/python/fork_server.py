@@ -286,6 +286,7 @@ class Server(object):
             os.dup2(log, 2)
             os.close(log)
             os.chdir(order['cwd'])
+            os.makedirs(order['environment'].get('CFY_EXEC_TEMP', '.'), exist_ok=True)
             if order['reach'] is not None:
                 close_others(self.libc, order['reach'])
             if library is None or order['fresh'] or order['module'] in self.crashed:

@@ -21,6 +21,7 @@ use serde_json::Value;
 use crate::api::ApiAccess;
 use crate::call::{OperationCall, OperationContext};
 use crate::context;
+use crate::directories::{DirectoryName, TEMPORARY};
 use crate::environment::Environments;
 use crate::outcome::{OperationError, Outcome};
 use crate::services::OperationServices;
@@ -96,7 +97,7 @@ impl PythonRunner {
         publish(&options.files, CERTIFICATES, &certificates)?;
         let template = ServerSpec {
             python: PathBuf::new(),
-            tenant: PathBuf::new(),
+            tenant: String::new(),
             program,
             directory: workplace.directory().to_owned(),
             environment: workplace.environment(&OperationContext::default(), workplace.directory(), &BTreeMap::new()),
@@ -171,7 +172,7 @@ impl Inner {
             log: directory.join("operations.log"),
             reach: self
                 .workplace
-                .actor(&[&directory])
+                .actor(&call.context)
                 .map_err(|error| local(&error))?
                 .reach,
             cwd: directory,
@@ -179,7 +180,8 @@ impl Inner {
             fresh: !call.context.execution_env.is_empty(),
             workflow: link.is_some(),
         };
-        let forked = self.servers.fork(&environment.python, order);
+        let deployment = DirectoryName::of_deployment(&call.context);
+        let forked = self.servers.fork(&environment.python, deployment.tenant(), order);
         let forked = shutdown.run_until(forked).await.ok_or(Stopped::Cancelled)?;
         forked.map_err(|error| local(&error).into())
     }
@@ -259,17 +261,20 @@ impl Inner {
     fn variables(&self, call: &OperationCall, python: &Path, directory: &Path) -> BTreeMap<String, String> {
         let text = |path: &Path| path.to_string_lossy().into_owned();
         let (api, work) = (&self.options.api, text(self.workplace.directory()));
+        let resources = text(&self.workplace.resources_directory());
         let mut own = vec![
             ("CLOUDIFY_DISPATCH", "true".to_owned()),
             ("LOCAL_REST_CERT_FILE", text(&self.certificates())),
             ("REST_HOST", api.hosts().join(",")),
             ("REST_PORT", api.port.to_string()),
             ("AGENT_WORK_DIR", work.clone()),
-            ("CFY_RESOURCES_ROOT", format!("{work}/resources")),
-            ("CFY_EXEC_TEMP", text(directory)),
+            ("CFY_RESOURCES_ROOT", resources.clone()),
+            ("CFY_EXEC_TEMP", text(&directory.join(TEMPORARY))),
         ];
         if let Worker::Manager(name) = &self.options.worker {
             own.extend([("MANAGER_NAME", name.clone()), ("MGMTWORKER_HOME", work)]);
+            // If both roots are equal, the library leaves the synchronization of the directory to the manager.
+            own.push(("MANAGER_FILE_SERVER_ROOT", resources));
         }
         let own = own.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
         let mut variables = self.workplace.environment(&call.context, directory, &own);

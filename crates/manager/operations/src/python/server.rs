@@ -37,8 +37,8 @@ const ORDERS: usize = 64;
 pub(super) struct ServerSpec {
     /// The environment's interpreter.
     pub python: PathBuf,
-    /// The folder of the tenant's deployments. What a plugin does when it is imported is its tenant's affair alone.
-    pub tenant: PathBuf,
+    /// The tenant whose operations it runs. A plugin's import-time code must not affect other tenants.
+    pub tenant: String,
     /// `fork_server.py`.
     pub program: PathBuf,
     /// Where it runs.
@@ -147,7 +147,7 @@ impl ForkServer {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         command.process_group(0).kill_on_drop(true);
-        let mut child = workplace.actor(&[&spec.tenant])?.spawn(&mut command)?;
+        let mut child = workplace.tenant_actor(&spec.tenant)?.spawn(&mut command)?;
         goes_first(&child);
         let pipes = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let (Some(stdin), Some(stdout), Some(stderr)) = pipes else {
@@ -356,8 +356,8 @@ pub(super) struct Servers {
     running: std::sync::Mutex<HashMap<Place, Slot>>,
 }
 
-/// An interpreter, and the folder of a tenant's deployments.
-type Place = (PathBuf, PathBuf);
+/// An interpreter and a tenant.
+type Place = (PathBuf, String);
 
 /// Whoever finds it empty starts a server; others wait for it.
 type Slot = Arc<tokio::sync::Mutex<Option<ForkServer>>>;
@@ -377,8 +377,7 @@ impl Servers {
     ///
     /// # Errors
     /// When no server can be started, or it went away with the order.
-    pub(super) async fn fork(&self, python: &Path, order: ForkOrder) -> Result<Forked, ServerError> {
-        let tenant = order.cwd.parent().unwrap_or(&order.cwd);
+    pub(super) async fn fork(&self, python: &Path, tenant: &str, order: ForkOrder) -> Result<Forked, ServerError> {
         let place = (python.to_owned(), tenant.to_owned());
         loop {
             match self.server(&place).await?.fork(order.clone()).await {

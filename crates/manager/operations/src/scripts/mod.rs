@@ -99,7 +99,7 @@ impl ScriptRunner {
     pub(crate) async fn read_file(&self, context: &OperationContext, path: &str) -> std::io::Result<Vec<u8>> {
         let home = self.inner.workplace.deployment_directory(context)?;
         files::read(
-            &self.inner.workplace.actor(&[&home])?,
+            &self.inner.workplace.actor(context)?,
             &home.join(path.trim_start_matches("~/")),
         )
         .await
@@ -133,10 +133,7 @@ impl Inner {
             .workplace
             .deployment_directory(&context)
             .map_err(|error| local_failure(&error))?;
-        let actor = self
-            .workplace
-            .actor(&[&directory])
-            .map_err(|error| local_failure(&error))?;
+        let actor = self.workplace.actor(&context).map_err(|error| local_failure(&error))?;
         let mut call = call;
         call.context.fields = context::fields(&call, &Map::new(), &self.api.access().hosts(), self.api.access().port);
         let outside = Outside {
@@ -247,7 +244,10 @@ impl Inner {
     async fn fetch(&self, call: &OperationCall, url: &str) -> Result<Vec<u8>, OperationError> {
         let home = self.workplace.deployment_directory(&call.context);
         let home = home.map_err(|error| local_failure(&error))?;
-        let actor = self.workplace.actor(&[&home]).map_err(|error| local_failure(&error))?;
+        let actor = self
+            .workplace
+            .actor(&call.context)
+            .map_err(|error| local_failure(&error))?;
         let environment = self.workplace.environment(&call.context, &home, &BTreeMap::new());
         let certificates = call.inputs.get("ssl_cert_content").and_then(Value::as_str);
         let certificates = certificates.filter(|text| !text.is_empty()).map(str::to_owned);

@@ -100,7 +100,7 @@ impl Minder {
         ours.set_nonblocking(true)?;
         let mut command = workplace.limited(&workplace.commands().join(NAME));
         command.env_clear().stdin(Stdio::from(OwnedFd::from(theirs)));
-        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+        let mut child = workplace.spawn_helper(command.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
         goes_first(&child);
         let missing = || std::io::Error::other("a script supervisor was started without output pipes");
         Ok(Self {

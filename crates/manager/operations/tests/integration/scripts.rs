@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_operations::{
-    ApiAccess, Dispatcher, End, Environment, Environments, ErrorKind, InstanceView, Limits, NodeView, OperationCall,
-    OperationContext, OperationError, OperationServices, Origin, Outcome, PluginNeed, PythonOptions, ServiceError,
-    Subject, WorkplaceOptions,
+    ApiAccess, Area, DirectoryName, Dispatcher, End, Environment, Environments, ErrorKind, InstanceView, Limits,
+    NodeView, OperationCall, OperationContext, OperationError, OperationServices, Origin, Outcome, PluginNeed,
+    PythonOptions, ServiceError, Subject, WorkplaceOptions,
 };
 use conclave_runtime::account::Account;
 use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
@@ -574,6 +574,46 @@ async fn deployments_are_kept_from_each_other_and_from_the_manager() {
     let end = json!({"script_source": format!("cat note && kill {service}")});
     assert_eq!(run("other", end).await, Outcome::Succeeded(Value::Null));
     wait_until("the end of the service", || !lives(&service)).await;
+}
+
+#[tokio::test]
+async fn the_fixed_paths_show_only_the_operations_own_directories() {
+    if !is_root() {
+        eprintln!("skipped: only root can create a mount namespace");
+        return;
+    }
+    let bench = Bench::with(Recorder::default(), |options| options.fixed_paths = true);
+    let directories = bench.runner.directories();
+    for blueprint in ["own", "other"] {
+        let name = DirectoryName::new("default_tenant", blueprint);
+        directories.create_blueprint(&name).unwrap();
+        std::fs::write(directories.path(Area::Blueprints, &name).join("note"), blueprint).unwrap();
+    }
+    let run = async |name: &str, script: &str| {
+        let mut call = call(json!({"script_source": format!("#!/bin/sh -ex\n{script}")}));
+        (call.context.deployment_id, call.context.blueprint_id) = (Some(name.into()), Some(name.into()));
+        assert_eq!(
+            bench.run_call(call, Shutdown::never()).await,
+            Outcome::Succeeded(Value::Null)
+        );
+    };
+    let write = "echo secret | tee note /opt/manager/resources/deployments/default_tenant/${PWD##*/}/note";
+    run("other", write).await;
+    run("own", write).await;
+    let check = "[ $(pwd -P) = /opt/mgmtworker/work/deployments/default_tenant/own ]
+        cd /opt/manager/resources
+        [ $(cat blueprints/default_tenant/own/note) = own ]
+        if touch blueprints/default_tenant/own/new; then false; fi
+        for directory in blueprints deployments /opt/mgmtworker/work/deployments; do
+            [ -e $directory/default_tenant/other/note ]
+            if cat $directory/default_tenant/other/note; then false; fi
+        done";
+    run("own", check).await;
+    assert_eq!(read(&home(bench.ground.path(), "own").join("note")), "secret");
+    assert!(
+        !Path::new("/opt/mgmtworker/work/deployments").exists(),
+        "the mounts are private"
+    );
 }
 
 #[tokio::test]

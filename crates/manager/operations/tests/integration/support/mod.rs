@@ -66,6 +66,7 @@ pub fn workplace(ground: &Path) -> WorkplaceOptions {
             memory: 4 << 30,
             processes: 4096,
         },
+        fixed_paths: false,
     }
 }
 
