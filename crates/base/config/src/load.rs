@@ -106,6 +106,9 @@ fn check(config: &NodeConfig) -> Result<(), String> {
     if config.operations.process_memory < 64 || config.operations.processes < 64 {
         return Err("operations: process_memory and processes must be at least 64".into());
     }
+    if config.operations.workdir_size == 0 || config.operations.workdir_files == 0 {
+        return Err("operations: workdir_size and workdir_files must be at least 1".into());
+    }
     let interpreters = config.operations.python.iter().chain(&config.operations.interpreters);
     for path in interpreters {
         if !path.is_absolute() {

@@ -380,6 +380,11 @@ pub struct Operations {
     /// Limit on the processes and threads of all operations together. It applies when operations have their own
     /// account.
     pub processes: u64,
+    /// Limit on the total size of the files in a deployment's working directory, in MB. Its resource directory has the
+    /// same limit.
+    pub workdir_size: u64,
+    /// Limit on the number of files, links and subdirectories in each of these two directories.
+    pub workdir_files: usize,
 }
 
 impl Default for Operations {
@@ -391,6 +396,8 @@ impl Default for Operations {
             separate: true,
             process_memory: 4096,
             processes: 4096,
+            workdir_size: 5120,
+            workdir_files: 100_000,
         }
     }
 }

@@ -33,6 +33,8 @@ pub struct ExecutorOptions {
     pub secrets: Secrets,
     /// Runs operations.
     pub runner: Dispatcher,
+    /// Replicates the directories that operations run in.
+    pub workdirs: conclave_workdirs::Workdirs,
     /// Where log lines go.
     pub logs: EventOutlet,
     /// Where scripts come from.

@@ -7,11 +7,13 @@ use conclave_operations::{OperationCall, OperationError, Outcome};
 use conclave_runtime::Shutdown;
 use conclave_store::{ClaimedExecution, Reader};
 use conclave_types::OperationId;
+use conclave_workdirs::Owner;
 use conclave_workflow::{OperationTask, Placement};
 use serde_json::Value;
 use tokio::sync::OnceCell;
 
 use crate::data::{DataError, DeploymentData};
+use crate::file_owner;
 use crate::handle::Executor;
 use crate::services::{Services, patiently};
 
@@ -28,6 +30,8 @@ pub(crate) struct Attempt {
     pub(crate) task: OperationTask,
     /// Whether an earlier owner of the execution had begun it, and may have done something of it.
     pub(crate) is_resumed: bool,
+    /// Whether this manager has taken it as a remote task, instead of running it as the execution's owner.
+    pub(crate) is_remote: bool,
 }
 
 impl From<DataError> for OperationError {
@@ -73,7 +77,36 @@ impl Attempt {
             Some(Err(error)) => return Outcome::Failed(error.into()),
             Some(Ok(call)) => call,
         };
-        let services = Arc::new(self.services());
+        let (context, services) = (call.context.clone(), Arc::new(self.services()));
+        let operation = self.run_call(step, call, Arc::clone(&services), stop.clone());
+        let owner = self.file_owner();
+        options
+            .workdirs
+            .run(&context, &owner, &*services, &stop, operation)
+            .await
+    }
+
+    fn file_owner(&self) -> Owner {
+        let store = self.executor.store();
+        let mut owner = match self.is_remote {
+            true => file_owner::of_remote_task(store, &self.token),
+            false => file_owner::of_execution(store, &self.claim),
+        };
+        // Another manager may still be running it, even in this epoch of the execution.
+        if self.is_resumed {
+            owner.takeover = Some(uuid::Uuid::new_v4().to_string());
+        }
+        owner
+    }
+
+    async fn run_call(
+        &self,
+        step: Option<Step>,
+        call: OperationCall,
+        services: Arc<Services>,
+        stop: Shutdown,
+    ) -> Outcome {
+        let options = &self.executor.inner.options;
         let Some(step) = step else {
             return options.runner.run(call, services, stop).await;
         };

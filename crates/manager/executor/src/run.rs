@@ -415,6 +415,7 @@ impl Run {
             id,
             task,
             is_resumed: engine.is_interrupted(id),
+            is_remote: false,
         };
         let sender = self.ends.0.clone();
         let stop = self.operations.signal();

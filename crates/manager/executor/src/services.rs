@@ -9,6 +9,7 @@ use conclave_operations::{End, OperationServices, Origin, ServiceError};
 use conclave_runtime::{Backoff, clock};
 use conclave_store::{ClaimedExecution, InstancePatch, Store, StoreError, StoredBlueprint};
 use conclave_types::{EventKind, EventRecord, OperationId};
+use conclave_workdirs::Workdirs;
 use conclave_workflow::OperationTask;
 use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
@@ -22,6 +23,7 @@ pub(crate) struct Services {
     store: Store,
     logs: EventOutlet,
     resources: Arc<dyn Resources>,
+    workdirs: Workdirs,
     /// Of the deployment; read by now where an operation's call was made from it.
     data: Arc<OnceCell<DeploymentData>>,
     claim: ClaimedExecution,
@@ -48,6 +50,7 @@ impl Services {
             store: options.store.clone(),
             logs: options.logs.clone(),
             resources: Arc::clone(&options.resources),
+            workdirs: options.workdirs.clone(),
             data,
             claim: claim.clone(),
             id,
@@ -143,6 +146,11 @@ impl OperationServices for Services {
                 Err(ServiceError::NotFound(_)) => self.resource(path, Origin::Deployment).await,
                 found_or_failed => found_or_failed,
             };
+        }
+        if origin != Origin::Blueprint {
+            self.workdirs
+                .sync_resources(&self.claim.tenant, &self.claim.deployment)
+                .await;
         }
         // What is run before the first operation knows no more than this.
         let claimed = StoredBlueprint {

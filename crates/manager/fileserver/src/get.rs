@@ -37,6 +37,7 @@ pub(crate) async fn answer(
     headers: HeaderMap,
 ) -> Result<Response, FileServerError> {
     let (place, sight) = server.readable(encoded(&uri), &headers, from.ip()).await?;
+    server.sync_with_operations(&place).await;
     let missing = || FileServerError::NotFound(place.path.to_string());
     // Agents ask for a deployment's folder before anything is in it.
     let empty = || {

@@ -21,12 +21,13 @@ use axum::{Extension, Json, Router};
 use conclave_auth::Authenticator;
 use conclave_filesync::{Budget, FileSync};
 use conclave_store::Store;
+use conclave_workdirs::Workdirs;
 use http::HeaderMap;
 use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::error::FileServerError;
-use crate::place::{Place, Readers};
+use crate::place::{Place, Readers, Things};
 use crate::sight::Sight;
 
 /// An upload through the file server, in bytes.
@@ -46,6 +47,8 @@ pub struct FileServer {
     pub store: Store,
     /// Who is who.
     pub authenticator: Authenticator,
+    /// The local copies of deployments' files, which running operations read and write.
+    pub workdirs: Workdirs,
     /// Where uploads lie until they are whole.
     pub work_dir: PathBuf,
 }
@@ -121,6 +124,13 @@ impl FileServer {
             return Err(FileServerError::Restoring);
         }
         Ok(place)
+    }
+
+    /// Makes the store agree with the directory of an operation that is running on this node, if the place is in one.
+    async fn sync_with_operations(&self, place: &Place) {
+        if let Readers::Of(Things::Deployments(tenant), Some(deployment)) = &place.readers {
+            self.workdirs.sync_resources(tenant, deployment).await;
+        }
     }
 
     fn place(&self, encoded: &str) -> Result<Place, FileServerError> {

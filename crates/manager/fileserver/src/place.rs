@@ -100,11 +100,11 @@ impl Place {
         })
     }
 
-    /// The tenant in which it may be written, where anybody may write at all: files of deployments, inside of one.
+    /// The tenant in which it may be written, where anybody may write at all: the files of one deployment, or its directory.
     pub(crate) fn writable_in(&self) -> Option<&str> {
         let deep = self.path.as_bytes().split(|byte| *byte == b'/').count() > 3;
         match &self.readers {
-            Readers::Of(Things::Deployments(tenant), _) if deep => Some(tenant),
+            Readers::Of(Things::Deployments(tenant), _) if deep || self.is_deployment() => Some(tenant),
             _ => None,
         }
     }
@@ -150,6 +150,7 @@ mod tests {
         assert_eq!(readers("snapshots/s/s.zip"), Some(Readers::Administrators));
         assert_eq!(readers("cloudify_agent/x"), Some(Readers::Anybody));
         assert_eq!(readers("passwords"), None);
+        assert_eq!(readers(&conclave_workdirs::stored_path("t", "d", 1)), None);
     }
 
     #[test]
@@ -174,6 +175,7 @@ mod tests {
     fn only_files_of_a_deployment_are_written() {
         let writable = |path: &str| Place::of(path).and_then(|place| place.writable_in().map(str::to_owned));
         assert_eq!(writable("deployments/t/d/x"), Some("t".into()));
+        assert_eq!(writable("deployments/t/d/"), Some("t".into()));
         assert_eq!(writable("deployments/t/d"), None);
         assert_eq!(writable("deployments/t"), None);
         assert_eq!(writable("blueprints/t/b/x"), None);

@@ -43,10 +43,15 @@ pub(crate) async fn put(
     request: Request,
 ) -> Result<Json<Value>, FileServerError> {
     let place = server.writable(encoded(&uri), &headers, from.ip()).await?;
+    if place.is_deployment() && !wanted.extract {
+        return Err(FileServerError::ReadOnly(place.path.to_string()));
+    }
     let upload = receive(&server, &headers, request).await?;
+    server.sync_with_operations(&place).await;
     if wanted.extract {
+        let root = place.path.clone();
         let unpacking = blocking(move || {
-            let files = unpacked(&upload, &place.path)?;
+            let files = unpacked(&upload, &root)?;
             Ok((upload, files))
         });
         // The upload holds the folder until its files have been taken from it.
@@ -68,6 +73,7 @@ pub(crate) async fn put(
             .put_file(&place.path, file, MODE, upload.modified, Expected::Anything)
             .await?;
     }
+    server.sync_with_operations(&place).await;
     // Cloudify's library reads the answer as JSON.
     Ok(Json(json!({})))
 }
@@ -80,10 +86,15 @@ pub(crate) async fn delete(
     headers: HeaderMap,
 ) -> Result<StatusCode, FileServerError> {
     let place = server.writable(encoded(&uri), &headers, from.ip()).await?;
+    if place.is_deployment() {
+        return Err(FileServerError::ReadOnly(place.path.to_string()));
+    }
+    server.sync_with_operations(&place).await;
     if server.files.entry(&place.path).is_none() {
         return Err(FileServerError::NotFound(place.path.to_string()));
     }
     server.files.remove(&place.path).await?;
+    server.sync_with_operations(&place).await;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -82,6 +82,10 @@ impl Inner {
             }
         }
         drop(record);
+        // This entry tells a restore that the snapshot includes working directories, even if there are none.
+        filling
+            .writer
+            .folder(&format!("{FILES}/{}", conclave_workdirs::AREA), 0o755)?;
         for listing in &found {
             self.copy(&mut filling, listing).await?;
         }
@@ -128,11 +132,7 @@ impl Inner {
             Entry::Directory { mode } => filling.writer.folder(&name, *mode),
             Entry::Symlink { target } => filling.writer.link(&name, &text(target.as_bytes())?),
             Entry::File(file) => {
-                let opened = self.files.open_version(listing.path.as_bytes(), listing.version).await;
-                let reader = opened.map_err(|error| match error {
-                    FileSyncError::NotFound(what) => SnapshotError::Moving(what),
-                    other => other.into(),
-                })?;
+                let reader = self.files.open_entry(&listing.path, file, listing.version).await?;
                 let is_packed = [".zip", ".gz", ".bz2", ".wgn", ".tgz"]
                     .iter()
                     .any(|end| name.ends_with(end));

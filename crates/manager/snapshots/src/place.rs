@@ -4,10 +4,11 @@ use conclave_filesync::{Expected, FileSync};
 use conclave_store::RecordedThing;
 
 /// The folders that a snapshot has, each as a whole.
-pub(crate) const ROOTS: [&str; 6] = [
+pub(crate) const ROOTS: [&str; 7] = [
     "blueprints",
     "uploaded-blueprints",
     "deployments",
+    conclave_workdirs::AREA,
     "plugins",
     "tenant-resources",
     "global-resources",
@@ -33,6 +34,10 @@ pub(crate) fn of(thing: &RecordedThing) -> Vec<String> {
         "blueprints" => vec![
             format!("blueprints/{tenant}/{id}"),
             format!("uploaded-blueprints/{tenant}/{id}"),
+        ],
+        "deployments" => vec![
+            format!("deployments/{tenant}/{id}"),
+            conclave_workdirs::stored_path(tenant, id, thing.number),
         ],
         _ => vec![format!("{kind}/{tenant}/{id}")],
     }

@@ -110,7 +110,13 @@ impl Inner {
             std::fs::create_dir_all(&folder).map_err(SnapshotError::system("make", &folder))?;
             Ok((root.into(), folder, place::present(&self.files, root)))
         };
-        let trees = place::ROOTS.into_iter().map(tree).collect::<Result<Vec<_>, _>>()?;
+        // Snapshots of earlier releases have no working directories, and must not delete the present ones.
+        let is_included = |root: &&str| *root != conclave_workdirs::AREA || from.join(root).exists();
+        let trees = place::ROOTS
+            .into_iter()
+            .filter(is_included)
+            .map(tree)
+            .collect::<Result<Vec<_>, _>>()?;
         // In this order: whoever does not own the job any more replaces nothing that has come since its next owner has done it.
         self.store.snapshot_job_status(job).await?;
         self.files.put_trees(trees).await?;

@@ -34,7 +34,7 @@ use conclave_config::{Election, NodeConfig, StatusContract};
 use conclave_consensus::{AdminClient, Consensus, Profile, StartOptions, identity_dir};
 use conclave_console::ConsoleOptions;
 use conclave_consul_api::{ConsulApi, ConsulApiOptions};
-use conclave_executor::{Executor, ExecutorOptions, clear_leftovers};
+use conclave_executor::{Executor, ExecutorOptions};
 use conclave_fileserver::FileServer;
 use conclave_filesync::{FileSync, FileSyncOptions};
 use conclave_fleet::{Fleet, FleetOptions};
@@ -48,6 +48,7 @@ use conclave_runtime::{Lane, Shutdown, StopReport, Tasks};
 use conclave_secrets::Secrets;
 use conclave_snapshots::{SnapshotOptions, Snapshots};
 use conclave_store::{Store, StoreOptions};
+use conclave_workdirs::Workdirs;
 use conclave_workflow::Settings;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -374,7 +375,7 @@ async fn start_node(
         require_host_keys: config.agents.require_host_keys,
     };
     let fleet = Fleet::start(fleet, services);
-    let executor = start_executor(
+    let (executor, workdirs) = start_executor(
         config, &identity, program, &store, &secrets, &files, &live, &messages, &fleet, services,
     )?;
     let metrics = MetricsOptions {
@@ -435,6 +436,7 @@ async fn start_node(
         files: files.clone(),
         store: store.clone(),
         authenticator: authenticator.clone(),
+        workdirs,
         work_dir: work_dir.clone(),
     });
     let state = Arc::new(RestParts {
@@ -505,14 +507,6 @@ async fn start_node(
         rest.merge(conclave_rest::for_agents(state)),
     );
     services.spawn(
-        "working directory cleanup",
-        clear_leftovers(
-            store.clone(),
-            config.data_dir.join("operations/deployments"),
-            services.shutdown(),
-        ),
-    );
-    services.spawn(
         "log bundles",
         log_bundles::contribute(
             store.clone(),
@@ -552,7 +546,9 @@ fn start_executor(
     messages: &Messages,
     fleet: &Arc<Fleet>,
     services: &Tasks,
-) -> Result<Executor> {
+) -> Result<(Executor, Workdirs)> {
+    let runner = operations::dispatcher(config, identity, program, store, files, services)?;
+    let workdirs = operations::workdirs(config, &runner, store, files, services)?;
     let options = ExecutorOptions {
         me: config.node.name.clone(),
         settings: Settings {
@@ -567,10 +563,11 @@ fn start_executor(
         concurrent_operations: config.workflows.concurrent_operations,
         store: store.clone(),
         secrets: secrets.clone(),
-        runner: operations::dispatcher(config, identity, program, store, files, services)?,
+        runner,
+        workdirs: workdirs.clone(),
         logs: messages.outlet.clone(),
         resources: Arc::new(FileResources(files.clone())),
         live: live.clone(),
     };
-    Ok(Executor::start(options, services))
+    Ok((Executor::start(options, services), workdirs))
 }

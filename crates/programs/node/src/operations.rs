@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use conclave_config::{Accounts, NodeConfig};
-use conclave_filesync::FileSync;
+use conclave_filesync::{FileSync, Quota};
 use conclave_net::NodeIdentity;
 use conclave_operations::{ApiAccess, ClosedFolder, Dispatcher, Limits, PythonOptions, WorkplaceOptions};
 use conclave_plugins::{EnvironmentsOptions, PluginEnvironments};
 use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
 use conclave_store::Store;
+use conclave_workdirs::{Workdirs, WorkdirsOptions};
 
 use crate::plugin_supplies::ManagerSupplies;
 
@@ -78,6 +79,27 @@ pub(crate) fn dispatcher(
         tasks: tasks.clone(),
     };
     Ok(Dispatcher::new(workplace, python)?)
+}
+
+/// Starts the replication of the directories that the dispatcher's operations run in.
+pub(crate) fn workdirs(
+    config: &NodeConfig,
+    dispatcher: &Dispatcher,
+    store: &Store,
+    files: &FileSync,
+    tasks: &Tasks,
+) -> Result<Workdirs> {
+    let options = WorkdirsOptions {
+        me: config.node.name.clone(),
+        files: files.clone(),
+        store: store.clone(),
+        directories: dispatcher.directories(),
+        quota: Quota {
+            bytes: config.operations.workdir_size.saturating_mul(1 << 20),
+            entries: config.operations.workdir_files,
+        },
+    };
+    Workdirs::start(options, tasks).context("prepare the replication of working directories")
 }
 
 /// The account of the default configuration is made when it is missing, so that a node that is upgraded starts.

@@ -94,6 +94,7 @@ impl Handover {
             is_resumed: stored
                 .as_ref()
                 .is_some_and(|stored| stored.state == OperationState::Started),
+            is_remote: false,
         };
         let outcome = attempt.run(stop.clone()).await;
         if outcome == Outcome::Cancelled {

@@ -19,6 +19,7 @@ use serde_json::{Map, Value, json};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::data::{DataError, DeploymentData};
+use crate::file_owner;
 use crate::handle::Executor;
 use crate::run::{Run, STATUS_POLL, Stop};
 use crate::services::Services;
@@ -90,12 +91,16 @@ impl Run {
             &task,
             Arc::clone(&self.data),
         ));
+        let workdirs = self.executor.inner.options.workdirs.clone();
+        let owner = file_owner::of_execution(self.store(), &self.claim);
         code.spawn("workflow", async move {
             let talk = Talk {
                 operations: handing,
                 words: hearing,
             };
-            let outcome = runner.run_workflow(call, services, talk, stop).await;
+            let context = call.context.clone();
+            let workflow = runner.run_workflow(call, services.clone(), talk, stop.clone());
+            let outcome = workdirs.run(&context, &owner, &*services, &stop, workflow).await;
             // When the run has ended before, nobody asks.
             let _unasked = ended.send(outcome);
         });

@@ -60,6 +60,7 @@ impl Executor {
             task: serde_json::from_value(task.offer.task.clone())
                 .map_err(|error| StoreError::Internal(error.to_string()))?,
             is_resumed: task.offer.is_resumed,
+            is_remote: true,
         })
     }
 

@@ -24,7 +24,7 @@ enum Followed {
 }
 
 impl Attempt {
-    /// Runs it on the manager that the ring chooses for its node instance: an instance's operations find each other's files.
+    /// Runs it on the manager that the ring chooses for its node instance: an instance's operations find each other's processes.
     pub(crate) async fn run_on_ring(&self, stop: Shutdown) -> Outcome {
         match stop.run_until(self.follow_peer()).await {
             None => self.let_go().await,

@@ -261,8 +261,9 @@ pub(super) async fn remove(state: &RestState, caller: &Caller, id: &str, query: 
     for own in &all {
         let deleted = state.store.deployment_delete(own, force).await;
         deleted.map_err(|error| ApiError::from(error).conflict_as("dependent_exists_error"))?;
-        let folder = format!("deployments/{}/{}", own.tenant(), own.id());
-        state.files.remove(&folder).await?;
+        let trees =
+            ["deployments", conclave_workdirs::AREA].map(|area| format!("{area}/{}/{}", own.tenant(), own.id()));
+        state.files.remove_all(&trees).await?;
     }
     Ok(())
 }

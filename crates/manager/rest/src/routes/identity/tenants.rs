@@ -82,9 +82,17 @@ pub(super) async fn delete(State(state): State<RestState>, Path(name): Path<Stri
     let object = shown(&state, &name, None).await?;
     state.store.tenant_delete(&name).await?;
     // Another one of its name begins with nothing.
-    for area in ["blueprints", "uploaded-blueprints", "deployments", "tenant-resources"] {
-        state.files.remove(&format!("{area}/{name}")).await?;
-    }
+    let areas = [
+        "blueprints",
+        "uploaded-blueprints",
+        "deployments",
+        conclave_workdirs::AREA,
+        "tenant-resources",
+    ];
+    state
+        .files
+        .remove_all(&areas.map(|area| format!("{area}/{name}")))
+        .await?;
     Ok(object)
 }
 

@@ -1,0 +1,198 @@
+//! Adopts the working directories of earlier releases, and removes the local copies of deleted deployments.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use conclave_filesync::{FileSyncError, SyncError, Writer};
+use conclave_operations::{Area, Directories, DirectoryName};
+use conclave_store::{RecordedThing, Store};
+use futures::future::BoxFuture;
+
+use crate::state_dir::StateDir;
+use crate::{Owner, Workdirs, blocking, io_error};
+
+/// The longest pause between two passes, and the time for which an unused working copy stays in memory.
+const IDLE: Duration = Duration::from_secs(600);
+/// The shortest pause between two passes.
+const PAUSE_MIN: Duration = Duration::from_secs(2);
+/// A pause lasts at least this many times as long as the listing before it.
+const PAUSE_FACTOR: u32 = 100;
+
+/// A deployment's working directory on this node.
+struct Local {
+    name: DirectoryName,
+    number: Option<i64>,
+    is_legacy: bool,
+}
+
+/// The directories on this node, and the deployments and blueprints in the database.
+struct Inventory {
+    deployments: Vec<Local>,
+    blueprints: Vec<DirectoryName>,
+    recorded: Vec<RecordedThing>,
+}
+
+/// May commit as long as its deployment exists.
+struct Adopter {
+    store: Store,
+    deployment: RecordedThing,
+}
+
+impl Writer for Adopter {
+    fn is_current(&self) -> BoxFuture<'_, Result<bool, String>> {
+        Box::pin(async {
+            let recorded = self.store.recorded_things().await;
+            Ok(recorded.map_err(|error| error.to_string())?.contains(&self.deployment))
+        })
+    }
+}
+
+impl Workdirs {
+    /// Runs a pass at the start and after changes of the file store, which include the deletion of a deployment.
+    pub(crate) async fn maintain(&self) {
+        let mut status = self.shared.files.watch_status();
+        loop {
+            let (seen, started) = (status.borrow_and_update().seen, Instant::now());
+            let inventory = self.inventory().await;
+            let pause = (started.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, IDLE);
+            match inventory {
+                Ok(inventory) => self.pass(inventory).await,
+                Err(error) => {
+                    tracing::debug!(%error, "failed to list the deployments for directory cleanup; retrying");
+                    tokio::time::sleep(PAUSE_MIN).await;
+                    continue;
+                }
+            }
+            self.deployments.evict(IDLE);
+            self.blueprints.evict(IDLE);
+            tokio::time::sleep(pause).await;
+            let changed = async { status.wait_for(|status| status.seen != seen).await.is_ok() };
+            if tokio::time::timeout(IDLE, changed).await == Ok(false) {
+                return;
+            }
+        }
+    }
+
+    /// Reads the database after the disk, so that every directory of an existing deployment is found there.
+    async fn inventory(&self) -> Result<Inventory, SyncError> {
+        let directories = Arc::clone(&self.shared.directories);
+        let mut inventory = blocking(move || list(&directories).map_err(io_error("list", directories.root()))).await?;
+        if !inventory.deployments.is_empty() || !inventory.blueprints.is_empty() {
+            self.shared.files.catch_up().await?;
+            let recorded = self.shared.store.recorded_things().await;
+            inventory.recorded = recorded.map_err(|error| SyncError::OwnerUnknown(error.to_string()))?;
+        }
+        Ok(inventory)
+    }
+
+    async fn pass(&self, inventory: Inventory) {
+        let of_kind = |kind: &'static str| inventory.recorded.iter().filter(move |thing| thing.kind == kind);
+        let deployments: HashMap<DirectoryName, &RecordedThing> = of_kind("deployments")
+            .map(|thing| (DirectoryName::new(&thing.tenant, &thing.id), thing))
+            .collect();
+        for local in inventory.deployments {
+            let recorded = deployments.get(&local.name);
+            let name = local.name.clone();
+            let done = match recorded.filter(|thing| local.number.is_none_or(|number| number == thing.number)) {
+                Some(deployment) if local.is_legacy => self.adopt(deployment).await,
+                Some(_) => Ok(()),
+                None => self.remove_deployment(local).await.map_err(SyncError::from),
+            };
+            if let Err(error) = done {
+                let (tenant, deployment) = (name.tenant(), name.id());
+                tracing::warn!(tenant, deployment, %error, "failed to adopt or remove a working directory; retrying later");
+            }
+        }
+        // The copy of a global blueprint is stored under the tenant that uses it, so only the ID is compared.
+        let blueprints: Vec<DirectoryName> = of_kind("blueprints")
+            .map(|thing| DirectoryName::new(&thing.tenant, &thing.id))
+            .collect();
+        let ids: std::collections::HashSet<&str> = blueprints.iter().map(DirectoryName::id).collect();
+        for name in inventory.blueprints {
+            if !ids.contains(name.id())
+                && let Err(error) = self.remove_blueprint(name).await
+            {
+                tracing::warn!(%error, "failed to remove the copy of a deleted blueprint; retrying later");
+            }
+        }
+    }
+
+    /// Merges a directory that an earlier release left on this node into the store.
+    async fn adopt(&self, deployment: &RecordedThing) -> Result<(), SyncError> {
+        let RecordedThing { tenant, id, number, .. } = deployment;
+        let adopter = Adopter {
+            store: self.shared.store.clone(),
+            deployment: deployment.clone(),
+        };
+        let owner = Owner {
+            writer: Arc::new(adopter),
+            takeover: None,
+        };
+        let (session, mut warnings) = self.open_deployment(tenant, id, *number)?.begin(&owner).await?;
+        let committed = session.commit().await.map(|more| warnings.extend(more));
+        for warning in warnings {
+            tracing::warn!(
+                tenant,
+                deployment = id,
+                warning,
+                "adopted a working directory with a warning"
+            );
+        }
+        committed
+    }
+
+    /// Keeps a legacy directory that has files, because it is their only copy.
+    async fn remove_deployment(&self, local: Local) -> Result<(), FileSyncError> {
+        let workdirs = self.clone();
+        blocking(move || {
+            let (directories, name) = (&workdirs.shared.directories, &local.name);
+            let path = directories.path(Area::Work, name);
+            let remove = || {
+                if local.is_legacy && path.read_dir()?.next().is_some() {
+                    return Ok(());
+                }
+                if directories.remove_deployment(name, local.number)? {
+                    StateDir::of(directories, Area::Work, name).remove()?;
+                    StateDir::of(directories, Area::Resources, name).remove()?;
+                }
+                Ok(())
+            };
+            let removed = workdirs.deployments.close(name, remove);
+            removed.unwrap_or(Ok(())).map_err(io_error("remove", &path))
+        })
+        .await
+    }
+
+    async fn remove_blueprint(&self, name: DirectoryName) -> Result<(), FileSyncError> {
+        let workdirs = self.clone();
+        blocking(move || {
+            let directories = &workdirs.shared.directories;
+            let remove = || {
+                StateDir::of(directories, Area::Blueprints, &name).remove()?;
+                directories.remove_blueprint(&name)
+            };
+            let removed = workdirs.blueprints.close(&name, remove);
+            let path = directories.path(Area::Blueprints, &name);
+            removed.unwrap_or(Ok(())).map_err(io_error("remove", &path))
+        })
+        .await
+    }
+}
+
+fn list(directories: &Directories) -> io::Result<Inventory> {
+    let local = |name: DirectoryName| {
+        Ok(Local {
+            number: directories.number(&name)?,
+            is_legacy: StateDir::of(directories, Area::Work, &name).is_legacy(),
+            name,
+        })
+    };
+    let names = directories.list(Area::Work)?;
+    Ok(Inventory {
+        deployments: names.into_iter().map(local).collect::<io::Result<_>>()?,
+        blueprints: directories.list(Area::Blueprints)?,
+        recorded: Vec::new(),
+    })
+}

@@ -1,0 +1,57 @@
+//! The open working copies, by name.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// Shares one value per key among concurrent users. Unlike a cache, it never evicts a value that is in use.
+pub(crate) struct Registry<K, V>(Mutex<HashMap<K, (Arc<V>, Instant)>>);
+
+impl<K, V> Default for Registry<K, V> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<K: Eq + Hash + Clone, V> Registry<K, V> {
+    pub(crate) fn get(&self, key: &K) -> Option<Arc<V>> {
+        self.lock().get(key).map(|(value, _)| Arc::clone(value))
+    }
+
+    /// Returns the value for a key. It is created if there is none, or if the present one does not match.
+    pub(crate) fn open<E>(
+        &self,
+        key: &K,
+        matches: impl FnOnce(&V) -> bool,
+        create: impl FnOnce() -> Result<V, E>,
+    ) -> Result<Arc<V>, E> {
+        let mut all = self.lock();
+        let value = match all.get(key).filter(|(value, _)| matches(value)) {
+            Some((value, _)) => Arc::clone(value),
+            None => Arc::new(create()?),
+        };
+        all.insert(key.clone(), (Arc::clone(&value), Instant::now()));
+        Ok(value)
+    }
+
+    /// Forgets a key and runs `work`, unless the value is in use. The key cannot be opened meanwhile.
+    pub(crate) fn close<T>(&self, key: &K, work: impl FnOnce() -> T) -> Option<T> {
+        let mut all = self.lock();
+        if all.get(key).is_some_and(|(value, _)| Arc::strong_count(value) > 1) {
+            return None;
+        }
+        all.remove(key);
+        Some(work())
+    }
+
+    /// Forgets the values that are not in use and were last opened longer ago than `idle`.
+    pub(crate) fn evict(&self, idle: Duration) {
+        self.lock()
+            .retain(|_, (value, opened)| Arc::strong_count(value) > 1 || opened.elapsed() < idle);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<K, (Arc<V>, Instant)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

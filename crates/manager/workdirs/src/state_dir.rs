@@ -1,0 +1,77 @@
+//! The private state of each working copy on this node, in `sync/` beside the directories of operations.
+
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use conclave_operations::{Area, Directories, DirectoryName};
+
+const ROOT: &str = "sync";
+/// Marks a working directory that an earlier release created, and whose files have not been committed yet.
+const LEGACY: &str = "legacy";
+/// Exists while operations run, and stays if they end without a commit. It holds the fence's version at their start.
+const UNCOMMITTED: &str = "uncommitted";
+
+pub(crate) struct StateDir(PathBuf);
+
+/// Creates the root on the first start, and marks all existing working directories as legacy.
+pub(crate) fn initialize(directories: &Directories) -> io::Result<()> {
+    let root = directories.root().join(ROOT);
+    if root.exists() {
+        return Ok(());
+    }
+    let new = root.with_extension("new");
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&new)?;
+    for name in directories.list(Area::Work)? {
+        StateDir(new.join(name.path_in(Area::Work))).write(LEGACY, "")?;
+    }
+    std::fs::rename(new, root)
+}
+
+impl StateDir {
+    pub(crate) fn of(directories: &Directories, area: Area, name: &DirectoryName) -> Self {
+        Self(directories.root().join(ROOT).join(name.path_in(area)))
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
+    }
+
+    pub(crate) fn is_legacy(&self) -> bool {
+        self.0.join(LEGACY).exists()
+    }
+
+    /// Returns the fence's version at the start of operations that ended without a commit, if there were any.
+    pub(crate) fn uncommitted_since(&self) -> io::Result<Option<u64>> {
+        match std::fs::read_to_string(self.0.join(UNCOMMITTED)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            // A power failure can leave the file empty.
+            text => Ok(Some(text?.parse().unwrap_or(0))),
+        }
+    }
+
+    pub(crate) fn mark_uncommitted(&self, fence_version: u64) -> io::Result<()> {
+        self.write(UNCOMMITTED, &fence_version.to_string())
+    }
+
+    pub(crate) fn mark_committed(&self) -> io::Result<()> {
+        ignore_missing(std::fs::remove_file(self.0.join(LEGACY)))?;
+        ignore_missing(std::fs::remove_file(self.0.join(UNCOMMITTED)))
+    }
+
+    pub(crate) fn remove(&self) -> io::Result<()> {
+        ignore_missing(std::fs::remove_dir_all(&self.0))
+    }
+
+    fn write(&self, name: &str, text: &str) -> io::Result<()> {
+        std::fs::create_dir_all(&self.0)?;
+        std::fs::write(self.0.join(name), text)
+    }
+}
+
+fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
