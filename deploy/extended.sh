@@ -60,7 +60,7 @@ suite_simulations() {
     CONCLAVE_SEEDS=$seeds CONCLAVE_SIM_SEEDS=$seeds nextest --profile extended -E 'test(/simulation::/)'
 }
 
-suite_files() { long_tests '^(many|files_large)::'; }
+suite_files() { long_tests '^(many|files_large|workdirs)::'; }
 
 suite_api() {
     need_schemathesis

@@ -19,6 +19,7 @@ mod plugin;
 mod python;
 pub mod resources;
 pub mod sample;
+mod scripted;
 mod shared;
 mod stored;
 
@@ -37,6 +38,7 @@ pub use consul::ConsulClient;
 pub use database::{DatabaseClient, not_begun};
 pub use plugin::pack_plugin;
 pub use python::{cached, python_program, wagon};
+pub use scripted::{ScriptRun, Scripted};
 
 /// Where `cargo` has put the programs of this build: beside the test programs' folder. `CONCLAVE_PROGRAM` names another build's.
 ///

@@ -44,3 +44,4 @@ mod status;
 mod updates;
 mod upgrades;
 mod wagons;
+mod workdirs;

@@ -10,4 +10,5 @@ mod steering;
 mod tokens;
 mod tutorial;
 mod users;
+mod workdirs;
 mod workflows;

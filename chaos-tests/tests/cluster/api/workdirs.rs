@@ -1,0 +1,126 @@
+//! The directories of a deployment, as its operations, the file server and snapshots see them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use conclave_chaos_tests::{Scripted, TestCluster, call, wait_for};
+use serde_json::{Value, json};
+
+const LONG: Duration = Duration::from_secs(120);
+const SERVED: &str = "/resources/deployments/default_tenant/stack";
+
+const PLUGIN: &str = "
+import os, pathlib
+from cloudify import ctx
+
+resources = pathlib.Path(os.environ['CFY_RESOURCES_ROOT'])
+if os.environ['AGENT_WORK_DIR'].startswith('/opt'):
+    assert str(resources) == '/opt/manager/resources'
+    assert ctx.plugin.workdir.startswith('/opt/mgmtworker/work/deployments/default_tenant/stack/plugins/')
+assert 'node_templates' in (resources / 'blueprints/default_tenant/scripted/blueprint.yaml').read_text()
+
+directory = pathlib.Path(ctx.local_deployment_workdir())
+assert directory == resources / 'deployments/default_tenant/stack'
+with ctx.sync_deployment_workdir():
+    assert (directory / 'uploaded/before').read_text() == 'uploaded'
+    (directory / 'state').write_text('written')
+assert ctx.get_resource('state') == b'written'
+pathlib.Path('private').write_text('for operations only')
+ctx.upload_deployment_file('during', 'private')
+assert (directory / 'during').read_text() == 'for operations only'
+ctx.delete_deployment_file('during')
+assert not (directory / 'during').exists()
+ctx.upload_deployment_workdir()
+";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operations_and_the_file_server_share_the_resource_directory() {
+    let test = TestCluster::in_process(1).await;
+    let client = test.client(1);
+    let stack = Scripted::create(&client, "stack").await;
+    // An agent uploads its whole copy as an archive.
+    let copy = tempfile::tempdir().unwrap();
+    std::fs::write(copy.path().join("before"), "uploaded").unwrap();
+    let archive = Bytes::from(conclave_archive::pack_tar_gz(copy.path(), "uploaded").unwrap());
+    let root = format!("{SERVED}/");
+    for method in ["PUT", "DELETE"] {
+        let refused = client.call(method, &root, archive.clone(), LONG).await.unwrap();
+        assert_eq!(refused.status, 403, "{method}");
+    }
+    client
+        .expect("PUT", &format!("{root}?extract=yes"), archive)
+        .await
+        .unwrap();
+
+    stack.run(&client, PLUGIN).await;
+    let served = call(&client, "GET", &root, Value::Null).await.unwrap();
+    assert_eq!(
+        Vec::from_iter(served.as_object().unwrap().keys()),
+        ["state", "uploaded/before"]
+    );
+    let script = "[ \"$(cat \"$(ctx download-resource state)\")\" = written ]; [ -s private ]";
+    stack.run(&client, script).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_working_directory_is_limited_restored_from_snapshots_and_deleted() {
+    let config = json!({"operations": {"workdir_size": 1, "workdir_files": 10}});
+    let test = TestCluster::in_process_with(1, config.as_object().unwrap().clone()).await;
+    let client = test.client(1);
+    let request = async |method: &str, path: &str, body: Value| {
+        call(&client, method, &format!("/api/v3.1/{path}"), body).await.ok()
+    };
+    let stack = Scripted::create(&client, "stack").await;
+    for (script, message) in [
+        (
+            "head -c 2M /dev/zero > large",
+            "more than 1 MB: delete files, or raise `operations.workdir_size`",
+        ),
+        ("rm large; touch file{1..11}", "more than 10 files and directories"),
+    ] {
+        let run = Scripted::finish(&client, &stack.start(&client, script).await).await;
+        assert!(!run.succeeded && run.log.contains(message), "{}", run.log);
+    }
+    let save = "rm file*; echo saved > state; chmod 600 state; ln -s /usr/bin/env link";
+    stack.run(&client, save).await;
+
+    let snapshot = request("PUT", "snapshots/saved", json!({})).await.unwrap();
+    let execution = format!("executions/{}", snapshot["id"].as_str().unwrap());
+    wait_for("the snapshot", LONG, || async {
+        (request("GET", &execution, Value::Null).await?["status"] == "terminated").then_some(())
+    })
+    .await;
+    stack.run(&client, "echo later > state; touch later; rm link").await;
+    Scripted::create(&client, "later")
+        .await
+        .run(&client, "touch file")
+        .await;
+    request("POST", "snapshots/saved/restore", json!({"force": true}))
+        .await
+        .unwrap();
+    wait_for("the restore", LONG, || async {
+        let deployments = request("GET", "deployments", Value::Null).await?;
+        let status = request("GET", "snapshot-status", Value::Null).await?;
+        (deployments["items"].as_array()?.len() == 1 && status["status"] == "not-running").then_some(())
+    })
+    .await;
+    let check =
+        "[ \"$(echo *) $(cat state) $(stat -c %a state) $(readlink link)\" = 'link state saved 600 /usr/bin/env' ]";
+    stack.run(&client, check).await;
+
+    request("DELETE", "deployments/stack", Value::Null).await.unwrap();
+    request("DELETE", "blueprints/scripted", Value::Null).await.unwrap();
+    let data = test.cluster.layout().node(1).data_dir();
+    for path in [
+        "resources/workdirs/default_tenant/stack",
+        "operations/deployments/default_tenant/stack",
+        "operations/deployments/default_tenant/later",
+        "operations/resources/blueprints/default_tenant/scripted",
+    ] {
+        wait_for(path, LONG, || async { (!data.join(path).exists()).then_some(()) }).await;
+    }
+    Scripted::create(&client, "stack")
+        .await
+        .run(&client, "[ -z \"$(ls)\" ]")
+        .await;
+}

@@ -1,0 +1,131 @@
+//! Working directories on a cluster whose nodes fail, pause and are upgraded.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use conclave_chaos_tests::{Scripted, TestCluster, wait_for};
+use conclave_localcluster::Signal;
+
+const LONG: Duration = Duration::from_secs(120);
+
+fn data_dir(test: &TestCluster, node: u8) -> PathBuf {
+    test.cluster.layout().node(node).data_dir()
+}
+
+/// Returns a file of the deployment `stack` as a node's replicated tree has it.
+fn replicated(test: &TestCluster, node: u8, name: &str) -> Option<String> {
+    let stack = data_dir(test, node).join("resources/workdirs/default_tenant/stack");
+    let number = stack.read_dir().ok()?.next()?.ok()?;
+    std::fs::read_to_string(number.path().join("files").join(name)).ok()
+}
+
+async fn contents(path: &Path) -> String {
+    let read = || async { std::fs::read_to_string(path).ok().filter(|text| text.ends_with('\n')) };
+    wait_for("a script's signal", LONG, read).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn files_follow_a_deployment_and_a_replaced_owner_cannot_change_them() {
+    let test = TestCluster::minimal(3).await;
+    let stack = Scripted::create(&test.client(1), "stack").await;
+    let create = "cd \"$(ctx plugin workdir)\"; echo 0 > runs; pwd -P > path; touch deleted
+        printf '#!/bin/sh\\necho works' > tool; chmod +x tool; ln -s \"$PWD/tool\" link";
+    stack.run(&test.client(1), create).await;
+    stack.run(&test.client(1), "rm \"$(ctx plugin workdir)/deleted\"").await;
+    // The signal file is outside the working directory, and counts every run.
+    let signals = test.dir().display();
+    let count = format!(
+        "cd \"$(ctx plugin workdir)\"; [ ! -e deleted ]; [ $(./tool) = works ]
+        case $PWD in /opt/*) [ $(cat path) = $(pwd -P) ]; [ $(./link) = works ];; esac
+        echo >> {signals}/runs; echo $(($(cat runs) + 1)) > runs; [ $(cat runs) = $(wc -l < {signals}/runs) ]"
+    );
+    stack.run_on_each(&test.client(1), &[1, 2, 3], &count).await;
+
+    // The first attempt writes early, and again after its manager has been paused and replaced.
+    let long = format!(
+        "if [ -e early ]; then echo successor > state; exit; fi
+        echo progress > early; echo $0 | grep -o '/node./' > {signals}/first
+        until [ -e {signals}/replaced ]; do sleep 0.1; done
+        echo stale > state; touch stale; rm early; echo > {signals}/written"
+    );
+    let execution = stack.start(&test.client(1), &long).await;
+    let first: u8 = contents(&test.dir().join("first")).await[5..6].parse().unwrap();
+    let other = first % 3 + 1;
+    wait_for("the background sync", LONG, || async {
+        replicated(&test, other, "early")
+    })
+    .await;
+    let manager = test.cluster.manager(first).unwrap();
+    manager.signal(Signal::SIGSTOP);
+    let run = Scripted::finish(&test.client(other), &execution).await;
+    assert!(run.succeeded && run.node != first, "{run:?}");
+    std::fs::write(test.dir().join("replaced"), "").unwrap();
+    contents(&test.dir().join("written")).await;
+    manager.signal(Signal::SIGCONT);
+    wait_for("the former owner to notice", LONG, || async {
+        test.log(first).contains("another manager has taken over").then_some(())
+    })
+    .await;
+    test.cluster.wait_healthy(other, LONG).await.unwrap();
+    let check = "[ $(cat state) = successor ]; [ -e early ]; [ ! -e stale ]";
+    let log = stack.run_on_each(&test.client(other), &[1, 2, 3], check).await;
+    assert!(log.contains("its files were moved to"), "{log}");
+
+    // A result is reported only after its files are on a majority.
+    let writer = stack.run(&test.client(other), "echo last > state").await.node;
+    test.cluster.kill(writer);
+    let survivor = writer % 3 + 1;
+    test.cluster.wait_serving(survivor, LONG).await.unwrap();
+    stack.run(&test.client(survivor), "[ $(cat state) = last ]").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn directories_of_an_earlier_release_are_adopted_without_loss() {
+    let test = TestCluster::minimal(3).await;
+    let stack = Scripted::create(&test.client(1), "stack").await;
+    for node in [2, 3] {
+        test.stop(node).await;
+        // An earlier release has no `sync` directory.
+        let operations = data_dir(&test, node).join("operations");
+        std::fs::remove_dir_all(operations.join("sync")).unwrap();
+        for deployment in ["stack", "deleted"] {
+            let directory = operations.join("deployments/default_tenant").join(deployment);
+            std::fs::create_dir_all(&directory).unwrap();
+            for name in ["state".to_owned(), format!("only{node}")] {
+                std::fs::write(directory.join(name), format!("node{node}\n")).unwrap();
+            }
+            // The scripts run under the account that owns this directory.
+            let owner = std::os::unix::fs::MetadataExt::uid(&operations.join("scripts").metadata().unwrap());
+            std::os::unix::fs::chown(&directory, Some(owner), None).unwrap();
+        }
+        test.cluster.start(node).await.unwrap();
+        let name = format!("only{node}");
+        wait_for("the adoption", LONG, || async { replicated(&test, 1, &name) }).await;
+        test.cluster.wait_healthy(node, LONG).await.unwrap();
+    }
+    let check = "[ \"$(echo $(cat only2 only3 state state.conflict-node3-*))\" = 'node2 node3 node2 node3' ]";
+    stack.run_on_each(&test.client(1), &[1, 2, 3], check).await;
+    let orphan = data_dir(&test, 2).join("operations/deployments/default_tenant/deleted/state");
+    assert!(orphan.exists(), "the only copy of a file is never removed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "writes several gigabytes; part of `deploy/test --extended files`"]
+async fn a_large_provider_and_a_large_virtualenv_are_replicated() {
+    let test = TestCluster::minimal(3).await;
+    let (client, stack) = (test.client(1), Scripted::create(&test.client(1), "stack").await);
+    let digest = "find provider venv -type f | sort | xargs cat | sha256sum";
+    let create = format!(
+        "head -c 500M /dev/urandom > provider
+        for package in {{1..200}}; do
+            mkdir -p venv/$package
+            for module in {{1..100}}; do echo $package $module > venv/$package/$module.py; done
+        done
+        {digest} > digest"
+    );
+    stack.run(&client, &create).await;
+    let check = format!("[ \"$({digest})\" = \"$(cat digest)\" ]");
+    stack.run_on_each(&client, &[1, 2, 3], &check).await;
+    stack.run(&client, "rm -r provider venv").await;
+    stack.run_on_each(&client, &[1, 2, 3], "[ $(ls) = digest ]").await;
+}
