@@ -1,5 +1,7 @@
 //! Real scripts, run as real processes, with the real `ctx` command.
 
+mod directories;
+
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -8,9 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_operations::{
-    ApiAccess, Area, DirectoryName, Dispatcher, End, Environment, Environments, ErrorKind, InstanceView, Limits,
-    NodeView, OperationCall, OperationContext, OperationError, OperationServices, Origin, Outcome, PluginNeed,
-    PythonOptions, ServiceError, Subject, WorkplaceOptions,
+    ApiAccess, Dispatcher, End, Environment, Environments, ErrorKind, InstanceView, Limits, NodeView, OperationCall,
+    OperationContext, OperationError, OperationServices, Origin, Outcome, PluginNeed, PythonOptions, ServiceError,
+    Subject, WorkplaceOptions,
 };
 use conclave_runtime::account::Account;
 use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
@@ -515,120 +517,6 @@ async fn scripts_run_as_their_account() {
         );
         assert!(error.message.contains("ermission denied"), "{}", error.message);
     }
-}
-
-#[tokio::test]
-async fn deployments_are_kept_from_each_other_and_from_the_manager() {
-    if !is_root() {
-        eprintln!("skipped: operations have an account of their own only where the manager is root");
-        return;
-    }
-    let bench = Bench::new(Recorder {
-        files: [("a".into(), "changed".into())].into(),
-        ..Recorder::default()
-    });
-    let run = async |deployment: &str, inputs: Value| {
-        let mut call = call(inputs);
-        call.context.deployment_id = Some(deployment.into());
-        bench.run_call(call, Shutdown::never()).await
-    };
-    let (note, record) = (
-        home(bench.ground.path(), "other").join("note"),
-        data(bench.ground.path()).join("record"),
-    );
-    std::fs::write(&record, "secret").unwrap();
-    let pid_file = bench.path("pid");
-    let leave = format!("echo secret > note; sleep 300 & echo $! > {}", pid_file.display());
-    let left = run("other", json!({"script_source": leave})).await;
-    assert_eq!(left, Outcome::Succeeded(Value::Null));
-    let service = read(&pid_file);
-
-    let script = format!(
-        "exec 2>&1
-        cat {note}; echo x > {note}; ctx download-resource a {note}; rm -f {note}
-        cat {record}; cat /proc/{service}/environ; cat /proc/{service}/cwd/note
-        echo own > mine; cat mine; mkdir -p a b; mv mine a; mv a/mine b
-        file=$(mktemp) && echo and shared > $file && cat $file && rm $file
-        ls / > /dev/null && ctx download-resource a here > /dev/null && cat here",
-        note = note.display(),
-        record = record.display(),
-    );
-    assert_eq!(
-        run("d1", json!({"script_source": script})).await,
-        Outcome::Succeeded(Value::Null)
-    );
-    let lines = bench.recorder.lines.lock().unwrap().join("\n");
-    assert_eq!(lines.matches("ermission denied").count(), 7, "{lines}");
-    assert!(!lines.contains("secret"), "{lines}");
-    for line in ["own", "and shared", "changed"] {
-        assert!(
-            bench.recorder.has_line(&format!("info <out> {line}")),
-            "{line}: {lines}"
-        );
-    }
-    assert_eq!(read(&note), "secret");
-    let error = failure(run("d1", json!({"script_path": format!("file://{}", note.display())})).await);
-    assert!(error.message.contains("ermission denied"), "{}", error.message);
-
-    // Who has started something can end it later.
-    let end = json!({"script_source": format!("cat note && kill {service}")});
-    assert_eq!(run("other", end).await, Outcome::Succeeded(Value::Null));
-    wait_until("the end of the service", || !lives(&service)).await;
-}
-
-#[tokio::test]
-async fn the_fixed_paths_show_only_the_operations_own_directories() {
-    if !is_root() {
-        eprintln!("skipped: only root can create a mount namespace");
-        return;
-    }
-    let bench = Bench::with(Recorder::default(), |options| options.fixed_paths = true);
-    let directories = bench.runner.directories();
-    for blueprint in ["own", "other"] {
-        let name = DirectoryName::new("default_tenant", blueprint);
-        directories.create_blueprint(&name).unwrap();
-        std::fs::write(directories.path(Area::Blueprints, &name).join("note"), blueprint).unwrap();
-    }
-    let run = async |name: &str, script: &str| {
-        let mut call = call(json!({"script_source": format!("#!/bin/sh -ex\n{script}")}));
-        (call.context.deployment_id, call.context.blueprint_id) = (Some(name.into()), Some(name.into()));
-        assert_eq!(
-            bench.run_call(call, Shutdown::never()).await,
-            Outcome::Succeeded(Value::Null)
-        );
-    };
-    let write = "echo secret | tee note /opt/manager/resources/deployments/default_tenant/${PWD##*/}/note";
-    run("other", write).await;
-    run("own", write).await;
-    let check = "[ $(pwd -P) = /opt/mgmtworker/work/deployments/default_tenant/own ]
-        cd /opt/manager/resources
-        [ $(cat blueprints/default_tenant/own/note) = own ]
-        if touch blueprints/default_tenant/own/new; then false; fi
-        for directory in blueprints deployments /opt/mgmtworker/work/deployments; do
-            [ -e $directory/default_tenant/other/note ]
-            if cat $directory/default_tenant/other/note; then false; fi
-        done";
-    run("own", check).await;
-    assert_eq!(read(&home(bench.ground.path(), "own").join("note")), "secret");
-    assert!(
-        !Path::new("/opt/mgmtworker/work/deployments").exists(),
-        "the mounts are private"
-    );
-}
-
-#[tokio::test]
-async fn a_deployment_finds_nothing_of_a_deleted_one_of_its_name() {
-    let bench = Bench::new(Recorder::default());
-    let run = async |number: i64, script: &str| {
-        let mut call = call(json!({"script_source": script}));
-        call.context.deployment_number = Some(number);
-        bench.run_call(call, Shutdown::never()).await
-    };
-    let done = Outcome::Succeeded(Value::Null);
-    assert_eq!(run(7, "echo secret > note").await, done);
-    assert_eq!(run(7, "cat note").await, done);
-    assert_eq!(run(8, "test -z \"$(ls -A)\" && echo other > note").await, done);
-    assert_eq!(run(8, "grep other note").await, done);
 }
 
 #[tokio::test]
