@@ -27,7 +27,8 @@ async fn only_what_ran_on_a_dead_manager_is_run_again() {
     let test = TestCluster::three_with(config.into_iter().chain(database_only()).collect()).await;
     let script = format!(
         "#!/bin/sh -e\nof={}/$(ctx deployment id)\necho $(ctx instance id) $(echo $0 | grep -o '/node./') >> $of\n\
-         until [ -e $of.go ]; do sleep 1; done\nctx instance runtime-properties done yes",
+         until [ -e $of.go ]; do sleep 1; done\nctx instance runtime-properties done yes\n\
+         touch $(ctx instance id)",
         test.dir().display()
     );
     upload(
@@ -77,5 +78,17 @@ async fn only_what_ran_on_a_dead_manager_is_run_again() {
         assert_eq!(begun().lines().count(), expected, "{}", begun());
         test.cluster.start(victim).await.unwrap();
         test.cluster.wait_healthy(victim, LONG).await.unwrap();
+        // The managers have committed their operations' files concurrently, and none is lost.
+        let stored = test
+            .cluster
+            .layout()
+            .node(other)
+            .data_dir()
+            .join("resources/workdirs/default_tenant");
+        wait_for("the files of all operations", LONG, || async {
+            let number = stored.join(deployment).read_dir().ok()?.next()?.ok()?;
+            (number.path().join("files").read_dir().ok()?.count() == 40).then_some(())
+        })
+        .await;
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use conclave_auth::secret_hash;
-use conclave_store::{ClaimedExecution, Store, StoreError};
+use conclave_store::{ClaimedExecution, Store};
 use conclave_workdirs::{Owner, Writer};
 use futures::future::BoxFuture;
 
@@ -40,14 +40,11 @@ fn owner(store: &Store, authority: Authority, takeover: Option<String>) -> Owner
 impl Writer for OperationWriter {
     fn is_current(&self) -> BoxFuture<'_, Result<bool, String>> {
         Box::pin(async {
-            let found = match &self.authority {
-                Authority::Execution(claim) => self.store.execution_status_owned(claim).await.map(|_| true),
-                Authority::RemoteTask(hash) => self.store.remote_task_find(hash).await.map(|task| task.is_some()),
+            let confirmed = match &self.authority {
+                Authority::Execution(claim) => self.store.execution_confirm_owned(claim).await,
+                Authority::RemoteTask(hash) => self.store.remote_task_confirm_open(hash).await,
             };
-            match found {
-                Err(StoreError::Fenced(_)) => Ok(false),
-                found => found.map_err(|error| error.to_string()),
-            }
+            confirmed.map_err(|error| error.to_string())
         })
     }
 }

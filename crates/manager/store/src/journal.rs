@@ -240,6 +240,22 @@ impl Store {
         status(row.ok_or(StoreError::Fenced(claim.id))?.get(0))
     }
 
+    /// Returns whether a claim still holds, for an effect outside the database.
+    ///
+    /// A deposed primary may still serve a plain read. The row lock makes this a commit, which needs the quorum.
+    ///
+    /// # Errors
+    /// When the database cannot be written.
+    pub async fn execution_confirm_owned(&self, claim: &ClaimedExecution) -> Result<bool, StoreError> {
+        let sql = "SELECT FROM executions WHERE id = $1 AND owner_epoch = $2 FOR KEY SHARE";
+        let locked = self
+            .client()
+            .await?
+            .execute(sql, &[&claim.id.0, &claim.owner_epoch])
+            .await;
+        Ok(locked.map_err(StoreError::reading)? > 0)
+    }
+
     /// A workflow of a deployment, as its plan declares it.
     ///
     /// # Errors

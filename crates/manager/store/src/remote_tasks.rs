@@ -86,6 +86,16 @@ impl Store {
             .pop())
     }
 
+    /// Returns whether the task with this token is still open, as [`Self::execution_confirm_owned`] does for a claim.
+    ///
+    /// # Errors
+    /// When the database cannot be written.
+    pub async fn remote_task_confirm_open(&self, token_hash: &str) -> Result<bool, StoreError> {
+        let sql = "SELECT FROM remote_tasks WHERE token_hash = $1 AND reply IS NULL FOR KEY SHARE";
+        let locked = self.client().await?.execute(sql, &[&token_hash]).await;
+        Ok(locked.map_err(StoreError::reading)? > 0)
+    }
+
     /// Those that a worker has not replied to.
     ///
     /// # Errors

@@ -247,6 +247,8 @@ async fn a_deposed_owner_writes_nothing() {
     };
     let late = store.progress_commit(&first, graph, &step("late")).await;
     assert!(matches!(late, Err(StoreError::Fenced(_))));
+    assert!(!store.execution_confirm_owned(&first).await.unwrap());
+    assert!(store.execution_confirm_owned(&next).await.unwrap());
     assert_eq!(
         store.graph_get(id, "install").await.unwrap().unwrap().operations,
         vec![task.clone()],
