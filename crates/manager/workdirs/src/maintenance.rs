@@ -1,13 +1,14 @@
 //! Adopts the working directories of earlier releases, and removes the local copies of deleted deployments.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use conclave_filesync::{FileSyncError, SyncError, Writer};
 use conclave_operations::{Area, Directories, DirectoryName};
-use conclave_store::{RecordedThing, Store};
+use conclave_runtime::Backoff;
+use conclave_store::{RecordedThing, Resource, Store, TenantScope};
 use futures::future::BoxFuture;
 
 use crate::state_dir::StateDir;
@@ -17,8 +18,8 @@ use crate::{Owner, Workdirs, blocking, io_error};
 const IDLE: Duration = Duration::from_secs(600);
 /// The shortest pause between two passes.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
-/// A pause lasts at least this many times as long as the listing before it.
-const PAUSE_FACTOR: u32 = 100;
+/// Lengthens the pause for each directory, so that passes take a small share of a node's time.
+const PAUSE_PER_DIRECTORY: Duration = Duration::from_millis(10);
 
 /// A deployment's working directory on this node.
 struct Local {
@@ -43,8 +44,12 @@ struct Adopter {
 impl Writer for Adopter {
     fn is_current(&self) -> BoxFuture<'_, Result<bool, String>> {
         Box::pin(async {
-            let recorded = self.store.recorded_things().await;
-            Ok(recorded.map_err(|error| error.to_string())?.contains(&self.deployment))
+            let RecordedThing { tenant, id, .. } = &self.deployment;
+            let found = self
+                .store
+                .sights(Resource::DEPLOYMENTS, &TenantScope::All, Some(tenant), Some(id))
+                .await;
+            Ok(found.map_err(|error| error.to_string())?.contains_key(id))
         })
     }
 }
@@ -53,21 +58,27 @@ impl Workdirs {
     /// Runs a pass at the start and after changes of the file store, which include the deletion of a deployment.
     pub(crate) async fn maintain(&self) {
         let mut status = self.shared.files.watch_status();
+        let mut backoff = Backoff::new(PAUSE_MIN, IDLE);
         loop {
-            let (seen, started) = (status.borrow_and_update().seen, Instant::now());
-            let inventory = self.inventory().await;
-            let pause = (started.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, IDLE);
-            match inventory {
-                Ok(inventory) => self.pass(inventory).await,
+            let seen = status.borrow_and_update().seen;
+            let inventory = match self.inventory().await {
+                Ok(inventory) => inventory,
                 Err(error) => {
                     tracing::debug!(%error, "failed to list the deployments for directory cleanup; retrying");
                     tokio::time::sleep(PAUSE_MIN).await;
                     continue;
                 }
-            }
+            };
+            let directories = u32::try_from(inventory.deployments.len()).unwrap_or(u32::MAX);
+            let is_complete = self.pass(inventory).await;
             self.deployments.evict(IDLE);
             self.blueprints.evict(IDLE);
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(IDLE.min(PAUSE_MIN + PAUSE_PER_DIRECTORY * directories)).await;
+            if !is_complete {
+                tokio::time::sleep(backoff.next_delay()).await;
+                continue;
+            }
+            backoff.reset();
             let changed = async { status.wait_for(|status| status.seen != seen).await.is_ok() };
             if tokio::time::timeout(IDLE, changed).await == Ok(false) {
                 return;
@@ -87,7 +98,9 @@ impl Workdirs {
         Ok(inventory)
     }
 
-    async fn pass(&self, inventory: Inventory) {
+    /// Returns whether every adoption and removal succeeded.
+    async fn pass(&self, inventory: Inventory) -> bool {
+        let mut is_complete = true;
         let of_kind = |kind: &'static str| inventory.recorded.iter().filter(move |thing| thing.kind == kind);
         let deployments: HashMap<DirectoryName, &RecordedThing> = of_kind("deployments")
             .map(|thing| (DirectoryName::new(&thing.tenant, &thing.id), thing))
@@ -101,6 +114,7 @@ impl Workdirs {
                 None => self.remove_deployment(local).await.map_err(SyncError::from),
             };
             if let Err(error) = done {
+                is_complete = false;
                 let (tenant, deployment) = (name.tenant(), name.id());
                 tracing::warn!(tenant, deployment, %error, "failed to adopt or remove a working directory; retrying later");
             }
@@ -109,14 +123,16 @@ impl Workdirs {
         let blueprints: Vec<DirectoryName> = of_kind("blueprints")
             .map(|thing| DirectoryName::new(&thing.tenant, &thing.id))
             .collect();
-        let ids: std::collections::HashSet<&str> = blueprints.iter().map(DirectoryName::id).collect();
+        let ids: HashSet<&str> = blueprints.iter().map(DirectoryName::id).collect();
         for name in inventory.blueprints {
             if !ids.contains(name.id())
                 && let Err(error) = self.remove_blueprint(name).await
             {
+                is_complete = false;
                 tracing::warn!(%error, "failed to remove the copy of a deleted blueprint; retrying later");
             }
         }
+        is_complete
     }
 
     /// Merges a directory that an earlier release left on this node into the store.
