@@ -35,12 +35,13 @@ fn backup(test: &TestCluster, arguments: &[&str]) -> Result<Value, String> {
     test.conclave(1, &[&["backup"], arguments].concat())
 }
 
-/// Waits until the first backup can be brought up to a position.
-async fn archived(test: &TestCluster, until: u64) -> Value {
+/// Waits until the first backup can be brought up to a position, on a timeline after `after_timeline`.
+async fn archived(test: &TestCluster, after_timeline: u64, until: u64) -> Value {
     let look = || async {
         let list = backup(test, &["list"]).ok()?;
         let backup = list["databases"][0]["backups"][0].clone();
-        (position(&backup["restorable_until"]["lsn"]) >= until).then_some(backup)
+        let reach = &backup["restorable_until"];
+        (reach["timeline"].as_u64()? > after_timeline && position(&reach["lsn"]) >= until).then_some(backup)
     };
     wait_for("the archive of the log", LONG, look).await
 }
@@ -72,7 +73,7 @@ async fn a_database_comes_back_to_a_point_between_two_writes() {
         .unwrap_or_else(|error| test.fail(&error));
     let third = put(&test, 3, 3).await;
     let fourth = put(&test, 1, 4).await;
-    let listed = archived(&test, fourth).await;
+    let listed = archived(&test, 1, fourth).await;
     assert_eq!(listed["verified"], true, "{listed}");
     let left = listed["restorable_until"]["timeline"].as_u64().unwrap();
     assert!(
@@ -107,7 +108,7 @@ async fn a_database_comes_back_to_a_point_between_two_writes() {
     assert_eq!(rows(&test, 1).await, ["1", "2", "3"]);
     // It works on, and so does its archive.
     let fifth = put(&test, 1, 5).await;
-    archived(&test, fifth).await;
+    archived(&test, left, fifth).await;
 
     // What was given up can still be reached, and so can what came later.
     test.stop(1).await;

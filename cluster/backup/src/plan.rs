@@ -75,9 +75,27 @@ impl Inventory {
     /// Up to where the archive goes on from a backup without a break, on the newest timeline that the backup is part of.
     pub fn covered(&self, backup: &Manifest) -> (u32, Lsn) {
         let history = self.line_of(backup);
+        (history.timeline, self.reach(backup, &history))
+    }
+
+    /// Returns the position up to which a backup can be restored along a timeline.
+    fn reach(&self, backup: &Manifest, history: &History) -> Lsn {
         let run = history.run(&self.segments, backup.start_lsn.0 / SEGMENT_BYTES);
-        let until = run.map_or(backup.end_lsn, |last| last.end().max(backup.end_lsn));
-        (history.timeline, until)
+        run.map_or(backup.end_lsn, |last| last.end().max(backup.end_lsn))
+    }
+
+    /// Returns the timeline that a restore follows by default: the newest, or an ancestor with the same WAL up to the target.
+    ///
+    /// The ancestor is needed when the target lies just before a fork, and the new timeline's first segment is not archived.
+    fn line_to(&self, backup: &Manifest, target: Target) -> History {
+        let newest = self.line_of(backup);
+        let Target::Lsn(lsn) = target else { return newest };
+        let sharing = newest.ancestors.iter().rev().filter(|(_, fork)| lsn < *fork);
+        let mut candidates =
+            std::iter::once(newest.clone()).chain(sharing.map(|(timeline, _)| self.history(*timeline)));
+        let found = candidates
+            .find(|history| history.holds(backup.timeline, backup.end_lsn) && lsn <= self.reach(backup, history));
+        found.unwrap_or_else(|| newest.clone())
     }
 
     /// The newest timeline that goes on from a backup.
@@ -145,10 +163,10 @@ impl Inventory {
                 }
             },
         };
-        let history = timeline.map_or_else(|| self.line_of(backup), |timeline| self.history(timeline));
+        let history = timeline.map_or_else(|| self.line_to(backup, target), |timeline| self.history(timeline));
         let first = backup.start_lsn.0 / SEGMENT_BYTES;
         let run = history.run(&self.segments, first);
-        let until = run.map_or(backup.end_lsn, |last| last.end().max(backup.end_lsn));
+        let until = self.reach(backup, &history);
         // Log beyond a break is of no use. To restore up to the break must be asked for by name.
         let (missing, wanted) = match target {
             Target::Lsn(lsn) => (lsn > until, target.to_string()),
@@ -302,6 +320,18 @@ mod tests {
             error.to_string().contains("not part of the requested timeline"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn a_point_before_a_fork_needs_no_wal_of_the_new_timeline() {
+        let mut inventory = inventory();
+        inventory.backups.remove("c");
+        inventory.segments = segments(&[(1, 1..7)]);
+        let plan = inventory.plan(Target::Lsn(lsn(6, 98)), None, None).unwrap();
+        assert_eq!((plan.timeline, plan.last_timeline), (1, 3));
+        assert_eq!(plan.segments, Vec::from_iter(segments(&[(1, 4..7)])));
+        let abandoned = inventory.plan(Target::Lsn(lsn(6, 100)), None, None);
+        assert!(matches!(abandoned, Err(BackupError::MissingLog { .. })));
     }
 
     #[test]
