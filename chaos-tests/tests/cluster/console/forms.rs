@@ -29,6 +29,8 @@ fn packed(folder: &Path, name: &str, change: impl Fn(String) -> String) -> Strin
         std::fs::copy(script.path(), copy.join("scripts").join(script.file_name())).unwrap();
     }
     let text = std::fs::read_to_string(example.join("blueprint.yaml")).unwrap();
+    // Concurrent tests must not share the example's default directory.
+    let text = text.replace("/tmp/conclave-hello-world", folder.join("page").to_str().unwrap());
     std::fs::write(copy.join("blueprint.yaml"), change(text)).unwrap();
     let archive = folder.join(format!("{name}.tar.gz"));
     std::fs::write(&archive, conclave_archive::pack_tar_gz(&copy, name).unwrap()).unwrap();
@@ -39,7 +41,6 @@ fn packed(folder: &Path, name: &str, change: impl Fn(String) -> String) -> Strin
 async fn a_blueprint_is_mended_uploaded_and_installed_without_a_mouse() {
     let test = TestCluster::in_process(1).await;
     let (client, admin) = (test.client(1), test.cluster.admin());
-    let folder = tempfile::tempdir().unwrap();
     let browser = Browser::start();
     let base = test.cluster.node(1).rest;
     let at = |page: &str| format!("{base}{TENANT}{page}");
@@ -49,7 +50,7 @@ async fn a_blueprint_is_mended_uploaded_and_installed_without_a_mouse() {
     browser.shows("h1", "Upload a blueprint");
 
     // Every fault in its lines, and nothing is stored.
-    let wrong = packed(folder.path(), "wrong", |text| {
+    let wrong = packed(test.dir(), "wrong", |text| {
         text.replace("type: hello.nodes.Page\n", "type: hello.nodes.Pag\n")
             .replace("get_input: greeting", "get_input: greting")
     });
@@ -64,7 +65,7 @@ async fn a_blueprint_is_mended_uploaded_and_installed_without_a_mouse() {
     assert_eq!(stored["items"], Value::Array(Vec::new()));
 
     // An input that needs an answer, and one with a rule.
-    let right = packed(folder.path(), "right", |text| {
+    let right = packed(test.dir(), "right", |text| {
         let more =
             "inputs:\n  port:\n    type: integer\n    display_label: Port\n    constraints: [{in_range: [1, 65535]}]\n";
         text.replace("inputs:\n  greeting:", &format!("{more}  greeting:"))

@@ -19,7 +19,8 @@ async fn a_page_outlives_the_node_that_it_came_from() {
     let test = TestCluster::minimal(3).await;
     let (client, admin) = (test.client(2), test.cluster.admin());
     let example = package_dir().join("../docs/examples/hello-world");
-    run_demo(&client, &example, json!({}), &Silent).await.unwrap();
+    let inputs = json!({"work_dir": test.dir().join("page")});
+    run_demo(&client, &example, inputs, &Silent).await.unwrap();
     let browser = Browser::start();
     let node = test.cluster.node(1);
 

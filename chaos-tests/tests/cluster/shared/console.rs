@@ -49,7 +49,8 @@ async fn every_role_is_offered_what_it_may_do_and_can_read_it() {
     let test = TestCluster::shared("console").await;
     let (client, admin) = (test.client(1), test.cluster.admin());
     let example = package_dir().join("../docs/examples/hello-world");
-    run_demo(&client, &example, json!({}), &Quiet).await.unwrap();
+    let inputs = json!({"work_dir": test.dir().join("page")});
+    run_demo(&client, &example, inputs, &Quiet).await.unwrap();
     let make = async |method: &str, path: &str, body: Value| {
         call(&client, method, &format!("/api/v3.1{path}"), body).await.unwrap();
     };
