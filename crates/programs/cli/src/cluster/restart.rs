@@ -17,6 +17,8 @@ use super::show::fetch_status;
 const NODE_DEADLINE: Duration = Duration::from_secs(600);
 /// For a node that has just come back to answer, and to know the leader.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(20);
+/// How long a restarted node may take to report the parameters that its server runs with.
+const REPORT_DEADLINE: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(100);
 
 /// Restarts node after node: the standbys first, each only when all are well; then another node becomes the active one, and the last is
@@ -65,6 +67,10 @@ pub(super) async fn rolling(node: &Node, postgres_only: bool) -> Result<()> {
         if !is_done {
             let begun = Instant::now();
             rolling.restart(&record, postgres_only).await?;
+            // A standby keeps the higher value if it was restarted before it had replayed the primary's change.
+            if lowered && !rolling.has_lowered(&record).await {
+                rolling.restart(&record, true).await?;
+            }
             done.push(step(&record, false, begun));
         }
     }
@@ -132,6 +138,21 @@ impl Rolling<'_> {
             now.is_some() && now != before
         };
         self.wait_well(&format!("{} to restart", record.name), is_new).await
+    }
+
+    /// Returns whether a node soon reports that its server runs with the lowered parameters.
+    async fn has_lowered(&self, record: &NodeRecord) -> bool {
+        let end = Instant::now() + REPORT_DEADLINE;
+        while Instant::now() < end {
+            if fetch_status(&self.config)
+                .await
+                .is_ok_and(|status| !lowers(&status, &record.name))
+            {
+                return true;
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        false
     }
 
     /// The node that is asked may restart before it answers. Then the same order is given again: nobody obeys one twice.
