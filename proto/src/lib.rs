@@ -1,19 +1,18 @@
-//! The gRPC code generated from the `.proto` files beside this crate: what nodes say to each other.
+//! The gRPC code for communication between nodes, generated from this crate's `.proto` files.
 //!
-//! It knows only shapes. What the bodies mean is known by the crate that owns the service.
-#![allow(missing_docs, reason = "generated code; the .proto files carry the comments")]
+//! This crate only defines the message formats. The crate that implements each service interprets the message bodies.
 
 /// Raft and membership, port 8300.
 pub mod consensus {
     tonic::include_proto!("conclave.consensus.v1");
 }
 
-/// Orders to a node's database driver, port 8300.
+/// Commands to a node's database driver, port 8300.
 pub mod database {
     tonic::include_proto!("conclave.database.v1");
 }
 
-/// What the leader keeps count of for the directory, port 8300.
+/// Renewal of Consul session and check TTLs on the Raft leader, port 8300.
 pub mod directory {
     tonic::include_proto!("conclave.directory.v1");
 }
@@ -28,7 +27,7 @@ pub mod gossip {
     tonic::include_proto!("conclave.gossip.v1");
 }
 
-/// An operator's questions and orders, port 8300.
+/// Operator queries and commands, port 8300.
 pub mod operator {
     tonic::include_proto!("conclave.operator.v1");
 }
