@@ -1,6 +1,6 @@
-//! What an archive is.
+//! Archive format detection.
 
-/// A format that can be unpacked.
+/// A supported archive format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ArchiveKind {
     /// `.zip`
@@ -14,7 +14,7 @@ pub enum ArchiveKind {
 }
 
 impl ArchiveKind {
-    /// Tells by the first bytes; a tar shows itself at byte 257.
+    /// Detects the format from the first bytes of a file. The magic string of tar is at offset 257.
     pub fn detect(start: &[u8]) -> Option<Self> {
         match start {
             [b'P', b'K', 3, 4, ..] => Some(Self::Zip),
@@ -25,7 +25,7 @@ impl ArchiveKind {
         }
     }
 
-    /// The ending of its file names, without a leading dot.
+    /// Returns the file extension, without a leading dot.
     pub fn extension(self) -> &'static str {
         match self {
             Self::Zip => "zip",

@@ -1,24 +1,25 @@
-//! Archives of strangers: unpacked within one folder, within limits, or not at all.
+//! Safe extraction of untrusted archives. Extraction stays inside one directory and within size limits, or it fails.
 //!
-//! Knows zip, tar, tar.gz and tar.bz2, told apart by their first bytes. Nothing is written outside of the target folder,
-//! links that lead out of it are refused, and so is what would fill the disk. Knows nothing of what archives hold.
+//! Supports zip, tar, tar.gz and tar.bz2, detected by their magic bytes. Nothing is written outside the target
+//! directory. Symbolic links that point outside it are rejected, as are archives that would fill the disk. This crate
+//! does not interpret the contents of an archive.
 
 mod kind;
 mod unpack;
 
 pub use kind::ArchiveKind;
-pub use unpack::{ArchiveError, Limits, single_folder, unpack};
+pub use unpack::{ArchiveError, Limits, single_dir, unpack};
 
 use std::path::Path;
 
-/// Packs a folder into a gzipped tar whose only top entry is `name`.
+/// Packs a directory into a gzipped tar whose only top-level entry is `name`.
 ///
 /// # Errors
-/// When a file cannot be read.
-pub fn pack_tar_gz(folder: &Path, name: &str) -> std::io::Result<Vec<u8>> {
+/// Fails if a file cannot be read.
+pub fn pack_tar_gz(dir: &Path, name: &str) -> std::io::Result<Vec<u8>> {
     let encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     let mut builder = tar::Builder::new(encoder);
     builder.follow_symlinks(false);
-    builder.append_dir_all(name, folder)?;
+    builder.append_dir_all(name, dir)?;
     builder.into_inner()?.finish()
 }

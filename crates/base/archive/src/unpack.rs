@@ -1,4 +1,4 @@
-//! Unpacking.
+//! Archive extraction with protection against path traversal and decompression bombs.
 
 use std::fs::File;
 use std::io::{BufReader, Read, Seek, SeekFrom};
@@ -7,19 +7,19 @@ use std::path::{Component, Path, PathBuf};
 
 use crate::ArchiveKind;
 
-/// What an archive may unfold to.
+/// Limits on the unpacked size of an archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
-    /// Files, folders and links.
+    /// Maximum number of files, directories and links.
     pub entries: usize,
-    /// All contents together, unpacked.
+    /// Maximum total size of the unpacked files.
     pub bytes: u64,
-    /// Bytes of the disk that stay free.
+    /// Disk space that must remain free, in bytes.
     pub reserve: u64,
 }
 
 impl Default for Limits {
-    /// Far above any real blueprint.
+    /// Returns limits that are far above the size of any real blueprint.
     fn default() -> Self {
         Self {
             entries: 20_000,
@@ -29,54 +29,49 @@ impl Default for Limits {
     }
 }
 
-/// Why an archive was refused. Nothing of it is left then.
+/// An error from unpacking an archive. No partially unpacked files remain.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
-    /// None of the known formats.
+    /// The file is not in a supported format.
     #[error("the file is not an archive: expected zip, tar, tar.gz or tar.bz2")]
     UnknownFormat,
-    /// The format is broken.
+    /// The archive is corrupt.
     #[error("the archive is damaged: {0}")]
     Damaged(String),
-    /// An entry that would lead out of the folder, or is no file, folder or link.
+    /// An entry escapes the target directory, or is not a file, directory or symbolic link.
     #[error("archive entry {0:?} was rejected: {1}")]
-    Refused(String, &'static str),
-    /// A limit is exceeded.
+    Rejected(String, &'static str),
+    /// The archive exceeds a limit.
     #[error("the unpacked archive would exceed {0}")]
     TooLarge(String),
-    /// The system refused.
+    /// A file system operation failed.
     #[error("the archive cannot be unpacked: {source}")]
-    System {
-        /// Where.
-        path: PathBuf,
-        /// Its answer.
-        source: std::io::Error,
-    },
+    System { path: PathBuf, source: std::io::Error },
 }
 
-/// Unpacks `archive` into the folder `into`, which must not exist yet. Blocking.
+/// Unpacks `archive` into the directory `into`, which must not exist yet. This function blocks.
 ///
 /// # Errors
-/// See [`ArchiveError`]; `into` does not exist then.
+/// See [`ArchiveError`]. After an error, `into` does not exist.
 pub fn unpack(archive: &Path, into: &Path, limits: &Limits) -> Result<ArchiveKind, ArchiveError> {
-    let system = |source| ArchiveError::System {
+    let io_error = |source| ArchiveError::System {
         path: archive.to_owned(),
         source,
     };
-    let mut file = File::open(archive).map_err(system)?;
+    let mut file = File::open(archive).map_err(io_error)?;
     let mut start = Vec::new();
     Read::by_ref(&mut file)
         .take(512)
         .read_to_end(&mut start)
-        .map_err(system)?;
-    file.seek(SeekFrom::Start(0)).map_err(system)?;
+        .map_err(io_error)?;
+    file.seek(SeekFrom::Start(0)).map_err(io_error)?;
     let kind = ArchiveKind::detect(&start).ok_or(ArchiveError::UnknownFormat)?;
-    let made = std::fs::create_dir_all(into).and_then(|()| conclave_runtime::free_bytes(into));
-    let free = made.map_err(|source| ArchiveError::System {
+    let free_space = std::fs::create_dir_all(into).and_then(|()| conclave_runtime::free_bytes(into));
+    let free = free_space.map_err(|source| ArchiveError::System {
         path: into.to_owned(),
         source,
     })?;
-    let mut target = Target {
+    let mut extractor = Extractor {
         root: into,
         limits,
         entries: 0,
@@ -85,49 +80,50 @@ pub fn unpack(archive: &Path, into: &Path, limits: &Limits) -> Result<ArchiveKin
     };
     let reader = BufReader::new(file);
     let outcome = match kind {
-        ArchiveKind::Zip => target.take_zip(reader),
-        ArchiveKind::Tar => target.take_tar(reader),
-        ArchiveKind::TarGz => target.take_tar(flate2::read::MultiGzDecoder::new(reader)),
-        ArchiveKind::TarBz2 => target.take_tar(bzip2::read::MultiBzDecoder::new(reader)),
+        ArchiveKind::Zip => extractor.extract_zip(reader),
+        ArchiveKind::Tar => extractor.extract_tar(reader),
+        ArchiveKind::TarGz => extractor.extract_tar(flate2::read::MultiGzDecoder::new(reader)),
+        ArchiveKind::TarBz2 => extractor.extract_tar(bzip2::read::MultiBzDecoder::new(reader)),
     };
     if outcome.is_err() {
-        // The error that led here is what matters; what could not be removed lies in a temporary folder.
-        let _left_over = std::fs::remove_dir_all(into);
+        // A cleanup failure is ignored: the original error matters more, and any leftovers are in a temporary
+        // directory.
+        let _cleanup_result = std::fs::remove_dir_all(into);
     }
     outcome.map(|()| kind)
 }
 
-/// What the Finder of macOS adds to the archives that it packs.
-const FINDER: [&str; 2] = ["__MACOSX", ".DS_Store"];
+/// Entries that the macOS Finder adds to the archives that it creates.
+const MACOS_METADATA_ENTRIES: [&str; 2] = ["__MACOSX", ".DS_Store"];
 
-/// The only folder in `folder`, when there is nothing else: archives of blueprints have one at the top.
-pub fn single_folder(folder: &Path) -> Option<PathBuf> {
-    let entries = std::fs::read_dir(folder).ok()?.flatten();
-    let mut entries = entries.filter(|entry| !FINDER.iter().any(|name| entry.file_name() == *name));
+/// Returns the only entry of `dir` if that entry is a directory. Blueprint archives have a single top-level directory.
+pub fn single_dir(dir: &Path) -> Option<PathBuf> {
+    let entries = std::fs::read_dir(dir).ok()?.flatten();
+    let mut entries = entries.filter(|entry| !MACOS_METADATA_ENTRIES.iter().any(|name| entry.file_name() == *name));
     let (first, second) = (entries.next()?, entries.next());
     (second.is_none() && first.file_type().ok()?.is_dir()).then(|| first.path())
 }
 
-struct Target<'a> {
+struct Extractor<'a> {
     root: &'a Path,
     limits: &'a Limits,
-    /// Bytes of the disk, at the start.
+    /// Free disk space when extraction started, in bytes.
     free: u64,
     entries: usize,
     bytes: u64,
 }
 
-impl Target<'_> {
-    fn take_zip<R: Read + Seek>(&mut self, reader: R) -> Result<(), ArchiveError> {
+impl Extractor<'_> {
+    fn extract_zip<R: Read + Seek>(&mut self, reader: R) -> Result<(), ArchiveError> {
         let damaged = |error: zip::result::ZipError| ArchiveError::Damaged(error.to_string());
         let mut archive = zip::ZipArchive::new(reader).map_err(damaged)?;
         for index in 0..archive.len() {
             let mut entry = archive.by_index(index).map_err(damaged)?;
             let name = entry.name().map_err(damaged)?.into_owned();
             let mode = entry.unix_mode().unwrap_or(0o644);
-            let path = self.place(&name)?;
+            let path = self.entry_path(&name)?;
             if entry.is_dir() {
-                self.folder(&path)?;
+                self.create_dir(&path)?;
             } else if mode & 0o170_000 == 0o120_000 {
                 let mut link = String::new();
                 Read::by_ref(&mut entry)
@@ -142,16 +138,16 @@ impl Target<'_> {
         Ok(())
     }
 
-    fn take_tar<R: Read>(&mut self, reader: R) -> Result<(), ArchiveError> {
+    fn extract_tar<R: Read>(&mut self, reader: R) -> Result<(), ArchiveError> {
         let damaged = |error: std::io::Error| ArchiveError::Damaged(error.to_string());
         let mut archive = tar::Archive::new(reader);
         for entry in archive.entries().map_err(damaged)? {
             let mut entry = entry.map_err(damaged)?;
             let name = entry.path().map_err(damaged)?.to_string_lossy().into_owned();
             let mode = entry.header().mode().unwrap_or(0o644);
-            let path = self.place(&name)?;
+            let path = self.entry_path(&name)?;
             match entry.header().entry_type() {
-                tar::EntryType::Directory => self.folder(&path)?,
+                tar::EntryType::Directory => self.create_dir(&path)?,
                 tar::EntryType::Regular | tar::EntryType::Continuous | tar::EntryType::GNUSparse => {
                     self.file(&path, mode, &mut entry)?
                 }
@@ -161,7 +157,7 @@ impl Target<'_> {
                 }
                 tar::EntryType::XGlobalHeader | tar::EntryType::XHeader => {}
                 _ => {
-                    return Err(ArchiveError::Refused(
+                    return Err(ArchiveError::Rejected(
                         name,
                         "it is not a regular file, directory or symbolic link",
                     ));
@@ -171,29 +167,29 @@ impl Target<'_> {
         Ok(())
     }
 
-    /// Where an entry goes; counts it.
-    fn place(&mut self, name: &str) -> Result<PathBuf, ArchiveError> {
+    /// Returns the validated destination path of an entry, and counts the entry against the limit.
+    fn entry_path(&mut self, name: &str) -> Result<PathBuf, ArchiveError> {
         self.entries += 1;
         if self.entries > self.limits.entries {
             return Err(ArchiveError::TooLarge(format!("{} entries", self.limits.entries)));
         }
-        let refused = |why| ArchiveError::Refused(name.to_owned(), why);
+        let rejected = |reason| ArchiveError::Rejected(name.to_owned(), reason);
         let mut path = self.root.to_owned();
-        for part in Path::new(name).components() {
-            match part {
-                Component::Normal(part) => path.push(part),
+        for component in Path::new(name).components() {
+            match component {
+                Component::Normal(component) => path.push(component),
                 Component::CurDir => {}
-                _ => return Err(refused("its path leads outside the archive")),
+                _ => return Err(rejected("its path leads outside the archive")),
             }
-            // A link that an earlier entry made is not followed.
+            // The path must not follow a symbolic link that an earlier entry created.
             if path != self.root.join(name.trim_end_matches('/')) && path.is_symlink() {
-                return Err(refused("its path passes through a symbolic link"));
+                return Err(rejected("its path passes through a symbolic link"));
             }
         }
         Ok(path)
     }
 
-    fn folder(&self, path: &Path) -> Result<(), ArchiveError> {
+    fn create_dir(&self, path: &Path) -> Result<(), ArchiveError> {
         std::fs::create_dir_all(path).map_err(|source| ArchiveError::System {
             path: path.to_owned(),
             source,
@@ -201,13 +197,13 @@ impl Target<'_> {
     }
 
     fn file(&mut self, path: &Path, mode: u32, content: &mut dyn Read) -> Result<(), ArchiveError> {
-        let system = |source| ArchiveError::System {
+        let io_error = |source| ArchiveError::System {
             path: path.to_owned(),
             source,
         };
-        self.folder(path.parent().unwrap_or(self.root))?;
+        self.create_dir(path.parent().unwrap_or(self.root))?;
         if path.is_symlink() {
-            std::fs::remove_file(path).map_err(system)?;
+            std::fs::remove_file(path).map_err(io_error)?;
         }
         let file = std::fs::OpenOptions::new()
             .create(true)
@@ -215,60 +211,64 @@ impl Target<'_> {
             .truncate(true)
             .mode(0o600)
             .open(path)
-            .map_err(system)?;
-        let room = self.free.saturating_sub(self.limits.reserve);
-        let left = self.limits.bytes.min(room) - self.bytes;
-        let copied =
-            std::io::copy(&mut content.take(left + 1), &mut conclave_runtime::Paced::new(&file)).map_err(|error| {
-                match error.raw_os_error() {
-                    // A decoder's complaints have no number.
-                    Some(_) => system(error),
-                    None => ArchiveError::Damaged(error.to_string()),
-                }
-            })?;
+            .map_err(io_error)?;
+        let available = self.free.saturating_sub(self.limits.reserve);
+        let remaining = self.limits.bytes.min(available) - self.bytes;
+        let copied = std::io::copy(
+            &mut content.take(remaining + 1),
+            &mut conclave_runtime::PacedWriter::new(&file),
+        )
+        .map_err(|error| {
+            match error.raw_os_error() {
+                // Decoder errors have no OS error code.
+                Some(_) => io_error(error),
+                None => ArchiveError::Damaged(error.to_string()),
+            }
+        })?;
         self.bytes += copied;
-        if self.bytes > room {
+        if self.bytes > available {
             let (free, reserve) = (self.free, self.limits.reserve);
-            let why = format!(
+            let reason = format!(
                 "the disk has {free} bytes free, of which {reserve} are reserved; free some space and try again"
             );
-            return Err(system(std::io::Error::new(std::io::ErrorKind::StorageFull, why)));
+            return Err(io_error(std::io::Error::new(std::io::ErrorKind::StorageFull, reason)));
         }
-        if copied > left {
+        if copied > remaining {
             return Err(ArchiveError::TooLarge(format!("{} bytes", self.limits.bytes)));
         }
-        // Nobody but the owner, who always can, writes. Set-user-id and the like are dropped.
+        // The owner can always write, and no other account can. The setuid, setgid and sticky bits are dropped.
         let permissions = std::fs::Permissions::from_mode((mode & 0o755) | 0o600);
-        file.set_permissions(permissions).map_err(system)
+        file.set_permissions(permissions).map_err(io_error)
     }
 
     fn link(&self, name: &str, path: &Path, link: &Path) -> Result<(), ArchiveError> {
-        let refused = || ArchiveError::Refused(name.to_owned(), "the link points outside the archive");
-        let folder = path.parent().unwrap_or(self.root);
-        let mut depth = folder
+        let rejected = || ArchiveError::Rejected(name.to_owned(), "the link points outside the archive");
+        let parent_dir = path.parent().unwrap_or(self.root);
+        let mut depth = parent_dir
             .strip_prefix(self.root)
-            .map_err(|_| refused())?
+            .map_err(|_| rejected())?
             .components()
             .count();
-        // Written without ways back: behind another link they would lead elsewhere than here.
-        let mut direct = PathBuf::new();
-        for part in link.components() {
-            match part {
-                Component::Normal(part) => direct.push(part),
+        // The target is normalized so that `..` appears only at its start. After another symbolic link, `..` would
+        // resolve to a different location than the one checked here.
+        let mut normalized = PathBuf::new();
+        for component in link.components() {
+            match component {
+                Component::Normal(component) => normalized.push(component),
                 Component::CurDir => {}
-                Component::ParentDir if direct.file_name().is_some() => drop(direct.pop()),
+                Component::ParentDir if normalized.file_name().is_some() => drop(normalized.pop()),
                 Component::ParentDir => {
-                    depth = depth.checked_sub(1).ok_or_else(refused)?;
-                    direct.push(part);
+                    depth = depth.checked_sub(1).ok_or_else(rejected)?;
+                    normalized.push(component);
                 }
-                _ => return Err(refused()),
+                _ => return Err(rejected()),
             }
         }
-        if direct.as_os_str().is_empty() {
-            direct.push(".");
+        if normalized.as_os_str().is_empty() {
+            normalized.push(".");
         }
-        self.folder(folder)?;
-        symlink(direct, path).map_err(|source| ArchiveError::System {
+        self.create_dir(parent_dir)?;
+        symlink(normalized, path).map_err(|source| ArchiveError::System {
             path: path.to_owned(),
             source,
         })
@@ -281,13 +281,13 @@ mod tests {
 
     use super::*;
 
-    fn tar_of(entries: &[(&str, &str)]) -> Vec<u8> {
+    fn build_tar(entries: &[(&str, &str)]) -> Vec<u8> {
         let mut builder = tar::Builder::new(Vec::new());
         for (name, content) in entries {
             let mut header = tar::Header::new_gnu();
             header.set_size(content.len() as u64);
             header.set_mode(0o755);
-            // The builder refuses such names itself.
+            // The name is written directly into the header, because the builder rejects malicious names.
             header.as_gnu_mut().unwrap().name[..name.len()].copy_from_slice(name.as_bytes());
             header.set_cksum();
             builder.append(&header, content.as_bytes()).unwrap();
@@ -295,7 +295,7 @@ mod tests {
         builder.into_inner().unwrap()
     }
 
-    fn unpacked(bytes: &[u8], limits: &Limits) -> (tempfile::TempDir, Result<ArchiveKind, ArchiveError>) {
+    fn unpack_bytes(bytes: &[u8], limits: &Limits) -> (tempfile::TempDir, Result<ArchiveKind, ArchiveError>) {
         let dir = tempfile::tempdir().unwrap();
         let archive = dir.path().join("archive");
         std::fs::write(&archive, bytes).unwrap();
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_packed_unpacks() {
+    fn packed_directory_round_trips() {
         let source = tempfile::tempdir().unwrap();
         std::fs::create_dir(source.path().join("scripts")).unwrap();
         std::fs::write(source.path().join("scripts/a.sh"), "echo").unwrap();
@@ -313,49 +313,52 @@ mod tests {
             std::fs::Permissions::from_mode(0o777),
         )
         .unwrap();
-        let (dir, outcome) = unpacked(&crate::pack_tar_gz(source.path(), "bp").unwrap(), &Limits::default());
+        let (dir, outcome) = unpack_bytes(&crate::pack_tar_gz(source.path(), "bp").unwrap(), &Limits::default());
         assert_eq!(outcome.unwrap(), ArchiveKind::TarGz);
-        let top = single_folder(&dir.path().join("out")).unwrap();
+        let top = single_dir(&dir.path().join("out")).unwrap();
         let script = top.join("scripts/a.sh");
         assert_eq!(std::fs::read_to_string(&script).unwrap(), "echo");
         let mode = script.metadata().unwrap().permissions().mode();
-        assert_eq!(mode & 0o777, 0o755, "others write nothing");
+        assert_eq!(mode & 0o777, 0o755, "only the owner may write");
     }
 
     #[test]
-    fn a_file_with_holes_unpacks_and_counts_in_full() {
+    fn sparse_file_unpacks_and_counts_at_full_size() {
         let source = tempfile::tempdir().unwrap();
         File::create(source.path().join("disk"))
             .unwrap()
             .set_len(1 << 20)
             .unwrap();
         let packed = crate::pack_tar_gz(source.path(), "bp").unwrap();
-        let (dir, outcome) = unpacked(&packed, &Limits::default());
+        let (dir, outcome) = unpack_bytes(&packed, &Limits::default());
         outcome.unwrap();
         assert!(std::fs::read(dir.path().join("out/bp/disk")).unwrap() == vec![0; 1 << 20]);
         let small = Limits {
             bytes: 9999,
             ..Limits::default()
         };
-        assert!(matches!(unpacked(&packed, &small).1, Err(ArchiveError::TooLarge(_))));
+        assert!(matches!(
+            unpack_bytes(&packed, &small).1,
+            Err(ArchiveError::TooLarge(_))
+        ));
     }
 
     #[test]
-    fn a_zip_unpacks() {
+    fn zip_archive_unpacks() {
         let mut writer = zip::ZipWriter::new(std::io::Cursor::new(Vec::new()));
         writer
             .start_file("bp/blueprint.yaml", zip::write::SimpleFileOptions::default())
             .unwrap();
         writer.write_all(b"x: 1").unwrap();
-        let (dir, outcome) = unpacked(&writer.finish().unwrap().into_inner(), &Limits::default());
+        let (dir, outcome) = unpack_bytes(&writer.finish().unwrap().into_inner(), &Limits::default());
         assert_eq!(outcome.unwrap(), ArchiveKind::Zip);
         assert!(dir.path().join("out/bp/blueprint.yaml").exists());
     }
 
     #[test]
-    fn what_finder_adds_is_not_counted() {
-        let (dir, outcome) = unpacked(
-            &tar_of(&[
+    fn single_dir_ignores_macos_metadata() {
+        let (dir, outcome) = unpack_bytes(
+            &build_tar(&[
                 ("bed/blueprint.yaml", "x: 1"),
                 ("__MACOSX/bed/._blueprint.yaml", "\0"),
                 (".DS_Store", "\0"),
@@ -363,22 +366,22 @@ mod tests {
             &Limits::default(),
         );
         outcome.unwrap();
-        let top = single_folder(&dir.path().join("out")).unwrap();
+        let top = single_dir(&dir.path().join("out")).unwrap();
         assert!(top.join("blueprint.yaml").exists());
     }
 
     #[test]
-    fn hostile_archives_are_refused_and_leave_nothing() {
+    fn malicious_archives_are_rejected_and_cleaned_up() {
         for name in ["../evil", "/etc/evil", "a/../../evil"] {
-            let (dir, outcome) = unpacked(&tar_of(&[("fine", "x"), (name, "x")]), &Limits::default());
-            assert!(matches!(outcome, Err(ArchiveError::Refused(..))), "{name}");
+            let (dir, outcome) = unpack_bytes(&build_tar(&[("fine", "x"), (name, "x")]), &Limits::default());
+            assert!(matches!(outcome, Err(ArchiveError::Rejected(..))), "{name}");
             assert!(!dir.path().join("out").exists() && !dir.path().join("evil").exists());
         }
-        let no_room = Limits {
+        let no_free_space = Limits {
             reserve: u64::MAX,
             ..Limits::default()
         };
-        let (_dir, outcome) = unpacked(&tar_of(&[("a", "x")]), &no_room);
+        let (_dir, outcome) = unpack_bytes(&build_tar(&[("a", "x")]), &no_free_space);
         assert!(outcome.unwrap_err().to_string().contains("bytes free"));
         let small = Limits {
             entries: 10,
@@ -386,20 +389,23 @@ mod tests {
             reserve: 0,
         };
         assert!(matches!(
-            unpacked(&tar_of(&[("a", &"x".repeat(101))]), &small).1,
+            unpack_bytes(&build_tar(&[("a", &"x".repeat(101))]), &small).1,
             Err(ArchiveError::TooLarge(_))
         ));
         let many: Vec<(&str, &str)> = vec![("a", ""); 11];
         assert!(matches!(
-            unpacked(&tar_of(&many), &small).1,
+            unpack_bytes(&build_tar(&many), &small).1,
             Err(ArchiveError::TooLarge(_))
         ));
-        assert!(matches!(unpacked(b"hello", &small).1, Err(ArchiveError::UnknownFormat)));
-        assert!(unpacked(&[0x1f, 0x8b, 1, 2, 3], &small).1.is_err());
+        assert!(matches!(
+            unpack_bytes(b"hello", &small).1,
+            Err(ArchiveError::UnknownFormat)
+        ));
+        assert!(unpack_bytes(&[0x1f, 0x8b, 1, 2, 3], &small).1.is_err());
     }
 
     #[test]
-    fn links_stay_inside() {
+    fn symlinks_cannot_escape_target_dir() {
         let link = |name: &str, to: &str| {
             let mut builder = tar::Builder::new(Vec::new());
             let mut header = tar::Header::new_gnu();
@@ -408,14 +414,18 @@ mod tests {
             builder.append_link(&mut header, name, to).unwrap();
             builder.into_inner().unwrap()
         };
-        assert!(unpacked(&link("a/b", "../c"), &Limits::default()).1.is_ok());
-        assert!(unpacked(&link("a", "/etc/passwd"), &Limits::default()).1.is_err());
-        assert!(unpacked(&link("a/b", "../../c"), &Limits::default()).1.is_err());
-        assert!(unpacked(&link("a/b", "c/../../../d"), &Limits::default()).1.is_err());
+        assert!(unpack_bytes(&link("a/b", "../c"), &Limits::default()).1.is_ok());
+        assert!(unpack_bytes(&link("a", "/etc/passwd"), &Limits::default()).1.is_err());
+        assert!(unpack_bytes(&link("a/b", "../../c"), &Limits::default()).1.is_err());
+        assert!(
+            unpack_bytes(&link("a/b", "c/../../../d"), &Limits::default())
+                .1
+                .is_err()
+        );
     }
 
     #[test]
-    fn a_link_through_another_one_stays_inside() {
+    fn chained_symlinks_cannot_escape_target_dir() {
         let mut builder = tar::Builder::new(Vec::new());
         let mut link = |name: &str, to: &str| {
             let mut header = tar::Header::new_gnu();
@@ -424,11 +434,12 @@ mod tests {
             builder.append_link(&mut header, name, to).unwrap();
         };
         link("a/b/top", "../..");
-        // By its letters `a/b/x`; by way of the first one it would be beside the folder.
+        // Lexically this resolves to `a/b/x`. Through the first link, it would resolve to a sibling of the target
+        // directory.
         link("a/b/out", "top/../x");
-        let (folder, done) = unpacked(&builder.into_inner().unwrap(), &Limits::default());
-        done.unwrap();
-        let written = std::fs::read_link(folder.path().join("out/a/b/out")).unwrap();
+        let (dir, outcome) = unpack_bytes(&builder.into_inner().unwrap(), &Limits::default());
+        outcome.unwrap();
+        let written = std::fs::read_link(dir.path().join("out/a/b/out")).unwrap();
         assert_eq!(written, Path::new("x"));
     }
 }
