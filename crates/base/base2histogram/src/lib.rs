@@ -1,17 +1,17 @@
-//! Histograms of openraft's runtime figures, in a few hundred bytes each.
+//! Histograms for openraft's runtime metrics that use a few hundred bytes each.
 //!
-//! Stands in for the library of this name (`[patch.crates-io]` in the workspace's manifest), of which openraft is the only user:
-//! that one builds 27 MiB of lookup tables when the first histogram is made, three quarters of an idle manager's heap
-//! (docs/decisions/0014). The interface is what openraft uses of it. Buckets are powers of two, percentiles are
-//! interpolated within them.
+//! This crate replaces the library of the same name through `[patch.crates-io]` in the workspace manifest. openraft is
+//! its only user. The upstream library builds 27 MiB of lookup tables when the first histogram is created, which is
+//! three quarters of an idle manager's heap (docs/decisions/0014). Only the API that openraft uses is implemented.
+//! Buckets are powers of two, and percentiles are interpolated within a bucket.
 
 use std::fmt;
 use std::marker::PhantomData;
 
-/// Bucket 0 is the value 0; bucket `n` is the values of `n` bits.
+/// Number of buckets. Bucket 0 holds the value 0, and bucket `n` holds the values that are `n` bits long.
 const BUCKETS: usize = 65;
 
-/// How many values were recorded, by their size.
+/// A histogram with power-of-two buckets.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     counts: Box<[u64; BUCKETS]>,
@@ -19,7 +19,7 @@ pub struct Histogram<T = ()> {
 }
 
 impl<T> Histogram<T> {
-    /// Nothing recorded yet.
+    /// Creates an empty histogram.
     pub fn new() -> Self {
         Self {
             counts: Box::new([0; BUCKETS]),
@@ -27,23 +27,23 @@ impl<T> Histogram<T> {
         }
     }
 
-    /// Counts a value.
+    /// Records a value.
     pub fn record(&mut self, value: u64) {
         self.record_n(value, 1);
     }
 
-    /// Counts a value `count` times.
+    /// Records a value `count` times.
     pub fn record_n(&mut self, value: u64, count: u64) {
         let bucket = (u64::BITS - value.leading_zeros()) as usize;
         self.counts[bucket] = self.counts[bucket].saturating_add(count);
     }
 
-    /// How many values were recorded.
+    /// Returns the number of recorded values.
     pub fn total(&self) -> u64 {
         self.counts.iter().fold(0, |total, count| total.saturating_add(*count))
     }
 
-    /// The usual percentiles; zeroes when nothing was recorded.
+    /// Returns the common percentiles. They are all zero if the histogram is empty.
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats {
             samples: self.total(),
@@ -58,18 +58,18 @@ impl<T> Histogram<T> {
         }
     }
 
-    /// The value that `permille` thousandths of the values are not above, about.
+    /// Estimates the quantile `permille` / 1000.
     fn permille(&self, permille: u128) -> u64 {
-        let wanted = (u128::from(self.total()) * permille).div_ceil(1000);
+        let rank = (u128::from(self.total()) * permille).div_ceil(1000);
         let mut before: u128 = 0;
         for (bucket, count) in self.counts.iter().enumerate() {
             let count = u128::from(*count);
-            if count > 0 && before + count >= wanted {
+            if count > 0 && before + count >= rank {
                 let lowest: u64 = if bucket == 0 { 0 } else { 1 << (bucket - 1) };
-                // A bucket of n bits has as many values as its lowest one is.
-                let into = u128::from(lowest) * (wanted.saturating_sub(before)) / count;
-                let width_left = u64::try_from(into).unwrap_or(u64::MAX).min(lowest.saturating_sub(1));
-                return lowest + width_left;
+                // The width of a bucket equals its lowest value.
+                let offset = u128::from(lowest) * (rank.saturating_sub(before)) / count;
+                let clamped_offset = u64::try_from(offset).unwrap_or(u64::MAX).min(lowest.saturating_sub(1));
+                return lowest + clamped_offset;
             }
             before += count;
         }
@@ -92,23 +92,23 @@ impl<T> fmt::Debug for Histogram<T> {
 /// Percentiles of a [`Histogram`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PercentileStats {
-    /// How many values were recorded.
+    /// Number of recorded values.
     pub samples: u64,
-    /// One value in a thousand is below.
+    /// 0.1st percentile.
     pub p0_1: u64,
-    /// One in a hundred is below.
+    /// 1st percentile.
     pub p1: u64,
-    /// One in twenty is below.
+    /// 5th percentile.
     pub p5: u64,
-    /// One in ten is below.
+    /// 10th percentile.
     pub p10: u64,
-    /// Half are below.
+    /// Median.
     pub p50: u64,
-    /// One in ten is above.
+    /// 90th percentile.
     pub p90: u64,
-    /// One in a hundred is above.
+    /// 99th percentile.
     pub p99: u64,
-    /// One in a thousand is above.
+    /// 99.9th percentile.
     pub p99_9: u64,
 }
 
@@ -122,19 +122,19 @@ impl fmt::Display for PercentileStats {
     }
 }
 
-/// Several histograms, to be shown together.
+/// A set of named histograms that are displayed together.
 #[derive(Debug, Default)]
 pub struct AsciiChart {
     rows: Vec<(String, PercentileStats)>,
 }
 
 impl AsciiChart {
-    /// No rows yet.
+    /// Creates an empty chart.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// With one more row.
+    /// Adds a row for `histogram`.
     #[must_use]
     pub fn add<T>(mut self, name: impl Into<String>, histogram: Histogram<T>) -> Self {
         self.rows.push((name.into(), histogram.percentile_stats()));
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_lie_in_the_bucket_of_the_value() {
+    fn percentiles_fall_in_bucket_of_recorded_value() {
         let mut histogram = Histogram::<()>::new();
         assert_eq!(histogram.percentile_stats().p99, 0);
         (0..990).for_each(|_| histogram.record(5));
