@@ -1,7 +1,7 @@
-//! A node's configuration: one typed tree, read from one YAML file, unknown keys refused.
+//! Node configuration: a typed structure that is read from one YAML file. Unknown keys are rejected.
 //!
-//! What belongs to the cluster as a whole is not in here but in the replicated state. Knows nothing of the parts that
-//! it configures.
+//! Cluster-wide settings are stored in the replicated state, not here. This crate does not depend on the components
+//! that it configures.
 
 mod load;
 mod node;

@@ -1,37 +1,31 @@
-//! Reads and checks the tree.
+//! Loads and validates the configuration.
 
 use std::path::{Path, PathBuf};
 
 use crate::NodeConfig;
 
-/// Where a node's configuration is, unless somebody says otherwise.
+/// Default path of the node's configuration file.
 pub const DEFAULT_FILE: &str = "/etc/conclave/node.yaml";
 
-/// Why a configuration can't be used.
+/// An error from loading the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
     #[error("failed to read configuration {path}: {source}; use --config or CONCLAVE_CONFIG to choose another file")]
-    Read {
-        /// Which file.
-        path: PathBuf,
-        /// The system's answer.
-        source: std::io::Error,
-    },
-    /// The text is no YAML, or a key or value does not fit.
+    Read { path: PathBuf, source: std::io::Error },
+    /// The file is not valid YAML, or a key or value is invalid.
     #[error("configuration {path}: {reason}")]
     Invalid {
-        /// Which file.
         path: PathBuf,
-        /// What is wrong and where.
+        /// Description of the problem and its location.
         reason: String,
     },
 }
 
-/// Reads `path`.
+/// Loads the configuration from `path`.
 ///
 /// # Errors
-/// When it cannot be read or a key or value does not fit.
+/// Fails if the file cannot be read, or if a key or value is invalid.
 pub fn load(path: &Path) -> Result<NodeConfig, ConfigError> {
     let text = std::fs::read(path)
         .and_then(conclave_yaml::decode)
@@ -42,10 +36,10 @@ pub fn load(path: &Path) -> Result<NodeConfig, ConfigError> {
     from_text(&text, path)
 }
 
-/// Reads `text`; `path` names it in errors.
+/// Parses and validates `text`. `path` is only used in error messages.
 ///
 /// # Errors
-/// When a key or value does not fit.
+/// Fails if a key or value is invalid.
 pub fn from_text(text: &str, path: &Path) -> Result<NodeConfig, ConfigError> {
     let invalid = |reason: String| ConfigError::Invalid {
         path: path.to_owned(),
@@ -53,22 +47,26 @@ pub fn from_text(text: &str, path: &Path) -> Result<NodeConfig, ConfigError> {
     };
     let json = conclave_yaml::to_json(text).map_err(|error| invalid(error.to_string()))?;
     let config: NodeConfig = serde_path_to_error::deserialize(json).map_err(|error| invalid(reason(&error)))?;
-    check(&config).map_err(invalid)?;
+    validate(&config).map_err(invalid)?;
     Ok(config)
 }
 
-/// Which key is meant, and what is wrong with its value.
+/// Formats a deserialization error as the key followed by the problem with its value.
 fn reason(error: &serde_path_to_error::Error<serde_json::Error>) -> String {
-    let (key, why) = (error.path().to_string(), error.inner().to_string());
-    let why = why.replace("expected u16", "expected a number from 0 to 65535");
-    // What is missing at the top has no path.
-    if key == "." { why } else { format!("{key}: {why}") }
+    let (key, message) = (error.path().to_string(), error.inner().to_string());
+    let message = message.replace("expected u16", "expected a number from 0 to 65535");
+    // The error for a missing top-level key has no path.
+    if key == "." {
+        message
+    } else {
+        format!("{key}: {message}")
+    }
 }
 
-fn check(config: &NodeConfig) -> Result<(), String> {
+fn validate(config: &NodeConfig) -> Result<(), String> {
     let name = &config.node.name;
-    let fits = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    if name.is_empty() || name.len() > 63 || !name.chars().all(fits) {
+    let is_valid_char = |c: char| c.is_ascii_alphanumeric() || c == '-';
+    if name.is_empty() || name.len() > 63 || !name.chars().all(is_valid_char) {
         return Err(format!(
             "node.name: {name:?} must have 1 to 63 letters, digits and dashes"
         ));
@@ -91,7 +89,7 @@ fn check(config: &NodeConfig) -> Result<(), String> {
         }
     }
     if let Some(backup) = &config.backup {
-        check_backup(backup)?;
+        validate_backup(backup)?;
     }
     if config.workflows.concurrent_operations == 0 {
         return Err("workflows.concurrent_operations: must be at least 1".into());
@@ -105,6 +103,17 @@ fn check(config: &NodeConfig) -> Result<(), String> {
     }
     if config.operations.process_memory < 64 || config.operations.processes < 64 {
         return Err("operations: process_memory and processes must be at least 64".into());
+    }
+    let operations = &config.operations;
+    let cpus = operations.tenant_cpus.map(u64::from);
+    if [operations.tenant_disk, cpus, Some(operations.tenant_log)].contains(&Some(0)) {
+        return Err("operations: tenant_disk, tenant_cpus and tenant_log must be at least 1".into());
+    }
+    if operations.tenant_memory.is_some_and(|memory| memory < 64) {
+        return Err("operations: tenant_memory must be at least 64".into());
+    }
+    if config.accounts.tenants.contains_key("default_tenant") {
+        return Err("accounts.tenants: use accounts.operations for default_tenant".into());
     }
     if config.operations.workdir_size == 0 || config.operations.workdir_files == 0 {
         return Err("operations: workdir_size and workdir_files must be at least 1".into());
@@ -121,10 +130,16 @@ fn check(config: &NodeConfig) -> Result<(), String> {
     Ok(())
 }
 
-fn check_backup(backup: &crate::BackupSection) -> Result<(), String> {
+fn validate_backup(backup: &crate::BackupSection) -> Result<(), String> {
     let target = &backup.target;
     if backup.segment_seconds == 0 {
         return Err("backup.segment_seconds: must be at least 1".into());
+    }
+    if backup.keep == 0 {
+        return Err("backup.keep: must be at least 1".into());
+    }
+    if backup.passphrase_file.as_ref().is_some_and(|file| !file.is_absolute()) {
+        return Err("backup.passphrase_file: must be an absolute path".into());
     }
     match target.strip_prefix("s3://") {
         Some(rest) if rest.is_empty() || rest.starts_with('/') => {
@@ -151,7 +166,7 @@ mod tests {
     const MINIMAL: &str = "node: {name: node1, address: 127.0.0.11}\ndata_dir: /var/lib/conclave\n";
 
     #[test]
-    fn what_is_not_said_has_the_standard_value() {
+    fn omitted_keys_have_default_values() {
         let config = from_text(MINIMAL, Path::new("node.yaml")).unwrap();
         assert_eq!(config.ports, Ports::default());
         assert_eq!(config.election, Election::Lan);
@@ -159,17 +174,19 @@ mod tests {
     }
 
     #[test]
-    fn a_place_for_backups_is_a_path_or_a_bucket() {
+    fn backup_target_is_a_path_or_a_bucket() {
         let with = |backup: &str| from_text(&format!("{MINIMAL}backup: {backup}\n"), Path::new("node.yaml"));
         assert_eq!(with("{target: /backups}").unwrap().backup.unwrap().segment_seconds, 60);
         let key = "s3: {access_key_id: a, secret_access_key_file: /secret}";
         assert!(with(&format!("{{target: 's3://bucket/x', {key}}}")).is_ok());
-        for wrong in [
+        for invalid in [
             "{target: backups}",
             "{target: 's3://bucket'}",
             "{target: /b, segment_seconds: 0}",
+            "{target: /b, keep: 0}",
+            "{target: /b, passphrase_file: key}",
         ] {
-            assert!(with(wrong).is_err(), "{wrong}");
+            assert!(with(invalid).is_err(), "{invalid}");
         }
         assert!(with(&format!("{{target: 's3://', {key}}}")).is_err());
     }
@@ -179,17 +196,17 @@ mod tests {
         let with =
             |operations: &str| from_text(&format!("{MINIMAL}operations: {operations}\n"), Path::new("node.yaml"));
         assert!(with("{python: /usr/bin/python3, interpreters: [/opt/python3.6]}").is_ok());
-        for wrong in [
+        for invalid in [
             "{python: python3}",
             "{interpreters: [python3.6]}",
             "{environment: {A=B: c}}",
         ] {
-            assert!(with(wrong).is_err(), "{wrong}");
+            assert!(with(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn an_external_database_is_not_ours_to_back_up() {
+    fn backup_is_rejected_with_external_database() {
         let external = "external_database: {host: db, user: m, name: m, password_file: /secret}\n";
         let text = format!("{MINIMAL}{external}");
         let config = from_text(&text, Path::new("node.yaml")).unwrap();
@@ -199,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_are_refused_by_name() {
+    fn unknown_keys_are_rejected_by_name() {
         let error = from_text(&format!("{MINIMAL}prots: {{rest: 443}}\n"), Path::new("node.yaml")).unwrap_err();
         assert!(
             error.to_string().contains("node.yaml") && error.to_string().contains("prots"),
@@ -208,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_does_not_fit_is_named_by_its_key() {
+    fn invalid_value_error_names_the_key() {
         let with = |more: &str| {
             from_text(&format!("{MINIMAL}{more}\n"), Path::new("node.yaml"))
                 .unwrap_err()
@@ -224,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_cannot_work_are_refused() {
+    fn invalid_values_are_rejected() {
         for (from, to) in [("node1", "node_1"), ("/var/lib", "var/lib"), ("127.0.0.11", "here")] {
             assert!(
                 from_text(&MINIMAL.replace(from, to), Path::new("node.yaml")).is_err(),

@@ -172,9 +172,12 @@ pub struct Accounts {
     pub rabbitmq: String,
     /// The account that runs InfluxDB when the manager runs as root.
     pub influxdb: String,
-    /// The account that runs operations when the manager runs as root. The default account is created if it is
-    /// missing; any other must exist.
+    /// The account that runs the operations of `default_tenant` when the manager runs as root. The default account is
+    /// created if it is missing; any other must exist.
     pub operations: String,
+    /// Existing accounts for other tenants, by tenant name. By default, the manager creates an account for each.
+    /// Tenants that share an account are not isolated from each other.
+    pub tenants: BTreeMap<String, String>,
 }
 
 impl Default for Accounts {
@@ -184,6 +187,7 @@ impl Default for Accounts {
             rabbitmq: "rabbitmq".into(),
             influxdb: "influxdb".into(),
             operations: "conclave-operations".into(),
+            tenants: BTreeMap::new(),
         }
     }
 }
@@ -223,7 +227,7 @@ impl Default for DatabaseSection {
 }
 
 impl DatabaseSection {
-    /// How long a new connection waits.
+    /// Returns how long a new connection waits for a primary.
     pub fn client_wait(&self) -> std::time::Duration {
         std::time::Duration::from_secs(self.client_wait)
     }
@@ -245,7 +249,7 @@ impl Default for ConsulSection {
 }
 
 impl ConsulSection {
-    /// The shortest time to live.
+    /// Returns the minimum TTL of a session.
     pub fn session_ttl_min(&self) -> std::time::Duration {
         std::time::Duration::from_secs(self.session_ttl_min)
     }
@@ -282,7 +286,7 @@ fn default_postgres_port() -> u16 {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BackupSection {
-    /// Where backups and WAL are stored: an absolute path that all nodes share, or `s3://bucket/prefix`.
+    /// Where backups, WAL and files are stored: an absolute path that all nodes share, or `s3://bucket/prefix`.
     pub target: String,
     /// Settings for an S3 target.
     #[serde(default)]
@@ -291,6 +295,16 @@ pub struct BackupSection {
     /// nodes are lost.
     #[serde(default = "default_segment_seconds")]
     pub segment_seconds: u64,
+    /// Absolute path of a file with a passphrase or a random key of at least 12 bytes. If it is set, backups include
+    /// the cluster's keys and settings, encrypted with it. A restore on a new machine needs the same file.
+    #[serde(default)]
+    pub passphrase_file: Option<PathBuf>,
+    /// A cron expression in UTC, such as `0 3 * * *`, for automatic backups. By default, there are none.
+    #[serde(default)]
+    pub schedule: Option<String>,
+    /// The number of backups that remain after each automatic one.
+    #[serde(default = "default_keep")]
+    pub keep: usize,
 }
 
 /// An S3-compatible store.
@@ -326,6 +340,10 @@ impl Default for S3Section {
     }
 }
 
+fn default_keep() -> usize {
+    7
+}
+
 fn default_segment_seconds() -> u64 {
     60
 }
@@ -341,7 +359,8 @@ pub struct Workflows {
     pub task_retry_interval: f64,
     /// How many times a node instance's failed installation or removal is retried as a whole; -1 means no limit.
     pub subgraph_retries: i64,
-    /// Maximum number of central operations that run concurrently on this node.
+    /// Maximum number of central operations that run concurrently on this node. Each tenant may run a quarter of this
+    /// number even if other tenants hold all slots.
     pub concurrent_operations: usize,
     /// Distributes an execution's central operations over all managers. The operations of one node instance stay on
     /// one manager.
@@ -372,14 +391,21 @@ pub struct Operations {
     pub interpreters: Vec<PathBuf>,
     /// Environment variables for all operations, such as proxies, endpoints and `REQUESTS_CA_BUNDLE`.
     pub environment: BTreeMap<String, String>,
-    /// Runs operations in a sandbox that hides `data_dir`, except for their own deployment's directory. Set it to
-    /// `false` for Python code that needs `sudo`.
+    /// Runs operations in a sandbox that hides other accounts' processes and `data_dir`, except for their own
+    /// deployment's directory. Set it to `false` for Python code that needs `sudo`.
     pub separate: bool,
     /// Memory limit for each process of an operation, in MB.
     pub process_memory: u64,
-    /// Limit on the processes and threads of all operations together. It applies when operations have their own
-    /// account.
+    /// Limit on the processes and threads of each tenant. It applies when the manager runs as root.
     pub processes: u64,
+    /// Limit on the memory of all processes of a tenant, in MB. The default is half of the machine's memory.
+    pub tenant_memory: Option<u64>,
+    /// Limit on the processors that a tenant uses. By default, busy tenants get equal shares without a limit.
+    pub tenant_cpus: Option<u32>,
+    /// Limit on the size of a tenant's directories on this node, in MB. The default is half of the file system.
+    pub tenant_disk: Option<u64>,
+    /// Limit on the log lines that this node stores for a tenant, in MB per hour. Further lines are dropped.
+    pub tenant_log: u64,
     /// Limit on the total size of the files in a deployment's working directory, in MB. Its resource directory has the
     /// same limit.
     pub workdir_size: u64,
@@ -396,6 +422,10 @@ impl Default for Operations {
             separate: true,
             process_memory: 4096,
             processes: 4096,
+            tenant_memory: None,
+            tenant_cpus: None,
+            tenant_disk: None,
+            tenant_log: 1024,
             workdir_size: 5120,
             workdir_files: 100_000,
         }
