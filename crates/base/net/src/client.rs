@@ -1,4 +1,4 @@
-//! The calling side: peers and users.
+//! TLS and HTTPS clients for connections to peers, to the user-facing APIs and to external servers.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::Path;
@@ -19,29 +19,30 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::identity::identity_name;
-use crate::server::FRAME_BYTES_MAX;
-use crate::tls::{joining_client, outside_client, peer_client, user_client};
-use crate::{Authorities, NetError, NodeIdentity, Reach};
+use crate::server::MAX_FRAME_BYTES;
+use crate::tls::{external_client, joining_client, peer_client, user_client};
+use crate::{CaBundle, EgressFilter, NetError, NodeIdentity};
 
-/// A peer on the same network answers a connection within this, or is as good as dead.
+/// Connect timeout within the cluster. A peer on the same network that takes longer is treated as down.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Servers of others may be far away.
-const OUTSIDE_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// HTTP/2 pings notice a peer that vanished without a reset.
+/// Connect timeout for external servers, which may have high latency.
+const EXTERNAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between HTTP/2 pings, which detect a peer that disappeared without a TCP reset.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(1000);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Well below the 30 s after which a server closes a connection: a request that crosses the close is lost.
+/// Idle timeout for pooled connections. It is well below the server's 30 s, because a request is lost if the server
+/// closes the connection while the request is in flight.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Largest answer that [`HttpsClient`] keeps in memory.
-const ANSWER_BYTES_MAX: usize = 256 << 20;
+/// Maximum size of a response body that [`HttpsClient`] buffers in memory.
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
-/// An encrypted connection to a peer, both sides proven.
+/// A mutual TLS connection to a peer.
 pub type PeerStream = TlsStream<TcpStream>;
 
-/// Connects to peers as this node.
+/// Opens connections to peers with this node's identity.
 ///
-/// Its channels live on the threads of the runtime that it was made in, whoever uses them first: what others ask of a peer never
-/// makes Raft's messages wait for their threads.
+/// Its channels run on the runtime in which the connector was created, regardless of which task uses them first. Raft
+/// messages therefore never wait for the threads of other components that call the same peer.
 #[derive(Clone)]
 pub struct PeerConnector {
     runtime: Handle,
@@ -53,7 +54,8 @@ pub struct PeerConnector {
 #[derive(Clone)]
 struct Dialer {
     tls: TlsConnector,
-    /// Nodes that share a machine call each other from their own addresses, so that a drill can cut one off.
+    /// Source address for loopback connections. Nodes that share a machine connect from their own addresses, so that a
+    /// drill can partition one of them.
     loopback: Option<Ipv4Addr>,
 }
 
@@ -64,7 +66,7 @@ impl Dialer {
             return TcpStream::connect(address).await;
         };
         let socket = TcpSocket::new_v4()?;
-        // The port that it gets may be one that the node is about to listen on.
+        // The ephemeral port may be one that the node is about to listen on.
         socket.set_reuseaddr(true)?;
         socket.bind((from, 0).into())?;
         socket.connect(to.into()).await
@@ -72,13 +74,13 @@ impl Dialer {
 }
 
 impl PeerConnector {
-    /// A connector that proves `identity`.
+    /// Creates a connector that authenticates as `identity`.
     ///
     /// # Errors
-    /// When the identity's certificate or key cannot be used.
+    /// Fails if the identity's certificate or key is unusable.
     ///
     /// # Panics
-    /// Outside of a runtime.
+    /// Panics if called outside a Tokio runtime.
     pub fn new(identity: &NodeIdentity) -> Result<Self, NetError> {
         let dialer = |protocols| {
             peer_client(identity, protocols).map(|config| Dialer {
@@ -94,30 +96,30 @@ impl PeerConnector {
         })
     }
 
-    /// A gRPC channel to a node. It connects when first used, and again after a loss.
+    /// Returns a gRPC channel to a node. The channel connects on first use and reconnects after a lost connection.
     ///
     /// # Errors
-    /// When the address is malformed.
+    /// Fails if the address is malformed.
     pub fn channel(&self, node_id: u64, address: &str, port: u16) -> Result<Channel, NetError> {
         let name = identity_name(&self.cluster_id, node_id);
         channel(&self.runtime, self.grpc.clone(), name, format!("{address}:{port}"))
     }
 
-    /// A raw connection to a node.
+    /// Opens a raw TLS connection to a node.
     ///
     /// # Errors
-    /// When the node cannot be reached in time or is not who it should be.
+    /// Fails if the node is unreachable, the connection times out, or the node's identity cannot be verified.
     pub async fn connect(&self, node_id: u64, address: &str, port: u16) -> Result<PeerStream, NetError> {
         let name = identity_name(&self.cluster_id, node_id);
         connect(&self.raw, &name, &format!("{address}:{port}")).await
     }
 }
 
-/// A gRPC channel to any node of a cluster that this program is no part of yet: the node is known by its CA's
-/// fingerprint alone.
+/// Returns a gRPC channel to any node of a cluster that this process has not joined yet. The node is verified only by
+/// the fingerprint of its CA.
 ///
 /// # Errors
-/// When the address (`host:port`) is malformed.
+/// Fails if the address (`host:port`) is malformed.
 pub fn join_channel(ca_fingerprint: &str, address: &str) -> Result<Channel, NetError> {
     let connector = Dialer {
         tls: TlsConnector::from(Arc::new(joining_client(ca_fingerprint)?)),
@@ -127,10 +129,10 @@ pub fn join_channel(ca_fingerprint: &str, address: &str) -> Result<Channel, NetE
     channel(&Handle::current(), connector, host, address.to_owned())
 }
 
-/// Spawns a channel's tasks, which end with its last clone.
-struct On(Handle);
+/// Spawns a channel's tasks on a fixed runtime. The tasks exit when the last clone of the channel is dropped.
+struct RuntimeExecutor(Handle);
 
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for On {
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for RuntimeExecutor {
     fn execute(&self, work: F) {
         self.0.spawn(work);
     }
@@ -143,12 +145,12 @@ fn channel(runtime: &Handle, connector: Dialer, server_name: String, address: St
     };
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(malformed)?
-        .executor(On(runtime.clone()))
+        .executor(RuntimeExecutor(runtime.clone()))
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
-        .max_frame_size(FRAME_BYTES_MAX)
+        .max_frame_size(MAX_FRAME_BYTES)
         .tcp_nodelay(true);
     Ok(
         endpoint.connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
@@ -171,7 +173,7 @@ async fn connect(connector: &Dialer, server_name: &str, address: &str) -> Result
     };
     match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(stream)) => Ok(stream),
-        Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => Err(NetError::Refused {
+        Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => Err(NetError::ConnectionRejected {
             peer: format!("{server_name} at {address}"),
         }),
         Ok(Err(error)) => Err(failed(error.to_string())),
@@ -182,31 +184,31 @@ async fn connect(connector: &Dialer, server_name: &str, address: &str) -> Result
     }
 }
 
-/// Encrypts connections to a server that is not the cluster's, and verifies its certificate.
+/// A TLS connector for servers outside the cluster. It verifies their certificates.
 #[derive(Clone)]
-pub struct OutsideConnector {
+pub struct ExternalConnector {
     tls: TlsConnector,
 }
 
-impl OutsideConnector {
-    /// A connector that trusts the authorities in `file` (PEM) and no others.
+impl ExternalConnector {
+    /// Creates a connector that trusts only the CAs in `file` (PEM).
     ///
     /// # Errors
-    /// When the file cannot be read, or what is in it is no certificate.
+    /// Fails if the file cannot be read or contains no valid certificate.
     pub fn trusting_file(file: &Path) -> Result<Self, NetError> {
         let pem = std::fs::read(file).map_err(|source| NetError::File {
             path: file.to_owned(),
             source,
         })?;
         Ok(Self {
-            tls: TlsConnector::from(Arc::new(outside_client(Some(&pem))?)),
+            tls: TlsConnector::from(Arc::new(external_client(Some(&pem))?)),
         })
     }
 
-    /// Encrypts a connection to `host`, whose certificate must carry that name or address.
+    /// Performs a TLS handshake with `host`, whose certificate must include that name or address.
     ///
     /// # Errors
-    /// When the server does not speak TLS, or is not who it should be.
+    /// Fails if the server does not support TLS or its certificate cannot be verified.
     pub async fn wrap(&self, host: &str, stream: TcpStream) -> Result<PeerStream, NetError> {
         let failed = |reason: String| NetError::Connect {
             peer: host.to_owned(),
@@ -214,55 +216,57 @@ impl OutsideConnector {
         };
         let name = ServerName::try_from(host.to_owned()).map_err(|error| failed(error.to_string()))?;
         let wrapped = self.tls.connect(name, stream).await;
-        wrapped.map_err(|error| failed(causes(&error)))
+        wrapped.map_err(|error| failed(format_error_chain(&error)))
     }
 }
 
-/// A client of the HTTPS APIs that trusts one cluster's CA and nothing else.
+/// An HTTPS client. It trusts only one cluster's CAs, unless it was created for external servers.
 #[derive(Clone)]
 pub struct HttpsClient {
-    inner: Client<HttpsConnector<HttpConnector<Reach>>, Full<Bytes>>,
-    reach: Reach,
+    inner: Client<HttpsConnector<HttpConnector<EgressFilter>>, Full<Bytes>>,
+    egress_filter: EgressFilter,
 }
 
-/// What a server answered.
+/// An HTTP response with a fully buffered body.
 #[derive(Debug, Clone)]
-pub struct Answer {
-    /// HTTP status.
+pub struct BufferedResponse {
+    /// HTTP status code.
     pub status: u16,
-    /// The headers.
     pub headers: http::HeaderMap,
-    /// The whole body.
     pub body: Bytes,
 }
 
 impl HttpsClient {
-    /// A client that trusts the authorities in `file` (PEM).
+    /// Creates a client that trusts the CAs in `file` (PEM).
     ///
     /// # Errors
-    /// When the file cannot be read or holds no certificate.
+    /// Fails if the file cannot be read or contains no certificate.
     pub fn trusting_file(file: &Path) -> Result<Self, NetError> {
         let pem = std::fs::read_to_string(file).map_err(|source| NetError::File {
             path: file.to_owned(),
             source,
         })?;
-        Self::trusting(&Authorities::new(&pem)?)
+        Self::trusting(&CaBundle::new(&pem)?)
     }
 
-    /// A client of servers that are not the cluster's. It trusts the authorities in `ca_file` (PEM), or those that the system
-    /// trusts; with `plain` it also speaks HTTP without TLS, where an address says so.
+    /// Creates a client for servers outside the cluster. It trusts the CAs in `ca_file` (PEM), or the system's CAs by
+    /// default. With `allow_http`, it also accepts `http://` URLs.
     ///
     /// # Errors
-    /// When the file cannot be read.
-    pub fn for_outside(ca_file: Option<&Path>, plain: bool) -> Result<Self, NetError> {
-        Self::within(Reach::default(), ca_file, plain)
+    /// Fails if the file cannot be read.
+    pub fn for_external(ca_file: Option<&Path>, allow_http: bool) -> Result<Self, NetError> {
+        Self::with_egress_filter(EgressFilter::default(), ca_file, allow_http)
     }
 
-    /// The same, for addresses that users name.
+    /// Like [`Self::for_external`], but applies an egress filter. Use it for URLs that users supply.
     ///
     /// # Errors
-    /// When the file cannot be read.
-    pub fn within(reach: Reach, ca_file: Option<&Path>, plain: bool) -> Result<Self, NetError> {
+    /// Fails if the file cannot be read.
+    pub fn with_egress_filter(
+        egress_filter: EgressFilter,
+        ca_file: Option<&Path>,
+        allow_http: bool,
+    ) -> Result<Self, NetError> {
         let read = |file: &Path| {
             std::fs::read(file).map_err(|source| NetError::File {
                 path: file.to_owned(),
@@ -270,12 +274,12 @@ impl HttpsClient {
             })
         };
         let bundle = ca_file.map(read).transpose()?;
-        let mut http = HttpConnector::new_with_resolver(reach.clone());
+        let mut http = HttpConnector::new_with_resolver(egress_filter.clone());
         http.enforce_http(false);
         http.set_nodelay(true);
-        http.set_connect_timeout(Some(OUTSIDE_CONNECT_TIMEOUT));
-        let builder = HttpsConnectorBuilder::new().with_tls_config(outside_client(bundle.as_deref())?);
-        let builder = if plain {
+        http.set_connect_timeout(Some(EXTERNAL_CONNECT_TIMEOUT));
+        let builder = HttpsConnectorBuilder::new().with_tls_config(external_client(bundle.as_deref())?);
+        let builder = if allow_http {
             builder.https_or_http()
         } else {
             builder.https_only()
@@ -283,15 +287,15 @@ impl HttpsClient {
         let inner = Client::builder(TokioExecutor::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .build::<_, Full<Bytes>>(builder.enable_http1().wrap_connector(http));
-        Ok(Self { inner, reach })
+        Ok(Self { inner, egress_filter })
     }
 
-    /// A client that trusts these authorities, and what replaces them.
+    /// Creates a client that trusts this CA bundle, including later replacements of its contents.
     ///
     /// # Errors
-    /// When the system offers no TLS.
-    pub fn trusting(authorities: &Authorities) -> Result<Self, NetError> {
-        let mut http = HttpConnector::new_with_resolver(Reach::default());
+    /// Fails if TLS cannot be configured.
+    pub fn trusting(authorities: &CaBundle) -> Result<Self, NetError> {
+        let mut http = HttpConnector::new_with_resolver(EgressFilter::default());
         http.enforce_http(false);
         http.set_nodelay(true);
         http.set_connect_timeout(Some(CONNECT_TIMEOUT));
@@ -305,53 +309,57 @@ impl HttpsClient {
             .build::<_, Full<Bytes>>(https);
         Ok(Self {
             inner,
-            reach: Reach::default(),
+            egress_filter: EgressFilter::default(),
         })
     }
 
-    /// Sends a request and gives the answer's body as it comes: for streams that do not end.
+    /// Sends a request and returns the response with a streaming body. Use it for unbounded streams.
     ///
     /// # Errors
-    /// When no answer began in time.
-    pub async fn open(
+    /// Fails if the response headers do not arrive within the timeout.
+    pub async fn send_streaming(
         &self,
         request: http::Request<Full<Bytes>>,
         deadline: Duration,
     ) -> Result<http::Response<hyper::body::Incoming>, NetError> {
         let peer = request.uri().to_string();
-        // Nobody resolves a number.
+        // IP literals bypass the resolver, so the egress filter must check them here.
         if let Ok(address) = request
             .uri()
             .host()
             .unwrap_or_default()
             .trim_matches(['[', ']'])
             .parse()
-            && let Err(closed) = self.reach.check(address)
+            && let Err(blocked) = self.egress_filter.check(address)
         {
             return Err(NetError::Connect {
                 peer,
-                reason: closed.to_string(),
+                reason: blocked.to_string(),
             });
         }
         let reason = match tokio::time::timeout(deadline, self.inner.request(request)).await {
-            Ok(Ok(answer)) => return Ok(answer),
+            Ok(Ok(response)) => return Ok(response),
             Ok(Err(error)) if error.is_connect() => {
                 return Err(NetError::Connect {
                     peer,
-                    reason: causes(&error),
+                    reason: format_error_chain(&error),
                 });
             }
-            Ok(Err(error)) => causes(&error),
+            Ok(Err(error)) => format_error_chain(&error),
             Err(_) => format!("no response within {} ms", deadline.as_millis()),
         };
-        Err(NetError::Unanswered { peer, reason })
+        Err(NetError::NoResponse { peer, reason })
     }
 
-    /// Sends a request and reads the whole answer, within `deadline`.
+    /// Sends a request and reads the complete response within `deadline`.
     ///
     /// # Errors
-    /// When no whole answer came in time.
-    pub async fn send(&self, request: http::Request<Full<Bytes>>, deadline: Duration) -> Result<Answer, NetError> {
+    /// Fails if the complete response does not arrive in time.
+    pub async fn send(
+        &self,
+        request: http::Request<Full<Bytes>>,
+        deadline: Duration,
+    ) -> Result<BufferedResponse, NetError> {
         let peer = request.uri().to_string();
         let failed = |reason: String| NetError::Connect {
             peer: peer.clone(),
@@ -362,13 +370,13 @@ impl HttpsClient {
                 .inner
                 .request(request)
                 .await
-                .map_err(|error| failed(causes(&error)))?;
+                .map_err(|error| failed(format_error_chain(&error)))?;
             let (parts, body) = response.into_parts();
-            let body = Limited::new(body, ANSWER_BYTES_MAX)
+            let body = Limited::new(body, MAX_RESPONSE_BYTES)
                 .collect()
                 .await
                 .map_err(|error| failed(error.to_string()))?;
-            Ok(Answer {
+            Ok(BufferedResponse {
                 status: parts.status.as_u16(),
                 headers: parts.headers,
                 body: body.to_bytes(),
@@ -380,8 +388,8 @@ impl HttpsClient {
     }
 }
 
-/// An error with its causes: the outermost alone says "client error" and no more.
-pub(crate) fn causes(error: &dyn std::error::Error) -> String {
+/// Formats an error with its chain of causes. The outermost error alone only reads "client error".
+pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {

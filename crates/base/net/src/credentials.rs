@@ -1,4 +1,4 @@
-//! The certificate and private key by which users know a node. They can be renewed while they are in use.
+//! A node's user-facing certificate and private key. They can be renewed while in use.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -15,69 +15,71 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::NetError;
 use crate::verifiers::first_certificate;
 
-/// Certificate and key. Clones share them: once they are replaced, every listener and connector of this process uses the new
-/// ones from its next handshake on. Connections that stand are not disturbed.
+/// A certificate and its private key. Clones share them: after a replacement, every listener and connector in this
+/// process uses the new ones from its next handshake. Open connections are not affected.
 #[derive(Clone)]
-pub struct Credentials(Arc<ArcSwap<Pair>>);
+pub struct Credentials(Arc<ArcSwap<CertifiedPair>>);
 
-/// A certificate with its key, read.
+/// A parsed certificate with its private key.
 #[derive(Clone)]
-pub(crate) struct Pair {
+pub(crate) struct CertifiedPair {
     pub(crate) certificate_pem: String,
     pub(crate) key_pem: String,
-    /// As it is shown: with the certificate of an authority behind it.
+    /// The chain presented in handshakes: the certificate followed by a CA certificate.
     pub(crate) certified: Arc<CertifiedKey>,
     pub(crate) valid: Validity,
 }
 
-/// From when to when a certificate holds.
+/// The validity period of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
-    /// Not before.
+    /// Start of the period (`notBefore`).
     pub from: jiff::Timestamp,
-    /// Not after.
+    /// End of the period (`notAfter`).
     pub until: jiff::Timestamp,
 }
 
 impl Validity {
-    /// When two thirds of the time are over: the time to renew, with a third of it left for whatever stands in the way.
-    pub fn renewal(&self) -> jiff::Timestamp {
+    /// Returns the time at which to renew: after two thirds of the validity period. The last third leaves time to
+    /// resolve failures.
+    pub fn renewal_time(&self) -> jiff::Timestamp {
         let seconds = self.until.as_second().saturating_sub(self.from.as_second());
         jiff::Timestamp::from_second(self.from.as_second().saturating_add(seconds / 3 * 2)).unwrap_or(self.until)
     }
 }
 
 impl Credentials {
-    /// Credentials of these texts, all PEM. The authority is the first one in `authorities_pem`.
+    /// Creates credentials from PEM strings. The issuing CA is the first certificate in `authorities_pem`.
     ///
     /// # Errors
-    /// When one cannot be read, or the key is not the certificate's.
+    /// Fails if an input cannot be parsed or the key does not match the certificate.
     pub fn new(certificate_pem: String, key_pem: String, authorities_pem: &str) -> Result<Self, NetError> {
-        let pair = Pair::new(certificate_pem, key_pem, authorities_pem)?;
+        let pair = CertifiedPair::new(certificate_pem, key_pem, authorities_pem)?;
         Ok(Self(Arc::new(ArcSwap::from_pointee(pair))))
     }
 
-    /// Puts others in their place, here and in every clone.
+    /// Replaces the certificate and key in this value and in all its clones.
     pub fn replace(&self, other: &Self) {
         self.0.store(other.0.load_full());
     }
 
-    /// The certificate, PEM.
+    /// Returns the certificate as PEM.
     pub fn certificate_pem(&self) -> String {
         self.0.load().certificate_pem.clone()
     }
 
-    /// The private key, PEM.
+    /// Returns the private key as PEM.
     pub fn key_pem(&self) -> String {
         self.0.load().key_pem.clone()
     }
 
-    /// When the certificate holds.
+    /// Returns the certificate's validity period.
     pub fn validity(&self) -> Validity {
         self.0.load().valid
     }
 
-    /// The node's address, if that is one of its own on loopback, as nodes have that share a machine.
+    /// Returns the node's address if it is a dedicated loopback address, which is the case for nodes that share a
+    /// machine.
     pub(crate) fn loopback_address(&self) -> Option<Ipv4Addr> {
         let certified = self.certified();
         let (_, certificate) = X509Certificate::from_der(certified.cert.first()?).ok()?;
@@ -86,7 +88,7 @@ impl Credentials {
             GeneralName::IPAddress(bytes) => <[u8; 4]>::try_from(*bytes).ok().map(Ipv4Addr::from),
             _ => None,
         });
-        // Every certificate names this one first.
+        // Every certificate lists 127.0.0.1 first.
         let mut own = addresses.filter(|address| *address != Ipv4Addr::LOCALHOST);
         own.next().filter(Ipv4Addr::is_loopback)
     }
@@ -96,14 +98,14 @@ impl Credentials {
     }
 }
 
-impl Pair {
+impl CertifiedPair {
     pub(crate) fn new(certificate_pem: String, key_pem: String, ca_certificate_pem: &str) -> Result<Self, NetError> {
         let unusable = |error: &dyn fmt::Display| NetError::Certificate(error.to_string());
         let certificate = first_certificate(&certificate_pem)?;
         let valid = validity(&certificate)?;
         let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes()).map_err(|error| unusable(&error))?;
         let key = any_supported_type(&key).map_err(|error| unusable(&error))?;
-        // A joining node finds the CA behind the certificate, by its fingerprint.
+        // The chain includes the CA certificate, so that a joining node can find it by its fingerprint.
         let certified = CertifiedKey::new(vec![certificate, first_certificate(ca_certificate_pem)?], key);
         certified.keys_match().map_err(|error| unusable(&error))?;
         Ok(Self {
@@ -116,7 +118,7 @@ impl Pair {
 }
 
 fn validity(der: &[u8]) -> Result<Validity, NetError> {
-    let unusable = |why: String| NetError::Certificate(why);
+    let unusable = |reason: String| NetError::Certificate(reason);
     let (_, certificate) = X509Certificate::from_der(der).map_err(|error| unusable(error.to_string()))?;
     let time = |seconds: i64| jiff::Timestamp::from_second(seconds).map_err(|error| unusable(error.to_string()));
     Ok(Validity {
@@ -144,6 +146,6 @@ mod tests {
             from: at(1000),
             until: at(4000),
         };
-        assert_eq!(valid.renewal(), at(3000));
+        assert_eq!(valid.renewal_time(), at(3000));
     }
 }

@@ -1,59 +1,39 @@
-//! What can go wrong with identities and connections.
+//! Errors for identities and connections.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// Why an identity or a connection can't be had.
+/// An error from loading an identity or establishing a connection.
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
-    /// A file of the identity, or one that holds certificates, cannot be read or written.
+    /// An identity or certificate file cannot be read or written.
     #[error("file {path}: {source}")]
-    File {
-        /// Which.
-        path: PathBuf,
-        /// The system's answer.
-        source: std::io::Error,
-    },
-    /// A certificate, key or signing request is not what it should be.
+    File { path: PathBuf, source: std::io::Error },
+    /// A certificate, key or signing request is invalid.
     #[error("certificate: {0}")]
     Certificate(String),
-    /// TLS cannot be set up with what was given.
+    /// TLS cannot be configured with the given inputs.
     #[error("TLS: {0}")]
     Tls(String),
-    /// The text is no join token.
+    /// The join token is malformed.
     #[error("invalid join token: {0}; expected <id>.<secret>.<certificate fingerprint>")]
     JoinToken(&'static str),
-    /// The key does not open what was sealed.
+    /// Decryption failed.
     #[error("decryption failed: the value was encrypted with another key, or has been modified or moved")]
-    Seal,
-    /// Nobody can be reached, or the peer is not who it should be.
+    Decryption,
+    /// The peer is unreachable, or its identity cannot be verified.
     #[error("{peer}: {reason}")]
-    Connect {
-        /// Who was called.
-        peer: String,
-        /// Why it failed.
-        reason: String,
-    },
-    /// A request may have arrived, and no answer has.
+    Connect { peer: String, reason: String },
+    /// No response arrived, but the server may have received the request.
     #[error("{peer}: {reason}")]
-    Unanswered {
-        /// Who was called.
-        peer: String,
-        /// Why it failed.
-        reason: String,
-    },
-    /// The machine of a peer is there and says that nobody listens.
+    NoResponse { peer: String, reason: String },
+    /// The peer's machine is reachable, but no process is listening on the port (`ECONNREFUSED`).
     #[error("{peer}: connection refused: no process is listening")]
-    Refused {
-        /// Who was called.
-        peer: String,
-    },
-    /// A port cannot be listened on.
+    ConnectionRejected { peer: String },
+    /// A port cannot be bound.
     #[error("listen on {address}: {source}")]
     Listen {
-        /// Where.
         address: SocketAddr,
-        /// The system's answer.
         source: std::io::Error,
     },
 }

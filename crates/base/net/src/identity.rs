@@ -1,4 +1,4 @@
-//! Who a node is, on disk and on the wire.
+//! A node's identity, as stored on disk and as presented in certificates.
 
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -8,70 +8,68 @@ use serde::{Deserialize, Serialize};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::{Authorities, ClusterKey, Credentials, MemberKeys, NetError};
+use crate::{CaBundle, ClusterKey, Credentials, MemberKeys, NetError};
 
-/// Certificate and private key, one after the other. By these the node proves to be a member, and so may other programs on its
-/// machine; in the first generation they are what users see, too.
-const CREDENTIALS: &str = "credentials.pem";
-/// What users see, since there has been another generation.
-const SERVED: &str = "server.pem";
-/// All that [`MemberKeys`] holds, since then.
-const MEMBER_KEYS: &str = "members.json";
-const KEY_BEGINS: &str = "-----BEGIN PRIVATE KEY-----";
+/// File with the member certificate followed by its private key. The node uses them to authenticate as a cluster
+/// member, and other programs on its machine may do the same. In the first generation, they are also the user-facing
+/// credentials.
+const CREDENTIALS_FILE: &str = "credentials.pem";
+/// File with the user-facing certificate and key. It exists only after the first generation.
+const SERVER_CREDENTIALS_FILE: &str = "server.pem";
+/// File with the contents of [`MemberKeys`]. It exists only after the first generation.
+const MEMBER_KEYS_FILE: &str = "members.json";
+const PRIVATE_KEY_MARKER: &str = "-----BEGIN PRIVATE KEY-----";
 const NAME_SUFFIX: &str = ".conclave.internal";
 
-/// The DNS name that a node's certificate carries.
+/// Returns the DNS name that identifies a node in its certificate.
 pub(crate) fn identity_name(cluster_id: &str, node_id: u64) -> String {
     format!("node-{node_id}.{cluster_id}{NAME_SUFFIX}")
 }
 
-/// Whether a name is of a node, and not of its machine: members alone call it so.
+/// Returns whether `name` is a node's identity name rather than a host name. Only members connect with identity names.
 pub(crate) fn is_identity_name(name: &str) -> bool {
     name.ends_with(NAME_SUFFIX)
 }
 
-/// Everything that proves who this node is.
+/// This node's identity, certificates and keys.
 #[derive(Debug, Clone)]
 pub struct NodeIdentity {
-    /// Identity of the cluster.
     pub cluster_id: String,
-    /// The node's number in it.
+    /// The node's ID within the cluster.
     pub node_id: u64,
-    /// The node's name.
     pub name: String,
-    /// Whom users trust.
-    pub authorities: Authorities,
-    /// By what users know the node.
+    /// The CAs that users trust.
+    pub ca_bundle: CaBundle,
+    /// The user-facing certificate and key.
     pub credentials: Credentials,
-    /// By what members know each other.
+    /// The keys with which members authenticate each other.
     pub member_keys: MemberKeys,
-    /// How often the cluster had ordered new certificates when these credentials were made.
+    /// The number of certificate renewals that the cluster had requested when these credentials were issued.
     pub generation: u64,
-    /// Opens what the replicated state keeps sealed.
+    /// The key that decrypts encrypted values in the replicated state.
     pub cluster_key: ClusterKey,
 }
 
-/// A peer's identity, read from the certificate that it proved to own.
+/// A peer's identity, read from the certificate that it authenticated with.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct PeerIdentity {
-    /// The cluster that it belongs to.
     pub cluster_id: String,
-    /// Its number in it.
+    /// The peer's ID within the cluster.
     pub node_id: u64,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Marker {
+struct NodeMetadata {
     cluster_id: String,
     node_id: u64,
     name: String,
     generation: u64,
 }
 
-/// A new private key and a request to sign it, both PEM.
+/// Generates a private key and a certificate signing request, both PEM.
 ///
 /// # Errors
-/// When no key can be made.
+/// Fails if the key cannot be generated.
 pub fn new_key_and_request(node_name: &str) -> Result<(String, String), NetError> {
     let key = KeyPair::generate()?;
     let request = CertificateParams::new(vec![node_name.to_owned()])?.serialize_request(&key)?;
@@ -79,15 +77,16 @@ pub fn new_key_and_request(node_name: &str) -> Result<(String, String), NetError
 }
 
 impl NodeIdentity {
-    /// Whether a folder holds an identity.
+    /// Returns whether `dir` contains an identity.
     pub fn exists(dir: &Path) -> bool {
         dir.join("node.json").exists()
     }
 
-    /// Writes it to a folder, readable by its owner alone. The marker file comes last: where it is, all is.
+    /// Writes the identity to `dir`. Only the owner can read the keys. `node.json` is written last, so its presence
+    /// means that all other files exist.
     ///
     /// # Errors
-    /// When a file cannot be written.
+    /// Fails if a file cannot be written.
     pub fn store(&self, dir: &Path) -> Result<(), NetError> {
         std::fs::create_dir_all(dir).map_err(|source| NetError::File {
             path: dir.to_owned(),
@@ -97,79 +96,89 @@ impl NodeIdentity {
         self.store_credentials(dir)
     }
 
-    /// Writes the certificates and keys, which may have been renewed, and the marker.
+    /// Writes the certificates and keys, which may have been renewed, and then `node.json`.
     ///
     /// # Errors
-    /// When a file cannot be written; what was there before is there still.
+    /// Fails if a file cannot be written. That file keeps its previous content.
     pub fn store_credentials(&self, dir: &Path) -> Result<(), NetError> {
-        // One file each, so that certificate and key fit each other whenever the process ends.
+        // Each certificate shares a file with its key, so that the two match even if the process crashes between
+        // writes.
         if !self.member_keys.is_first() {
-            let served = self.credentials.certificate_pem() + &self.credentials.key_pem();
-            write(dir, SERVED, 0o600, served.as_bytes())?;
-            write(dir, MEMBER_KEYS, 0o600, &self.member_keys.to_json()?)?;
+            let server_pem = self.credentials.certificate_pem() + &self.credentials.key_pem();
+            write(dir, SERVER_CREDENTIALS_FILE, 0o600, server_pem.as_bytes())?;
+            write(dir, MEMBER_KEYS_FILE, 0o600, &self.member_keys.to_json()?)?;
         }
-        write(dir, CREDENTIALS, 0o600, self.member_keys.proof_pem().as_bytes())?;
-        write(dir, "ca.pem", 0o644, self.authorities.pem().as_bytes())?;
-        let marker = Marker {
+        write(
+            dir,
+            CREDENTIALS_FILE,
+            0o600,
+            self.member_keys.certificate_and_key_pem().as_bytes(),
+        )?;
+        write(dir, "ca.pem", 0o644, self.ca_bundle.pem().as_bytes())?;
+        let metadata = NodeMetadata {
             cluster_id: self.cluster_id.clone(),
             node_id: self.node_id,
             name: self.name.clone(),
             generation: self.generation,
         };
-        let text = serde_json::to_vec(&marker).map_err(|error| NetError::Certificate(error.to_string()))?;
+        let text = serde_json::to_vec(&metadata).map_err(|error| NetError::Certificate(error.to_string()))?;
         write(dir, "node.json", 0o644, &text)
     }
 
-    /// Reads it from a folder.
+    /// Loads the identity from `dir`.
     ///
     /// # Errors
-    /// When a file is missing or cannot be read.
+    /// Fails if a file is missing or cannot be read.
     pub fn load(dir: &Path) -> Result<Self, NetError> {
-        let text = |name: &str| {
+        let read_file = |name: &str| {
             let path = dir.join(name);
             std::fs::read_to_string(&path).map_err(|source| NetError::File { path, source })
         };
-        let marker: Marker = serde_json::from_str(&text("node.json")?)
+        let metadata: NodeMetadata = serde_json::from_str(&read_file("node.json")?)
             .map_err(|error| NetError::Certificate(format!("node.json: {error}")))?;
         let key_path = dir.join("cluster.key");
         let key = std::fs::read(&key_path).map_err(|source| NetError::File { path: key_path, source })?;
-        let (cluster_key, authorities_pem) = (ClusterKey::from_bytes(&key)?, text("ca.pem")?);
-        let is_first = !dir.join(MEMBER_KEYS).exists();
-        let served = if is_first { CREDENTIALS } else { SERVED };
-        let both = text(served)?;
-        let (certificate, private_key) = both
-            .find(KEY_BEGINS)
-            .map(|at| both.split_at(at))
-            .ok_or_else(|| NetError::Certificate(format!("{served} contains no private key")))?;
+        let (cluster_key, authorities_pem) = (ClusterKey::from_bytes(&key)?, read_file("ca.pem")?);
+        let is_first = !dir.join(MEMBER_KEYS_FILE).exists();
+        let server_file = if is_first {
+            CREDENTIALS_FILE
+        } else {
+            SERVER_CREDENTIALS_FILE
+        };
+        let combined_pem = read_file(server_file)?;
+        let (certificate, private_key) = combined_pem
+            .find(PRIVATE_KEY_MARKER)
+            .map(|at| combined_pem.split_at(at))
+            .ok_or_else(|| NetError::Certificate(format!("{server_file} contains no private key")))?;
         let credentials = Credentials::new(certificate.to_owned(), private_key.to_owned(), &authorities_pem)?;
         let member_keys = if is_first {
             MemberKeys::first(&credentials, &authorities_pem, &cluster_key)?
         } else {
-            MemberKeys::from_json(&text(MEMBER_KEYS)?)?
+            MemberKeys::from_json(&read_file(MEMBER_KEYS_FILE)?)?
         };
         Ok(Self {
-            cluster_id: marker.cluster_id,
-            node_id: marker.node_id,
-            name: marker.name,
-            authorities: Authorities::new(&authorities_pem)?,
+            cluster_id: metadata.cluster_id,
+            node_id: metadata.node_id,
+            name: metadata.name,
+            ca_bundle: CaBundle::new(&authorities_pem)?,
             credentials,
             member_keys,
-            generation: marker.generation,
+            generation: metadata.generation,
             cluster_key,
         })
     }
 
-    /// The certificate that users see, followed by that of the authority which signed it.
+    /// Returns the user-facing certificate followed by the certificate of the CA that signed it.
     pub fn chain_pem(&self) -> String {
-        self.credentials.certificate_pem() + &self.authorities.signing_pem()
+        self.credentials.certificate_pem() + &self.ca_bundle.signing_pem()
     }
 }
 
-/// Replaces a file as a whole: at any moment the old content or the new is there.
+/// Replaces a file atomically: it always has either the old or the new content.
 fn write(dir: &Path, name: &str, mode: u32, content: &[u8]) -> Result<(), NetError> {
     use std::io::Write;
     let path = dir.join(name);
-    let put = || {
+    let write_and_rename = || {
         let temporary = dir.join(format!("{name}.new"));
         let mut file = std::fs::OpenOptions::new()
             .create(true)
@@ -182,17 +191,17 @@ fn write(dir: &Path, name: &str, mode: u32, content: &[u8]) -> Result<(), NetErr
         std::fs::rename(&temporary, &path)?;
         std::fs::File::open(dir)?.sync_all()
     };
-    put().map_err(|source| NetError::File {
+    write_and_rename().map_err(|source| NetError::File {
         path: path.clone(),
         source,
     })
 }
 
 impl PeerIdentity {
-    /// Reads the identity from a certificate that has been verified.
+    /// Reads the identity from a certificate that has already been verified.
     ///
     /// # Errors
-    /// When it carries none.
+    /// Fails if the certificate contains no node identity.
     pub fn from_certificate(der: &[u8]) -> Result<Self, NetError> {
         let (_, certificate) =
             X509Certificate::from_der(der).map_err(|error| NetError::Certificate(error.to_string()))?;

@@ -1,21 +1,21 @@
-//! The text that lets a node join: `<id>.<secret>.<fingerprint>`.
+//! Join tokens, which allow a node to join a cluster: `<id>.<secret>.<fingerprint>`.
 //!
-//! The fingerprint is the SHA-256 of the cluster's CA certificate. The joining node verifies the server with it before it
-//! shows the secret, so there is no trust on first use.
+//! The fingerprint is the SHA-256 hash of the cluster's CA certificate. The joining node uses it to verify the server
+//! before sending the secret, so there is no trust on first use.
 
 use ring::rand::{SecureRandom, SystemRandom};
 use sha2::{Digest, Sha256};
 
 use crate::NetError;
 
-/// A join token as its bearer holds it.
+/// A complete join token, including its secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinSecret {
-    /// Names the token in the cluster.
+    /// Identifies the token within the cluster.
     pub id: String,
-    /// Proves it.
+    /// Proves possession of the token.
     pub secret: String,
-    /// SHA-256 of the CA certificate (DER), hex.
+    /// SHA-256 hash of the CA certificate (DER), in hexadecimal.
     pub ca_fingerprint: String,
 }
 
@@ -25,7 +25,7 @@ impl std::fmt::Debug for JoinSecret {
     }
 }
 
-/// SHA-256 in hexadecimal: how secrets and fingerprints are stored and compared.
+/// Returns the SHA-256 hash in hexadecimal. Secrets and fingerprints are stored and compared in this form.
 pub fn sha256_hex(bytes: &[u8]) -> String {
     hex::encode(Sha256::digest(bytes))
 }
@@ -44,28 +44,28 @@ impl JoinSecret {
         })
     }
 
-    /// A new token for the cluster with this CA certificate (PEM).
+    /// Generates a token for the cluster with this CA certificate (PEM).
     ///
     /// # Errors
-    /// When the text holds no certificate, or the system has no randomness.
-    pub fn for_authority(ca_certificate_pem: &str) -> Result<Self, NetError> {
+    /// Fails if the input contains no certificate or the random number generator fails.
+    pub fn for_ca(ca_certificate_pem: &str) -> Result<Self, NetError> {
         Self::generate(&crate::verifiers::first_certificate(ca_certificate_pem)?)
     }
 
-    /// What the cluster remembers of the secret.
+    /// Returns the hash that the cluster stores instead of the secret.
     pub fn secret_hash(&self) -> String {
         sha256_hex(self.secret.as_bytes())
     }
 
-    /// The text that is handed over.
+    /// Returns the token as the string that is given to the joining node.
     pub fn text(&self) -> String {
         format!("{}.{}.{}", self.id, self.secret, self.ca_fingerprint)
     }
 
-    /// Reads the text.
+    /// Parses a token.
     ///
     /// # Errors
-    /// When it does not have the form of a token.
+    /// Fails if the token is malformed.
     pub fn parse(text: &str) -> Result<Self, NetError> {
         let mut parts = text.trim().split('.');
         let (Some(id), Some(secret), Some(fingerprint), None) =
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_reads_back_and_a_truncated_one_is_refused() {
+    fn token_round_trips_and_truncated_token_is_rejected() {
         let token = JoinSecret::generate(b"certificate").unwrap();
         assert_eq!(JoinSecret::parse(&token.text()).unwrap(), token);
         let text = token.text();

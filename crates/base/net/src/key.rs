@@ -1,13 +1,13 @@
 //! The secret that all nodes of a cluster share.
 
-use crate::{NetError, SealKey};
+use crate::{EncryptionKey, NetError};
 
 const PASSWORD_BYTES: usize = 32;
 
-/// A random key that a node gets when it joins. It opens what the replicated state keeps sealed, and the passwords of
-/// the supervised servers derive from it, so that those are stored nowhere.
+/// A random key that a node receives when it joins. It decrypts the encrypted values in the replicated state. The
+/// passwords of the supervised servers are derived from it, so they do not need to be stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClusterKey(SealKey);
+pub struct ClusterKey(EncryptionKey);
 
 struct OutputLength(usize);
 
@@ -18,53 +18,52 @@ impl ring::hkdf::KeyType for OutputLength {
 }
 
 impl ClusterKey {
-    /// A new key.
+    /// Generates a random key.
     ///
     /// # Errors
-    /// When the system has no randomness.
+    /// Fails if the random number generator fails.
     pub fn generate() -> Result<Self, NetError> {
-        SealKey::generate().map(Self)
+        EncryptionKey::generate().map(Self)
     }
 
-    /// The key with these bytes.
+    /// Creates a key from raw bytes.
     ///
     /// # Errors
-    /// When there are not exactly 32.
+    /// Fails unless there are exactly 32 bytes.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, NetError> {
-        SealKey::from_bytes(bytes).map(Self)
+        EncryptionKey::from_bytes(bytes).map(Self)
     }
 
-    /// Its bytes.
     pub fn as_bytes(&self) -> &[u8] {
         self.0.as_bytes()
     }
 
-    /// A password for `purpose`, such as `postgres/conclave`: 64 hexadecimal digits, the same on every node
-    /// (HKDF-SHA256, RFC 5869).
+    /// Derives a password for `purpose`, such as `postgres/conclave`, with HKDF-SHA256 (RFC 5869). The password has 64
+    /// hexadecimal digits and is the same on every node.
     pub fn derive(&self, purpose: &str) -> String {
         let mut out = [0; PASSWORD_BYTES];
         let salt = ring::hkdf::Salt::new(ring::hkdf::HKDF_SHA256, b"conclave/v1");
         salt.extract(self.as_bytes())
             .expand(&[purpose.as_bytes()], OutputLength(out.len()))
             .and_then(|okm| okm.fill(&mut out))
-            .expect("32 bytes are within what HKDF-SHA256 can give");
+            .expect("32 bytes is within the output limit of HKDF-SHA256");
         hex::encode(out)
     }
 
-    /// Encrypts and authenticates `plain`.
+    /// Encrypts and authenticates `plaintext`.
     ///
     /// # Errors
-    /// When the system has no randomness.
-    pub fn seal(&self, plain: &[u8]) -> Result<Vec<u8>, NetError> {
-        self.0.seal(plain, b"")
+    /// Fails if the random number generator fails.
+    pub fn seal(&self, plaintext: &[u8]) -> Result<Vec<u8>, NetError> {
+        self.0.seal(plaintext, b"")
     }
 
-    /// Opens what [`Self::seal`] made.
+    /// Decrypts the output of [`Self::seal`].
     ///
     /// # Errors
-    /// [`NetError::Seal`] when another key sealed it or it is damaged.
-    pub fn open(&self, sealed: &[u8]) -> Result<Vec<u8>, NetError> {
-        self.0.open(sealed, b"")
+    /// [`NetError::Decryption`] if the value was encrypted with another key or is corrupt.
+    pub fn open(&self, ciphertext: &[u8]) -> Result<Vec<u8>, NetError> {
+        self.0.open(ciphertext, b"")
     }
 }
 

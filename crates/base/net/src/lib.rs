@@ -1,42 +1,44 @@
-//! Identity and encryption: the cluster's own certificate authority, the nodes' certificates, and TLS in all forms that
-//! nodes and clients need.
+//! Node identity and encryption: the cluster's certificate authority (CA), node certificates, and the TLS
+//! configurations for nodes and clients.
 //!
-//! The only crate that names rustls. It knows nothing of what travels inside the connections.
+//! This is the only crate that uses rustls directly. It does not interpret the data sent over the connections.
 //!
-//! A node's certificate carries its identity as a DNS name, `node-<id>.<cluster id>.conclave.internal`; a client verifies
-//! that very name, so an address that now belongs to another node is noticed at the handshake.
+//! A node's certificate contains its identity as a DNS name, `node-<id>.<cluster id>.conclave.internal`. Clients verify
+//! that exact name, so the handshake fails if an address now belongs to another node.
 
-mod authorities;
-mod authority;
+mod aead;
+mod ca_bundle;
+mod certificate_authority;
 mod client;
+mod connection_limit;
 mod credentials;
+mod drain_body;
+mod egress_filter;
 mod error;
-mod first_word;
+mod first_byte_timeout;
 mod identity;
 mod join_token;
 mod key;
 mod member_keys;
-mod places;
 mod probe;
-mod reach;
-mod seal;
+mod read_ahead;
 mod server;
 mod tls;
 mod trust;
-mod unread;
 mod verifiers;
 
-pub use authorities::Authorities;
-pub use authority::{CertificateAuthority, HostName};
-pub use client::{Answer, HttpsClient, OutsideConnector, PeerConnector, PeerStream, join_channel};
+pub use aead::EncryptionKey;
+pub use ca_bundle::CaBundle;
+pub use certificate_authority::{CertificateAuthority, HostName};
+pub use client::{BufferedResponse, ExternalConnector, HttpsClient, PeerConnector, PeerStream, join_channel};
 pub use credentials::{Credentials, Validity};
+pub use egress_filter::EgressFilter;
 pub use error::NetError;
 pub use identity::{NodeIdentity, PeerIdentity, new_key_and_request};
 pub use join_token::{JoinSecret, sha256_hex};
 pub use key::ClusterKey;
 pub use member_keys::{FIRST_GENERATION, Generation, Generations, MemberKeys};
 pub use probe::{ProbeClient, ProbeTls};
-pub use reach::Reach;
-pub use seal::SealKey;
+pub use read_ahead::ReadAhead;
 pub use server::{AcceptedStream, accept_peers, bind, serve};
-pub use tls::{ServerTls, install_crypto_provider, outside_client, user_client};
+pub use tls::{ServerTls, external_client, install_crypto_provider, user_client};

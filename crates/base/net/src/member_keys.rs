@@ -1,7 +1,8 @@
-//! What the members of a cluster know each other by.
+//! The keys with which cluster members authenticate each other.
 //!
-//! It comes in generations. Each has an authority of its own, which signs the members' certificates, and a secret that passwords
-//! derive from. While members change over, the generation before is believed too; then what was known of it opens nothing.
+//! The keys are rotated in generations. Each generation has its own CA, which signs the members' certificates, and a
+//! secret from which passwords are derived. During a rotation, the previous generation is also trusted. Afterwards, its
+//! keys grant no access.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,38 +13,36 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::CertifiedKey;
 use serde::{Deserialize, Serialize};
 
-use crate::credentials::Pair;
+use crate::credentials::CertifiedPair;
 use crate::verifiers::{client_verifier, server_verifier};
 use crate::{ClusterKey, Credentials, NetError, Validity};
 
-/// The generation that a cluster is founded with: its authority is the one that users trust.
+/// ID of the generation that a cluster is bootstrapped with. Its CA is the one that users trust.
 pub const FIRST_GENERATION: &str = "first";
 
-/// What all members know of a generation.
+/// The data of one generation that all members share.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Generation {
-    /// Tells it from others.
     pub id: String,
-    /// The certificate of the authority that signs its members' certificates; PEM.
+    /// Certificate (PEM) of the CA that signs this generation's member certificates.
     pub authority: String,
-    /// The same authority, signed by the one before: members who have not heard of this generation believe its certificates by
-    /// this. PEM.
+    /// The same CA's certificate (PEM), cross-signed by the previous CA. Members that have not received this generation
+    /// yet use it to verify the new certificates.
     pub bridge: String,
-    /// What passwords derive from.
+    /// The secret from which passwords are derived.
     pub secret: Vec<u8>,
 }
 
-/// The generations that hold.
+/// The generations that are currently trusted.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Generations {
-    /// The latest.
     pub current: Generation,
-    /// The one before, until every member has the latest.
+    /// The previous generation, which is kept until every member has the current one.
     pub former: Option<Generation>,
 }
 
 impl Generations {
-    /// What a cluster is founded with.
+    /// Returns the generations of a newly bootstrapped cluster.
     pub fn first(ca_certificate_pem: &str, cluster_key: &ClusterKey) -> Self {
         Self {
             current: Generation {
@@ -61,59 +60,59 @@ impl Generations {
     }
 }
 
-/// How this node proves to be a member, and whom it believes. Clones share it: what replaces it holds for every listener and
-/// connector of this process from its next handshake on.
+/// This node's member certificate and the CAs that it trusts for peers. Clones share the keys: after a replacement,
+/// every listener and connector in this process uses the new ones from its next handshake.
 #[derive(Clone)]
-pub struct MemberKeys(Arc<ArcSwap<Present>>);
+pub struct MemberKeys(Arc<ArcSwap<Inner>>);
 
-struct Present {
+struct Inner {
     generations: Generations,
-    own: Pair,
-    servers: Arc<WebPkiServerVerifier>,
-    clients: Arc<dyn ClientCertVerifier>,
-    /// How often it has been replaced.
-    era: u64,
+    own: CertifiedPair,
+    server_verifier: Arc<WebPkiServerVerifier>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
+    /// The number of times that the keys have been replaced.
+    version: u64,
 }
 
-/// On disk.
+/// The on-disk format.
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct StoredMemberKeys {
     #[serde(flatten)]
     generations: Generations,
     certificate: String,
     key: String,
 }
 
-impl Present {
+impl Inner {
     fn new(generations: Generations, certificate_pem: String, key_pem: String) -> Result<Self, NetError> {
         let authorities: Vec<&str> = generations.all().map(|one| one.authority.as_str()).collect();
         for generation in generations.all() {
             ClusterKey::from_bytes(&generation.secret)?;
         }
         Ok(Self {
-            own: Pair::new(certificate_pem, key_pem, &generations.current.bridge)?,
-            servers: server_verifier(&authorities)?,
-            clients: client_verifier(&authorities)?,
+            own: CertifiedPair::new(certificate_pem, key_pem, &generations.current.bridge)?,
+            server_verifier: server_verifier(&authorities)?,
+            client_verifier: client_verifier(&authorities)?,
             generations,
-            era: 0,
+            version: 0,
         })
     }
 }
 
 impl MemberKeys {
-    /// Proven by a certificate of the current generation's authority, and its key; PEM.
+    /// Creates member keys from a certificate issued by the current generation's CA and its private key, both PEM.
     ///
     /// # Errors
-    /// When one of the texts cannot be read.
+    /// Fails if an input cannot be parsed.
     pub fn new(generations: Generations, certificate_pem: String, key_pem: String) -> Result<Self, NetError> {
-        let present = Present::new(generations, certificate_pem, key_pem)?;
-        Ok(Self(Arc::new(ArcSwap::from_pointee(present))))
+        let inner = Inner::new(generations, certificate_pem, key_pem)?;
+        Ok(Self(Arc::new(ArcSwap::from_pointee(inner))))
     }
 
-    /// In the first generation, members prove themselves by what users see, too.
+    /// Creates the keys of the first generation, in which members authenticate with their user-facing certificates.
     ///
     /// # Errors
-    /// As [`Self::new`].
+    /// See [`Self::new`].
     pub fn first(
         credentials: &Credentials,
         ca_certificate_pem: &str,
@@ -123,81 +122,86 @@ impl MemberKeys {
         Self::new(generations, credentials.certificate_pem(), credentials.key_pem())
     }
 
-    /// Puts another in its place, here and in every clone.
+    /// Replaces the keys in this value and in all its clones.
     pub fn replace(&self, other: &Self) {
         let next = other.0.load();
-        self.0.rcu(|old| Present {
+        self.0.rcu(|old| Inner {
             generations: next.generations.clone(),
             own: next.own.clone(),
-            servers: Arc::clone(&next.servers),
-            clients: Arc::clone(&next.clients),
-            era: old.era + 1,
+            server_verifier: Arc::clone(&next.server_verifier),
+            client_verifier: Arc::clone(&next.client_verifier),
+            version: old.version + 1,
         });
     }
 
-    /// The same without the former generation.
+    /// Returns a copy without the previous generation.
     ///
     /// # Errors
-    /// As [`Self::new`].
-    pub fn without_former(&self) -> Result<Self, NetError> {
-        let present = self.0.load();
+    /// See [`Self::new`].
+    pub fn without_previous(&self) -> Result<Self, NetError> {
+        let inner = self.0.load();
         let generations = Generations {
             former: None,
-            ..present.generations.clone()
+            ..inner.generations.clone()
         };
         Self::new(
             generations,
-            present.own.certificate_pem.clone(),
-            present.own.key_pem.clone(),
+            inner.own.certificate_pem.clone(),
+            inner.own.key_pem.clone(),
         )
     }
 
-    /// The generations that hold.
+    /// Returns the trusted generations.
     pub fn generations(&self) -> Generations {
         self.0.load().generations.clone()
     }
 
-    /// Whether there has been no other generation.
+    /// Returns whether the current generation is the first one.
     pub fn is_first(&self) -> bool {
         self.0.load().generations.current.id == FIRST_GENERATION
     }
 
-    /// Whether the generation before is believed, too.
-    pub fn has_former(&self) -> bool {
+    /// Returns whether the previous generation is still trusted.
+    pub fn has_previous(&self) -> bool {
         self.0.load().generations.former.is_some()
     }
 
-    /// When its certificate holds.
+    /// Returns the validity period of this node's member certificate.
     pub fn validity(&self) -> Validity {
         self.0.load().own.valid
     }
 
-    /// A password for `purpose`, as [`ClusterKey::derive`] makes it, for each generation that holds: the current one's first.
+    /// Derives a password for `purpose` with [`ClusterKey::derive`] for each trusted generation, starting with the
+    /// current one.
     pub fn passwords(&self, purpose: &str) -> Vec<String> {
-        let present = self.0.load();
-        let secrets = present.generations.all().map(|one| ClusterKey::from_bytes(&one.secret));
-        // `Present::new` has read them.
+        let inner = self.0.load();
+        let secrets = inner
+            .generations
+            .all()
+            .map(|generation| ClusterKey::from_bytes(&generation.secret));
+        // `Inner::new` has already validated the secrets.
         secrets.flatten().map(|secret| secret.derive(purpose)).collect()
     }
 
-    /// Certificate and private key, PEM.
-    pub(crate) fn proof_pem(&self) -> String {
-        let present = self.0.load();
-        present.own.certificate_pem.clone() + &present.own.key_pem
+    /// Returns the member certificate followed by its private key, as PEM.
+    pub(crate) fn certificate_and_key_pem(&self) -> String {
+        let inner = self.0.load();
+        inner.own.certificate_pem.clone() + &inner.own.key_pem
     }
 
     pub(crate) fn to_json(&self) -> Result<Vec<u8>, NetError> {
-        let present = self.0.load();
-        let stored = Stored {
-            generations: present.generations.clone(),
-            certificate: present.own.certificate_pem.clone(),
-            key: present.own.key_pem.clone(),
+        let inner = self.0.load();
+        let stored = StoredMemberKeys {
+            generations: inner.generations.clone(),
+            certificate: inner.own.certificate_pem.clone(),
+            key: inner.own.key_pem.clone(),
         };
         serde_json::to_vec(&stored).map_err(|error| NetError::Certificate(error.to_string()))
     }
 
     pub(crate) fn from_json(text: &str) -> Result<Self, NetError> {
-        let stored: Stored = serde_json::from_str(text).map_err(|error| NetError::Certificate(error.to_string()))?;
+        let stored: StoredMemberKeys =
+            serde_json::from_str(text).map_err(|error| NetError::Certificate(error.to_string()))?;
         Self::new(stored.generations, stored.certificate, stored.key)
     }
 
@@ -206,24 +210,24 @@ impl MemberKeys {
     }
 
     pub(crate) fn verifier(&self) -> Arc<WebPkiServerVerifier> {
-        Arc::clone(&self.0.load().servers)
+        Arc::clone(&self.0.load().server_verifier)
     }
 
-    pub(crate) fn clients(&self) -> Arc<dyn ClientCertVerifier> {
-        Arc::clone(&self.0.load().clients)
+    pub(crate) fn client_cert_verifier(&self) -> Arc<dyn ClientCertVerifier> {
+        Arc::clone(&self.0.load().client_verifier)
     }
 
-    pub(crate) fn era(&self) -> u64 {
-        self.0.load().era
+    pub(crate) fn version(&self) -> u64 {
+        self.0.load().version
     }
 }
 
 impl fmt::Debug for MemberKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let present = self.0.load();
+        let inner = self.0.load();
         f.debug_struct("MemberKeys")
-            .field("generation", &present.generations.current.id)
-            .field("former", &present.generations.former.is_some())
+            .field("generation", &inner.generations.current.id)
+            .field("former", &inner.generations.former.is_some())
             .finish_non_exhaustive()
     }
 }

@@ -1,7 +1,7 @@
-//! A client for health checks: of whatever server, over HTTP or HTTPS.
+//! An HTTP and HTTPS client for health checks of arbitrary servers.
 //!
-//! It trusts the cluster's authorities and, where the system has a bundle, the authorities that the system trusts. A check may say
-//! that any certificate will do: then nothing but reachability is asked.
+//! It trusts the cluster's CAs and the system's CA bundle, if there is one. A check may disable certificate
+//! verification, in which case it only tests reachability.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,66 +16,67 @@ use hyper_util::rt::TokioExecutor;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 
-use crate::client::causes;
+use crate::client::format_error_chain;
 use crate::tls::{probe_client, unverified_client};
-use crate::{Answer, Authorities, NetError};
+use crate::{BufferedResponse, CaBundle, NetError};
 
-/// More of an answer is not read: its status is what counts.
-const ANSWER_BYTES_MAX: usize = 64 << 10;
+/// Maximum size of a response body that is read. Only the status determines the result of a check.
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
-/// How a check wants TLS.
+/// TLS options of a health check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ProbeTls {
-    /// Any certificate will do.
+    /// Disables certificate verification.
     pub skip_verify: bool,
-    /// The name that the certificate must carry, if not the URL's.
+    /// The name that the certificate must include, if it differs from the URL's host.
     pub server_name: Option<String>,
 }
 
-/// The client. Cheap to clone.
+/// An HTTP client for health checks. It is cheap to clone.
 #[derive(Clone)]
 pub struct ProbeClient {
-    authorities: Authorities,
-    /// And the authorities that it was made of.
-    verifying: Arc<ArcSwap<(Arc<str>, ClientConfig)>>,
-    unverifying: Arc<ClientConfig>,
+    ca_bundle: CaBundle,
+    /// The cached verifying configuration, with the CA bundle that it was built from.
+    verifying_config: Arc<ArcSwap<(Arc<str>, ClientConfig)>>,
+    skip_verify_config: Arc<ClientConfig>,
 }
 
 impl ProbeClient {
-    /// A client that trusts these authorities and the system's.
+    /// Creates a client that trusts the given CAs and the system's CAs.
     ///
     /// # Errors
-    /// When a certificate cannot be used.
-    pub fn new(authorities: Authorities) -> Result<Self, NetError> {
-        let pem = authorities.pem();
+    /// Fails if a certificate is unusable.
+    pub fn new(ca_bundle: CaBundle) -> Result<Self, NetError> {
+        let pem = ca_bundle.pem();
         let config = probe_client(&pem)?;
         Ok(Self {
-            authorities,
-            verifying: Arc::new(ArcSwap::from_pointee((pem, config))),
-            unverifying: Arc::new(unverified_client()?),
+            ca_bundle,
+            verifying_config: Arc::new(ArcSwap::from_pointee((pem, config))),
+            skip_verify_config: Arc::new(unverified_client()?),
         })
     }
 
-    fn verifying(&self) -> Result<ClientConfig, NetError> {
-        let (pem, made) = (self.authorities.pem(), self.verifying.load());
-        if Arc::ptr_eq(&pem, &made.0) {
-            return Ok(made.1.clone());
+    fn verifying_config(&self) -> Result<ClientConfig, NetError> {
+        let (pem, cached) = (self.ca_bundle.pem(), self.verifying_config.load());
+        if Arc::ptr_eq(&pem, &cached.0) {
+            return Ok(cached.1.clone());
         }
         let config = probe_client(&pem)?;
-        self.verifying.store(Arc::new((pem, config.clone())));
+        self.verifying_config.store(Arc::new((pem, config.clone())));
         Ok(config)
     }
 
-    /// Sends a request on a connection of its own, as a check should, and reads the beginning of the answer.
+    /// Sends a request on a new connection, as a health check should. The returned body is empty if it exceeds the size
+    /// limit.
     ///
     /// # Errors
-    /// When no answer came in time.
+    /// Fails if no response arrives within the timeout.
     pub async fn send(
         &self,
         request: http::Request<Bytes>,
         tls: &ProbeTls,
         limit: Duration,
-    ) -> Result<Answer, NetError> {
+    ) -> Result<BufferedResponse, NetError> {
         let peer = request.uri().to_string();
         let failed = |reason: String| NetError::Connect {
             peer: peer.clone(),
@@ -84,9 +85,9 @@ impl ProbeClient {
         let mut http = HttpConnector::new();
         http.enforce_http(false);
         let config = if tls.skip_verify {
-            (*self.unverifying).clone()
+            (*self.skip_verify_config).clone()
         } else {
-            self.verifying()?
+            self.verifying_config()?
         };
         let mut builder = HttpsConnectorBuilder::new().with_tls_config(config).https_or_http();
         if let Some(name) = &tls.server_name {
@@ -100,11 +101,11 @@ impl ProbeClient {
             let response = client
                 .request(request.map(Full::new))
                 .await
-                .map_err(|error| failed(causes(&error)))?;
+                .map_err(|error| failed(format_error_chain(&error)))?;
             let (parts, body) = response.into_parts();
-            // A longer body is no fault of the server's.
-            let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
-            Ok(Answer {
+            // A body that exceeds the limit does not fail the check.
+            let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
+            Ok(BufferedResponse {
                 status: parts.status.as_u16(),
                 headers: parts.headers,
                 body: body.map(http_body_util::Collected::to_bytes).unwrap_or_default(),

@@ -1,4 +1,4 @@
-//! The listening side.
+//! TLS listeners and the HTTP server.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,48 +14,49 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::first_word::FirstWord;
-use crate::places::{Place, Places};
-use crate::{NetError, PeerIdentity, ServerTls, unread};
+use crate::connection_limit::{ConnectionLimiter, ConnectionPermit};
+use crate::first_byte_timeout::FirstByteTimeout;
+use crate::{NetError, PeerIdentity, ServerTls, drain_body};
 
-/// Whoever has not finished the handshake by then is dropped. On a busy machine an operation may take seconds, and Cloudify's
-/// library takes a dropped connection for a file that is not there.
+/// Timeout for the TLS handshake. It is generous because an operation on a busy machine may need several seconds, and
+/// Cloudify's library treats a dropped connection as a missing file.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
-/// After a failed accept (no file descriptors left, say) the loop rests this long.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// HTTP/2 pings to clients, so that a vanished one does not hold its streams.
+/// Delay before retrying a failed `accept`, for example when no file descriptors are left.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Interval between HTTP/2 pings, which release the streams of a client that has disappeared.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// What comes over HTTP/2 in one frame, at most; its own default of 16 KiB takes sixteen turns for a piece of a file.
-pub(crate) const FRAME_BYTES_MAX: u32 = 256 << 10;
+/// Maximum HTTP/2 frame size. With the default of 16 KiB, one file chunk would need sixteen frames.
+pub(crate) const MAX_FRAME_BYTES: u32 = 256 << 10;
 
-/// A connection that a peer opened, both sides proven.
+/// A mutual TLS connection accepted from a peer.
 pub type AcceptedStream<S = TcpStream> = TlsStream<S>;
 
-/// Listens. Ports are bound before anything else starts, so that a port in use is the first thing a user hears of.
+/// Binds a listener. Ports are bound before anything else starts, so that a port conflict is the first error that a
+/// user sees.
 ///
 /// # Errors
-/// When the port is in use or may not be bound.
+/// Fails if the port is in use or the process may not bind it.
 pub async fn bind(address: SocketAddr) -> Result<TcpListener, NetError> {
     TcpListener::bind(address)
         .await
         .map_err(|source| NetError::Listen { address, source })
 }
 
-/// Serves `router` over TLS until `tasks` is told to stop. Requests of peers that proved who they are carry their
-/// [`PeerIdentity`] as an extension, and all carry the client's [`SocketAddr`].
+/// Serves `router` over TLS until `tasks` shuts down. Requests from authenticated peers carry their [`PeerIdentity`] as
+/// an extension. All requests carry the client's [`SocketAddr`].
 pub fn serve(tasks: &Tasks, name: &'static str, listener: TcpListener, tls: ServerTls, router: Router) {
     let connections = tasks.clone();
     let shutdown = tasks.shutdown();
     tasks.spawn(name, async move {
-        accept(listener, tls, name, shutdown, |shaken| {
+        accept(listener, tls, name, shutdown, |established| {
             let (router, shutdown) = (router.clone(), connections.shutdown());
-            connections.spawn("http connection", serve_connection(shaken, router, shutdown));
+            connections.spawn("http connection", serve_connection(established, router, shutdown));
         })
         .await;
     });
 }
 
-/// Accepts raw connections of peers that proved who they are, until `tasks` is told to stop.
+/// Accepts raw TLS connections from authenticated peers until `tasks` shuts down.
 pub fn accept_peers<H, F>(tasks: &Tasks, name: &'static str, listener: TcpListener, tls: ServerTls, handler: H)
 where
     H: Fn(TlsStream<TcpStream>, PeerIdentity) -> F + Send + Sync + 'static,
@@ -64,12 +65,12 @@ where
     let connections = tasks.clone();
     let shutdown = tasks.shutdown();
     tasks.spawn(name, async move {
-        accept(listener, tls, name, shutdown, |shaken| match shaken.peer {
+        accept(listener, tls, name, shutdown, |established| match established.peer {
             Some(peer) => {
-                connections.spawn("peer connection", handler(shaken.stream, peer));
+                connections.spawn("peer connection", handler(established.stream, peer));
             }
             None => {
-                tracing::warn!(listener = name, from = %shaken.from, "connection rejected: the certificate does not identify a node");
+                tracing::warn!(listener = name, from = %established.from, "connection rejected: the certificate does not identify a node");
             }
         })
         .await;
@@ -77,11 +78,11 @@ where
 }
 
 impl ServerTls {
-    /// Encrypts a connection whose sides have agreed on that in the clear.
+    /// Upgrades a connection to TLS after both sides have negotiated the upgrade in plaintext.
     ///
     /// # Errors
-    /// When the client does not go through with it.
-    pub async fn encrypt<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S) -> std::io::Result<TlsStream<S>> {
+    /// Fails if the client does not complete the handshake.
+    pub async fn upgrade<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S) -> std::io::Result<TlsStream<S>> {
         TlsAcceptor::from(Arc::clone(&self.config)).accept(stream).await
     }
 }
@@ -91,46 +92,46 @@ async fn accept(
     tls: ServerTls,
     name: &'static str,
     shutdown: Shutdown,
-    mut each: impl FnMut(Shaken),
+    mut on_connection: impl FnMut(Established),
 ) {
     let acceptor = TlsAcceptor::from(Arc::clone(&tls.config));
-    let (sender, mut shaken) = tokio::sync::mpsc::channel(64);
+    let (sender, mut established) = tokio::sync::mpsc::channel(64);
     let handshakes = Tasks::new(name);
-    // Who holds all that there are for clients keeps no peer of the same address out.
-    let (unproven, clients) = (Places::new(name), Places::new(name));
+    // The limits are separate, so a client that holds all client permits cannot lock out a peer at the same address.
+    let (handshake_limiter, client_limiter) = (ConnectionLimiter::new(name), ConnectionLimiter::new(name));
     loop {
         tokio::select! {
             () = shutdown.requested() => break,
             accepted = listener.accept() => match accepted {
                 Ok((stream, from)) => {
-                    let Some(place) = unproven.take(from.ip()) else { continue };
-                    let (acceptor, sender, clients) = (acceptor.clone(), sender.clone(), clients.clone());
+                    let Some(permit) = handshake_limiter.try_acquire(from.ip()) else { continue };
+                    let (acceptor, sender, client_limiter) = (acceptor.clone(), sender.clone(), client_limiter.clone());
                     handshakes.spawn("tls handshake", async move {
-                        let _until_proven = place;
-                        if let Some(done) = handshake(acceptor, stream, from, name, &clients).await {
-                            // The accept loop ends before its receiver does only when the process stops.
+                        let _handshake_permit = permit;
+                        if let Some(done) = handshake(acceptor, stream, from, name, &client_limiter).await {
+                            // Sending only fails when the accept loop has exited because the process is stopping.
                             let _stopping = sender.send(done).await;
                         }
                     });
                 }
                 Err(error) => {
                     tracing::warn!(listener = name, %error, "accept failed");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },
-            Some(shaken) = shaken.recv() => each(shaken),
+            Some(established) = established.recv() => on_connection(established),
         }
     }
     handshakes.stop(Duration::ZERO).await;
 }
 
-/// A connection after the handshake.
-struct Shaken {
+/// A connection that has completed the TLS handshake.
+struct Established {
     stream: TlsStream<TcpStream>,
     from: SocketAddr,
     peer: Option<PeerIdentity>,
-    /// Peers need none.
-    place: Option<Place>,
+    /// The client's connection permit. Peers do not need one.
+    permit: Option<ConnectionPermit>,
 }
 
 async fn handshake(
@@ -138,15 +139,15 @@ async fn handshake(
     stream: TcpStream,
     from: SocketAddr,
     name: &'static str,
-    clients: &Places,
-) -> Option<Shaken> {
+    client_limiter: &ConnectionLimiter,
+) -> Option<Established> {
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(listener = name, %from, %error, "connection lost before the handshake");
         return None;
     }
     let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => stream,
-        // Whoever only looks whether the port is open leaves like this.
+        // Port probes close the connection this way.
         Ok(Err(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
             tracing::debug!(listener = name, %from, "connection closed before the TLS handshake");
             return None;
@@ -170,41 +171,41 @@ async fn handshake(
             }
         },
     };
-    let place = match peer {
-        None => Some(clients.take(from.ip())?),
+    let permit = match peer {
+        None => Some(client_limiter.try_acquire(from.ip())?),
         Some(_) => None,
     };
-    Some(Shaken {
+    Some(Established {
         stream,
         from,
         peer,
-        place,
+        permit,
     })
 }
 
-/// What a request is called in the log: without what comes after its path.
-struct Asked(http::Method, http::Uri);
+/// A request's method and path for logging. The query string is omitted.
+struct RequestLabel(http::Method, http::Uri);
 
-impl std::fmt::Display for Asked {
+impl std::fmt::Display for RequestLabel {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(out, "{} {}", self.0, self.1.path())
     }
 }
 
-async fn serve_connection(shaken: Shaken, router: Router, shutdown: Shutdown) {
-    let Shaken {
+async fn serve_connection(established: Established, router: Router, shutdown: Shutdown) {
+    let Established {
         stream,
         from,
         peer,
-        place: _until_it_ends,
-    } = shaken;
+        permit: _connection_permit,
+    } = established;
     let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
         if let Some(peer) = &peer {
             request.extensions_mut().insert(peer.clone());
         }
         request.extensions_mut().insert(from);
-        let asked = Asked(request.method().clone(), request.uri().clone());
-        watched(asked, unread::answer(router.clone(), request))
+        let label = RequestLabel(request.method().clone(), request.uri().clone());
+        watched(label, drain_body::handle_and_drain(router.clone(), request))
     });
     let mut builder = Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new());
@@ -212,8 +213,8 @@ async fn serve_connection(shaken: Shaken, router: Router, shutdown: Shutdown) {
         .http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
-        .max_frame_size(FRAME_BYTES_MAX);
-    let connection = builder.serve_connection_with_upgrades(TokioIo::new(FirstWord::within_limit(stream)), service);
+        .max_frame_size(MAX_FRAME_BYTES);
+    let connection = builder.serve_connection_with_upgrades(TokioIo::new(FirstByteTimeout::new(stream)), service);
     let mut connection = std::pin::pin!(connection);
     let outcome = tokio::select! {
         outcome = connection.as_mut() => outcome,

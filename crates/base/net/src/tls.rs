@@ -10,84 +10,85 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme};
 
 use crate::join_token::sha256_hex;
-use crate::trust::{Members, Servers, Sessions, Shown};
+use crate::trust::{CertificateResolver, DynamicServerVerifier, MemberVerifier, SessionCache};
 use crate::verifiers::{provider, roots};
-use crate::{Authorities, NetError, NodeIdentity};
+use crate::{CaBundle, NetError, NodeIdentity};
 
-/// Makes *ring* the process's cryptography. Harmless when done already.
+/// Installs *ring* as the process-wide crypto provider. Repeated calls have no effect.
 pub fn install_crypto_provider() {
-    // An error means that a provider is installed; this program has only one to install.
+    // An error means that a provider is already installed, and this program only ever installs *ring*.
     let _installed_already = rustls::crypto::ring::default_provider().install_default();
 }
 
-/// How a listener speaks TLS.
+/// The TLS configuration of a listener.
 #[derive(Clone)]
 pub struct ServerTls {
     pub(crate) config: Arc<ServerConfig>,
 }
 
-/// Whether clients must prove who they are.
+/// Whether clients must authenticate with a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ClientProof {
+enum ClientAuth {
     No,
-    /// A certificate is verified if one is shown; handlers decide who may come without.
+    /// A certificate is verified if the client presents one. Handlers decide which requests are allowed without one.
     Optional,
     Required,
 }
 
 impl ServerTls {
-    /// For users: the server proves itself, clients log in by other means. HTTP/2 and HTTP/1.1.
+    /// Returns the configuration for users, with HTTP/2 and HTTP/1.1. Only the server presents a certificate; clients
+    /// log in by other means.
     ///
     /// # Errors
-    /// When the identity's certificate or key cannot be used.
+    /// Fails if the identity's certificate or key is unusable.
     pub fn for_users(identity: &NodeIdentity) -> Result<Self, NetError> {
-        Self::new(identity, ClientProof::No, &[b"h2", b"http/1.1"])
+        Self::new(identity, ClientAuth::No, &[b"h2", b"http/1.1"])
     }
 
-    /// For users, of whom some may prove to be nodes of the cluster: [`crate::PeerIdentity`] is among a request's
-    /// extensions if, and only if, the caller proved it.
+    /// Returns the configuration for a port that serves both users and peers. A request has a [`crate::PeerIdentity`]
+    /// extension if and only if the client authenticated as a node.
     ///
     /// # Errors
-    /// When the identity's certificate or key cannot be used.
+    /// Fails if the identity's certificate or key is unusable.
     pub fn for_users_and_peers(identity: &NodeIdentity) -> Result<Self, NetError> {
-        Self::new(identity, ClientProof::Optional, &[b"h2", b"http/1.1"])
+        Self::new(identity, ClientAuth::Optional, &[b"h2", b"http/1.1"])
     }
 
-    /// For peers over gRPC, where a joining node comes without a certificate: [`crate::PeerIdentity`] is among a
-    /// request's extensions if, and only if, the peer proved it.
+    /// Returns the configuration for gRPC between peers, which also accepts joining nodes that have no certificate yet.
+    /// A request has a [`crate::PeerIdentity`] extension if and only if the client authenticated as a node.
     ///
     /// # Errors
-    /// When the identity's certificate or key cannot be used.
+    /// Fails if the identity's certificate or key is unusable.
     pub fn for_peers_and_joiners(identity: &NodeIdentity) -> Result<Self, NetError> {
-        Self::new(identity, ClientProof::Optional, &[b"h2"])
+        Self::new(identity, ClientAuth::Optional, &[b"h2"])
     }
 
-    /// For peers alone.
+    /// Returns a configuration that accepts only authenticated peers.
     ///
     /// # Errors
-    /// When the identity's certificate or key cannot be used.
+    /// Fails if the identity's certificate or key is unusable.
     pub fn for_peers(identity: &NodeIdentity) -> Result<Self, NetError> {
-        Self::new(identity, ClientProof::Required, &[b"h2"])
+        Self::new(identity, ClientAuth::Required, &[b"h2"])
     }
 
-    /// For clients of PostgreSQL.
+    /// Returns the configuration for PostgreSQL clients.
     ///
     /// # Errors
-    /// When the identity's certificate or key cannot be used.
+    /// Fails if the identity's certificate or key is unusable.
     pub fn for_database_clients(identity: &NodeIdentity) -> Result<Self, NetError> {
-        Self::new(identity, ClientProof::No, &[b"postgresql"])
+        Self::new(identity, ClientAuth::No, &[b"postgresql"])
     }
 
-    fn new(identity: &NodeIdentity, proof: ClientProof, protocols: &[&[u8]]) -> Result<Self, NetError> {
+    fn new(identity: &NodeIdentity, client_auth: ClientAuth, protocols: &[&[u8]]) -> Result<Self, NetError> {
         let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
-        let members = |is_required| Arc::new(Members::new(identity.member_keys.clone(), is_required));
-        let builder = match proof {
-            ClientProof::No => builder.with_no_client_auth(),
-            ClientProof::Optional => builder.with_client_cert_verifier(members(false)),
-            ClientProof::Required => builder.with_client_cert_verifier(members(true)),
+        let members = |is_required| Arc::new(MemberVerifier::new(identity.member_keys.clone(), is_required));
+        let builder = match client_auth {
+            ClientAuth::No => builder.with_no_client_auth(),
+            ClientAuth::Optional => builder.with_client_cert_verifier(members(false)),
+            ClientAuth::Required => builder.with_client_cert_verifier(members(true)),
         };
-        let mut config = builder.with_cert_resolver(Arc::new(Shown::of(identity)));
-        config.session_storage = Arc::new(Sessions::new(identity.member_keys.clone()));
+        let mut config = builder.with_cert_resolver(Arc::new(CertificateResolver::new(identity)));
+        config.session_storage = Arc::new(SessionCache::new(identity.member_keys.clone()));
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         Ok(Self {
             config: Arc::new(config),
@@ -95,38 +96,38 @@ impl ServerTls {
     }
 }
 
-/// A client that proves who it is and accepts the cluster's nodes alone.
+/// Returns a client configuration that presents the member certificate and trusts only the cluster's nodes.
 pub(crate) fn peer_client(identity: &NodeIdentity, protocols: &[&[u8]]) -> Result<ClientConfig, NetError> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Servers(identity.member_keys.clone())))
-        .with_client_cert_resolver(Arc::new(Shown::of(identity)));
+        .with_custom_certificate_verifier(Arc::new(DynamicServerVerifier(identity.member_keys.clone())))
+        .with_client_cert_resolver(Arc::new(CertificateResolver::new(identity)));
     config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
     Ok(config)
 }
 
-/// A client of what nodes offer to users.
+/// Returns a client configuration for the nodes' user-facing services.
 ///
 /// # Errors
-/// When the system offers no TLS.
-pub fn user_client(authorities: &Authorities) -> Result<ClientConfig, NetError> {
+/// Fails if TLS cannot be configured.
+pub fn user_client(ca_bundle: &CaBundle) -> Result<ClientConfig, NetError> {
     Ok(ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Servers(authorities.clone())))
+        .with_custom_certificate_verifier(Arc::new(DynamicServerVerifier(ca_bundle.clone())))
         .with_no_client_auth())
 }
 
-/// A client that trusts these authorities and does not say who it is.
-fn client_of(roots: RootCertStore) -> Result<ClientConfig, NetError> {
+/// Returns a client configuration that trusts `roots` and presents no certificate.
+fn client_with_roots(roots: RootCertStore) -> Result<ClientConfig, NetError> {
     Ok(ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_no_client_auth())
 }
 
-/// Where systems keep the authorities that they trust.
+/// Common paths of the system's CA bundle.
 const SYSTEM_BUNDLES: [&str; 3] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -142,11 +143,12 @@ fn add_system_roots(roots: &mut RootCertStore) {
     }
 }
 
-/// A client of servers that are not the cluster's: it trusts the authorities in `bundle` (PEM), or those of the system.
+/// Returns a client configuration for servers outside the cluster. It trusts the CAs in `bundle` (PEM), or the system's
+/// CAs by default.
 ///
 /// # Errors
-/// When the bundle holds no certificate.
-pub fn outside_client(bundle: Option<&[u8]>) -> Result<ClientConfig, NetError> {
+/// Fails if the bundle contains no certificate.
+pub fn external_client(bundle: Option<&[u8]>) -> Result<ClientConfig, NetError> {
     let mut roots = RootCertStore::empty();
     match bundle {
         Some(pem) => {
@@ -160,28 +162,29 @@ pub fn outside_client(bundle: Option<&[u8]>) -> Result<ClientConfig, NetError> {
         }
         None => add_system_roots(&mut roots),
     }
-    client_of(roots)
+    client_with_roots(roots)
 }
 
-/// A client for health checks of servers of all kinds.
+/// Returns a client configuration for health checks, which trusts both the given CAs and the system's CAs.
 pub(crate) fn probe_client(authorities_pem: &str) -> Result<ClientConfig, NetError> {
     let mut roots = roots(&[authorities_pem])?;
     add_system_roots(&mut roots);
-    client_of(roots)
+    client_with_roots(roots)
 }
 
-/// A client that takes any certificate: for health checks that ask for it, and nothing else.
+/// Returns a client configuration that accepts any certificate. Use it only for health checks that disable
+/// verification.
 pub(crate) fn unverified_client() -> Result<ClientConfig, NetError> {
     Ok(ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Verifier::new(Trust::Anyone)))
+        .with_custom_certificate_verifier(Arc::new(Verifier::new(Trust::AnyCertificate)))
         .with_no_client_auth())
 }
 
-/// A client that knows nothing of the cluster but the fingerprint of its CA.
+/// Returns a client configuration for a joining node, which only knows the fingerprint of the cluster's CA.
 pub(crate) fn joining_client(ca_fingerprint: &str) -> Result<ClientConfig, NetError> {
-    let verifier = Verifier::new(Trust::Authority {
+    let verifier = Verifier::new(Trust::PinnedCa {
         fingerprint: ca_fingerprint.to_owned(),
     });
     let mut config = ClientConfig::builder_with_provider(provider())
@@ -193,17 +196,18 @@ pub(crate) fn joining_client(ca_fingerprint: &str) -> Result<ClientConfig, NetEr
     Ok(config)
 }
 
-/// Whom a client believes that has no certificate to compare with.
+/// The trust policy of a client that has no CA certificate.
 #[derive(Debug)]
 enum Trust {
-    Anyone,
-    /// Servers that present this CA and a certificate of it.
-    Authority {
+    AnyCertificate,
+    /// Trusts servers that present the CA with this fingerprint and a certificate issued by it.
+    PinnedCa {
         fingerprint: String,
     },
 }
 
-/// Whatever it trusts, it demands that the certificate's key signed the handshake.
+/// A server certificate verifier for a [`Trust`] policy. Under every policy, it checks that the certificate's key
+/// signed the handshake.
 #[derive(Debug)]
 struct Verifier {
     trust: Trust,
@@ -226,7 +230,7 @@ impl ServerCertVerifier for Verifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let Trust::Authority { fingerprint } = &self.trust else {
+        let Trust::PinnedCa { fingerprint } = &self.trust else {
             return Ok(ServerCertVerified::assertion());
         };
         let authority = intermediates

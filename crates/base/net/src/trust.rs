@@ -1,4 +1,5 @@
-//! What TLS asks at each handshake of what can change between two: what this node shows, and whom it believes.
+//! rustls callbacks for settings that can change between handshakes: the certificate that this node presents, and the
+//! CAs that it trusts.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,20 +13,21 @@ use rustls::sign::CertifiedKey;
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
 use crate::identity::is_identity_name;
-use crate::{Authorities, Credentials, MemberKeys, NodeIdentity};
+use crate::{CaBundle, Credentials, MemberKeys, NodeIdentity};
 
-/// Sessions that a listener remembers, so that clients need no whole handshake when they come again.
-const SESSIONS: usize = 256;
+/// Number of TLS sessions that a listener caches, so that returning clients can skip the full handshake.
+const SESSION_CACHE_SIZE: usize = 256;
 
-/// What this node shows: to members what members believe, to everybody else what users trust.
+/// Selects the certificate to present: the member certificate for members, and the user-facing certificate for all
+/// other clients.
 #[derive(Debug)]
-pub(crate) struct Shown {
+pub(crate) struct CertificateResolver {
     users: Credentials,
     members: MemberKeys,
 }
 
-impl Shown {
-    pub(crate) fn of(identity: &NodeIdentity) -> Self {
+impl CertificateResolver {
+    pub(crate) fn new(identity: &NodeIdentity) -> Self {
         Self {
             users: identity.credentials.clone(),
             members: identity.member_keys.clone(),
@@ -33,7 +35,7 @@ impl Shown {
     }
 }
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(match hello.server_name() {
             Some(name) if is_identity_name(name) => self.members.certified(),
@@ -42,7 +44,7 @@ impl ResolvesServerCert for Shown {
     }
 }
 
-impl ResolvesClientCert for Shown {
+impl ResolvesClientCert for CertificateResolver {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(self.members.certified())
     }
@@ -52,36 +54,36 @@ impl ResolvesClientCert for Shown {
     }
 }
 
-/// Knows which servers are to be believed now.
-pub(crate) trait Judge: fmt::Debug + Send + Sync {
-    fn servers(&self) -> Arc<WebPkiServerVerifier>;
+/// Provides the current verifier for server certificates.
+pub(crate) trait VerifierSource: fmt::Debug + Send + Sync {
+    fn current_verifier(&self) -> Arc<WebPkiServerVerifier>;
 }
 
-impl Judge for MemberKeys {
-    fn servers(&self) -> Arc<WebPkiServerVerifier> {
+impl VerifierSource for MemberKeys {
+    fn current_verifier(&self) -> Arc<WebPkiServerVerifier> {
         self.verifier()
     }
 }
 
-impl Judge for Authorities {
-    fn servers(&self) -> Arc<WebPkiServerVerifier> {
+impl VerifierSource for CaBundle {
+    fn current_verifier(&self) -> Arc<WebPkiServerVerifier> {
         self.verifier()
     }
 }
 
-/// Believes the servers that its judge believes at the time.
+/// Verifies server certificates with the verifier that is current at the time of the handshake.
 #[derive(Debug)]
-pub(crate) struct Servers<J>(pub(crate) J);
+pub(crate) struct DynamicServerVerifier<J>(pub(crate) J);
 
-/// Believes whoever is a member by the generations that hold.
+/// Verifies that a client is a member of one of the trusted generations.
 #[derive(Debug)]
-pub(crate) struct Members {
+pub(crate) struct MemberVerifier {
     member_keys: MemberKeys,
-    /// Whether clients must prove who they are.
+    /// Whether clients must present a certificate.
     is_required: bool,
 }
 
-impl Members {
+impl MemberVerifier {
     pub(crate) fn new(member_keys: MemberKeys, is_required: bool) -> Self {
         Self {
             member_keys,
@@ -90,7 +92,7 @@ impl Members {
     }
 }
 
-impl<J: Judge> ServerCertVerifier for Servers<J> {
+impl<J: VerifierSource> ServerCertVerifier for DynamicServerVerifier<J> {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -99,8 +101,8 @@ impl<J: Judge> ServerCertVerifier for Servers<J> {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let servers = self.0.servers();
-        servers.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
+        let verifier = self.0.current_verifier();
+        verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
     }
 
     fn verify_tls12_signature(
@@ -109,7 +111,7 @@ impl<J: Judge> ServerCertVerifier for Servers<J> {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.servers().verify_tls12_signature(message, cert, dss)
+        self.0.current_verifier().verify_tls12_signature(message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -118,20 +120,21 @@ impl<J: Judge> ServerCertVerifier for Servers<J> {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.servers().verify_tls13_signature(message, cert, dss)
+        self.0.current_verifier().verify_tls13_signature(message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.servers().supported_verify_schemes()
+        self.0.current_verifier().supported_verify_schemes()
     }
 }
 
-impl ClientCertVerifier for Members {
+impl ClientCertVerifier for MemberVerifier {
     fn client_auth_mandatory(&self) -> bool {
         self.is_required
     }
 
-    /// None: what is believed can change, and whoever has a certificate shows it then.
+    /// Returns no hints, because the trusted CAs can change. Without hints, a client that has a certificate presents
+    /// it.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -142,8 +145,8 @@ impl ClientCertVerifier for Members {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let clients = self.member_keys.clients();
-        clients.verify_client_cert(end_entity, intermediates, now)
+        let verifier = self.member_keys.client_cert_verifier();
+        verifier.verify_client_cert(end_entity, intermediates, now)
     }
 
     fn verify_tls12_signature(
@@ -152,7 +155,9 @@ impl ClientCertVerifier for Members {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.member_keys.clients().verify_tls12_signature(message, cert, dss)
+        self.member_keys
+            .client_cert_verifier()
+            .verify_tls12_signature(message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -161,48 +166,51 @@ impl ClientCertVerifier for Members {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.member_keys.clients().verify_tls13_signature(message, cert, dss)
+        self.member_keys
+            .client_cert_verifier()
+            .verify_tls13_signature(message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.member_keys.clients().supported_verify_schemes()
+        self.member_keys.client_cert_verifier().supported_verify_schemes()
     }
 }
 
-/// The sessions of clients who may come again without showing their certificate: none outlives what it was verified by.
+/// A TLS session cache. Resumed sessions skip certificate verification, so replacing the member keys invalidates all
+/// cached sessions.
 #[derive(Debug)]
-pub(crate) struct Sessions {
+pub(crate) struct SessionCache {
     member_keys: MemberKeys,
-    all: Arc<ServerSessionMemoryCache>,
+    cache: Arc<ServerSessionMemoryCache>,
 }
 
-impl Sessions {
+impl SessionCache {
     pub(crate) fn new(member_keys: MemberKeys) -> Self {
         Self {
             member_keys,
-            all: ServerSessionMemoryCache::new(SESSIONS),
+            cache: ServerSessionMemoryCache::new(SESSION_CACHE_SIZE),
         }
     }
 
     fn key(&self, key: &[u8]) -> Vec<u8> {
-        [&self.member_keys.era().to_be_bytes(), key].concat()
+        [&self.member_keys.version().to_be_bytes(), key].concat()
     }
 }
 
-impl StoresServerSessions for Sessions {
+impl StoresServerSessions for SessionCache {
     fn put(&self, key: Vec<u8>, value: Vec<u8>) -> bool {
-        self.all.put(self.key(&key), value)
+        self.cache.put(self.key(&key), value)
     }
 
     fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
-        self.all.get(&self.key(key))
+        self.cache.get(&self.key(key))
     }
 
     fn take(&self, key: &[u8]) -> Option<Vec<u8>> {
-        self.all.take(&self.key(key))
+        self.cache.take(&self.key(key))
     }
 
     fn can_cache(&self) -> bool {
-        self.all.can_cache()
+        self.cache.can_cache()
     }
 }

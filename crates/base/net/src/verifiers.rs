@@ -1,4 +1,4 @@
-//! From certificates in PEM to what believes them.
+//! Builds certificate verifiers from PEM certificates.
 
 use std::sync::Arc;
 
@@ -16,19 +16,19 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// Believes servers with certificates of these authorities (PEM).
+/// Returns a verifier that trusts server certificates issued by these CAs (PEM).
 pub(crate) fn server_verifier(authorities: &[&str]) -> Result<Arc<WebPkiServerVerifier>, NetError> {
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots(authorities)?), provider()).build();
     verifier.map_err(|error| NetError::Tls(error.to_string()))
 }
 
-/// Believes clients with certificates of these authorities (PEM).
+/// Returns a verifier that trusts client certificates issued by these CAs (PEM).
 pub(crate) fn client_verifier(authorities: &[&str]) -> Result<Arc<dyn ClientCertVerifier>, NetError> {
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(authorities)?), provider()).build();
     verifier.map_err(|error| NetError::Tls(error.to_string()))
 }
 
-/// The first certificate of a PEM text, as DER.
+/// Returns the first certificate in a PEM string, as DER.
 pub(crate) fn first_certificate(pem: &str) -> Result<CertificateDer<'static>, NetError> {
     CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| NetError::Certificate(error.to_string()))
 }

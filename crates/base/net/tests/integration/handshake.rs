@@ -1,4 +1,4 @@
-//! Who may talk to whom: real connections on free ports.
+//! Tests of TLS authentication between nodes and users, with real connections on ephemeral ports.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_net::{
-    Authorities, CertificateAuthority, ClusterKey, Credentials, Generation, Generations, HttpsClient, MemberKeys,
+    CaBundle, CertificateAuthority, ClusterKey, Credentials, Generation, Generations, HttpsClient, MemberKeys,
     NodeIdentity, PeerConnector, PeerIdentity, ServerTls, accept_peers, bind, new_key_and_request, serve,
 };
 use conclave_runtime::Tasks;
@@ -15,10 +15,10 @@ use jiff::SignedDuration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 fn identity(authority: &CertificateAuthority, cluster_id: &str, node_id: u64) -> NodeIdentity {
-    identity_for(authority, cluster_id, node_id, SignedDuration::from_hours(24))
+    identity_with_lifetime(authority, cluster_id, node_id, SignedDuration::from_hours(24))
 }
 
-fn identity_for(
+fn identity_with_lifetime(
     authority: &CertificateAuthority,
     cluster_id: &str,
     node_id: u64,
@@ -27,7 +27,7 @@ fn identity_for(
     let name = format!("node{node_id}");
     let (key_pem, request) = new_key_and_request(&name).unwrap();
     let certificate_pem = authority
-        .sign_for(&request, cluster_id, node_id, &name, "127.0.0.1", lifetime)
+        .sign_with_lifetime(&request, cluster_id, node_id, &name, "127.0.0.1", lifetime)
         .unwrap();
     let cluster_key = ClusterKey::from_bytes(&[1; 32]).unwrap();
     let credentials = Credentials::new(certificate_pem, key_pem, authority.certificate_pem()).unwrap();
@@ -35,7 +35,7 @@ fn identity_for(
         cluster_id: cluster_id.into(),
         node_id,
         name,
-        authorities: Authorities::new(authority.certificate_pem()).unwrap(),
+        ca_bundle: CaBundle::new(authority.certificate_pem()).unwrap(),
         member_keys: MemberKeys::first(&credentials, authority.certificate_pem(), &cluster_key).unwrap(),
         credentials,
         generation: 0,
@@ -43,7 +43,7 @@ fn identity_for(
     }
 }
 
-/// Listens as a node and answers each peer with its number.
+/// Listens as a node and responds to each peer with that peer's node ID.
 async fn listen(tasks: &Tasks, identity: &NodeIdentity) -> SocketAddr {
     let listener = bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -67,12 +67,12 @@ async fn greet(client: &NodeIdentity, server_id: u64, address: SocketAddr) -> Re
         .connect(server_id, "127.0.0.1", address.port())
         .await
         .map_err(|error| error.to_string())?;
-    // In TLS 1.3 the server's refusal arrives with the first read.
+    // In TLS 1.3, the client only sees the server's rejection on its first read.
     stream.read_u8().await.map_err(|error| error.to_string())
 }
 
 #[tokio::test]
-async fn nodes_of_one_cluster_know_each_other() {
+async fn nodes_of_one_cluster_authenticate_each_other() {
     let authority = CertificateAuthority::create("c1").unwrap();
     let (one, two) = (identity(&authority, "c1", 1), identity(&authority, "c1", 2));
     let tasks = Tasks::new("test");
@@ -81,29 +81,33 @@ async fn nodes_of_one_cluster_know_each_other() {
     let error = greet(&two, 3, address).await.unwrap_err();
     assert!(
         error.contains("node-3.c1"),
-        "a node that is not the one called must be noticed: {error}"
+        "the client must detect that it reached the wrong node: {error}"
     );
     tasks.stop(Duration::from_secs(5)).await;
 }
 
 #[tokio::test]
-async fn certificates_of_another_authority_are_refused() {
+async fn certificates_from_another_ca_are_rejected() {
     let (ours, theirs) = (
         CertificateAuthority::create("c1").unwrap(),
         CertificateAuthority::create("c1").unwrap(),
     );
     let server = identity(&ours, "c1", 1);
-    let mut stranger = identity(&theirs, "c1", 2);
-    // The stranger trusts us, so that the refusal is the server's.
-    stranger.member_keys =
-        MemberKeys::first(&stranger.credentials, &server.authorities.pem(), &stranger.cluster_key).unwrap();
+    let mut foreign_node = identity(&theirs, "c1", 2);
+    // The foreign node trusts this cluster's CA, so the rejection must come from the server.
+    foreign_node.member_keys = MemberKeys::first(
+        &foreign_node.credentials,
+        &server.ca_bundle.pem(),
+        &foreign_node.cluster_key,
+    )
+    .unwrap();
     let tasks = Tasks::new("test");
     let address = listen(&tasks, &server).await;
-    assert!(greet(&stranger, 1, address).await.is_err());
+    assert!(greet(&foreign_node, 1, address).await.is_err());
     tasks.stop(Duration::from_secs(5)).await;
 }
 
-/// What the program logs, for tests that read it.
+/// A buffer that captures log output.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
 
@@ -124,19 +128,19 @@ impl std::io::Write for Log {
     }
 }
 
-// One thread, so that the listener's log lines reach this test's subscriber.
+// The runtime has one thread, so that the listener's log lines reach this test's subscriber.
 #[tokio::test(flavor = "current_thread")]
-async fn an_expired_certificate_is_refused_and_the_log_says_why() {
+async fn expired_certificate_is_rejected_and_reason_is_logged() {
     let log = Log::default();
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt().with_writer(move || writer.clone()).finish();
     let _logging = tracing::subscriber::set_default(subscriber);
     let authority = CertificateAuthority::create("c1").unwrap();
     let server = identity(&authority, "c1", 1);
-    let late = identity_for(&authority, "c1", 2, SignedDuration::from_secs(-60));
+    let expired = identity_with_lifetime(&authority, "c1", 2, SignedDuration::from_secs(-60));
     let tasks = Tasks::new("test");
     let address = listen(&tasks, &server).await;
-    let error = greet(&late, 1, address).await.unwrap_err();
+    let error = greet(&expired, 1, address).await.unwrap_err();
     assert!(error.to_lowercase().contains("expired"), "{error}");
     tasks.stop(Duration::from_secs(5)).await;
     let text = log.text();
@@ -147,21 +151,21 @@ async fn an_expired_certificate_is_refused_and_the_log_says_why() {
 }
 
 #[tokio::test]
-async fn an_identity_survives_the_disk() {
+async fn identity_round_trips_through_disk() {
     let authority = CertificateAuthority::create("c1").unwrap();
-    let made = identity(&authority, "c1", 7);
+    let original = identity(&authority, "c1", 7);
     let dir = tempfile::tempdir().unwrap();
     assert!(!NodeIdentity::exists(dir.path()));
-    made.store(dir.path()).unwrap();
+    original.store(dir.path()).unwrap();
     let read = NodeIdentity::load(dir.path()).unwrap();
     let pems = |identity: &NodeIdentity| (identity.credentials.certificate_pem(), identity.credentials.key_pem());
-    assert_eq!((read.node_id, pems(&read)), (7, pems(&made)));
-    assert_eq!(read.cluster_key, made.cluster_key);
+    assert_eq!((read.node_id, pems(&read)), (7, pems(&original)));
+    assert_eq!(read.cluster_key, original.cluster_key);
     let reloaded = CertificateAuthority::load(authority.certificate_pem(), &authority.key_pem()).unwrap();
-    let again = identity(&reloaded, "c1", 8);
+    let new_node = identity(&reloaded, "c1", 8);
     let tasks = Tasks::new("test");
     let address = listen(&tasks, &read).await;
-    assert_eq!(greet(&again, 7, address).await, Ok(8));
+    assert_eq!(greet(&new_node, 7, address).await, Ok(8));
     tasks.stop(Duration::from_secs(5)).await;
 }
 
@@ -169,7 +173,7 @@ async fn an_identity_survives_the_disk() {
 async fn renewed_credentials_are_used_from_the_next_handshake_on() {
     let authority = CertificateAuthority::create("c1").unwrap();
     let server = identity(&authority, "c1", 1);
-    let client = identity_for(&authority, "c1", 2, SignedDuration::from_secs(-60));
+    let client = identity_with_lifetime(&authority, "c1", 2, SignedDuration::from_secs(-60));
     let tasks = Tasks::new("test");
     let address = listen(&tasks, &server).await;
     let connector = PeerConnector::new(&client).unwrap();
@@ -177,19 +181,26 @@ async fn renewed_credentials_are_used_from_the_next_handshake_on() {
         let mut stream = connector.connect(1, "127.0.0.1", address.port()).await.ok()?;
         stream.read_u8().await.ok()
     };
-    assert_eq!(greet().await, None, "an expired certificate is refused");
+    assert_eq!(greet().await, None, "an expired certificate is rejected");
     let (key_pem, request) = new_key_and_request("node2").unwrap();
     let renewed = authority.sign(&request, "c1", 2, "node2", "127.0.0.1").unwrap();
     let with = |key_pem| MemberKeys::new(client.member_keys.generations(), renewed.clone(), key_pem);
     let mismatched = with(server.credentials.key_pem());
-    assert!(mismatched.is_err(), "a key that is not the certificate's is refused");
+    assert!(
+        mismatched.is_err(),
+        "a key that does not match the certificate is rejected"
+    );
     client.member_keys.replace(&with(key_pem).unwrap());
-    assert_eq!(greet().await, Some(2), "the connector was made before the renewal");
+    assert_eq!(
+        greet().await,
+        Some(2),
+        "a connector created before the renewal uses the new certificate"
+    );
     tasks.stop(Duration::from_secs(5)).await;
 }
 
-/// The identity in a new generation, signed by its authority.
-fn moved_on(identity: &NodeIdentity, authority: &CertificateAuthority, generations: &Generations) -> MemberKeys {
+/// Returns the node's member keys in a new generation, signed by that generation's CA.
+fn rotated_keys(identity: &NodeIdentity, authority: &CertificateAuthority, generations: &Generations) -> MemberKeys {
     let (key_pem, request) = new_key_and_request(&identity.name).unwrap();
     let (id, name) = (identity.node_id, &identity.name);
     let certificate = authority.sign(&request, &identity.cluster_id, id, name, "127.0.0.1");
@@ -197,14 +208,14 @@ fn moved_on(identity: &NodeIdentity, authority: &CertificateAuthority, generatio
 }
 
 #[tokio::test]
-async fn members_of_two_generations_know_each_other_until_the_former_ends() {
+async fn previous_generation_is_trusted_until_rotation_completes() {
     let first = CertificateAuthority::create("c1").unwrap();
     let (one, two, removed) = (
         identity(&first, "c1", 1),
         identity(&first, "c1", 2),
         identity(&first, "c1", 3),
     );
-    let (second, bridge) = first.successor("second").unwrap();
+    let (second, bridge) = first.create_successor("second").unwrap();
     let generations = Generations {
         current: Generation {
             id: "second".into(),
@@ -215,46 +226,53 @@ async fn members_of_two_generations_know_each_other_until_the_former_ends() {
         former: Some(two.member_keys.generations().current),
     };
     let tasks = Tasks::new("test");
-    let (at_one, at_two) = (listen(&tasks, &one).await, listen(&tasks, &two).await);
-    one.member_keys.replace(&moved_on(&one, &second, &generations));
+    let (address_one, address_two) = (listen(&tasks, &one).await, listen(&tasks, &two).await);
+    one.member_keys.replace(&rotated_keys(&one, &second, &generations));
     assert_eq!(
-        greet(&two, 1, at_one).await,
+        greet(&two, 1, address_one).await,
         Ok(2),
-        "who hasn't heard of it is believed"
+        "a node without the new generation is still trusted"
     );
-    assert_eq!(greet(&one, 2, at_two).await, Ok(1), "and believes the others");
-    two.member_keys.replace(&moved_on(&two, &second, &generations));
-    let remembered = PeerConnector::new(&removed).unwrap();
-    let greet_again = async || {
-        let mut stream = remembered.connect(1, "127.0.0.1", at_one.port()).await.ok()?;
+    assert_eq!(
+        greet(&one, 2, address_two).await,
+        Ok(1),
+        "a node without the new generation trusts the new certificates"
+    );
+    two.member_keys.replace(&rotated_keys(&two, &second, &generations));
+    let resuming_connector = PeerConnector::new(&removed).unwrap();
+    let greet_resumed = async || {
+        let mut stream = resuming_connector
+            .connect(1, "127.0.0.1", address_one.port())
+            .await
+            .ok()?;
         stream.read_u8().await.ok()
     };
-    assert_eq!(greet_again().await, Some(3));
+    assert_eq!(greet_resumed().await, Some(3));
     for member in [&one, &two] {
         member
             .member_keys
-            .replace(&member.member_keys.without_former().unwrap());
+            .replace(&member.member_keys.without_previous().unwrap());
     }
-    assert_eq!(greet(&two, 1, at_one).await, Ok(2));
+    assert_eq!(greet(&two, 1, address_one).await, Ok(2));
     assert_eq!(
-        greet_again().await,
+        greet_resumed().await,
         None,
-        "no remembered session outlives its generation"
+        "cached TLS sessions expire with their generation"
     );
-    let own = identity(&first, "c1", 2);
+    let forged = identity(&first, "c1", 2);
     assert!(
-        greet(&own, 1, at_one).await.is_err(),
-        "a certificate that the first authority signs in another's name"
+        greet(&forged, 1, address_one).await.is_err(),
+        "a certificate that the first CA issues for another node is rejected"
     );
 
     let dir = tempfile::tempdir().unwrap();
     one.store(dir.path()).unwrap();
     let read = NodeIdentity::load(dir.path()).unwrap();
-    assert_eq!(greet(&read, 2, at_two).await, Ok(1));
+    assert_eq!(greet(&read, 2, address_two).await, Ok(1));
     assert_eq!(read.member_keys.passwords("a"), one.member_keys.passwords("a"));
     assert_ne!(read.member_keys.passwords("a"), removed.member_keys.passwords("a"));
     let users = |identity: &NodeIdentity| identity.credentials.certificate_pem();
-    assert_eq!(users(&read), users(&one), "what users see stays");
+    assert_eq!(users(&read), users(&one), "the user-facing certificate is unchanged");
     tasks.stop(Duration::from_secs(5)).await;
 }
 
@@ -272,12 +290,12 @@ async fn users_verify_the_server_and_are_served() {
             .body(Full::new(Bytes::new()))
             .unwrap()
     };
-    let client = HttpsClient::trusting(&server.authorities).unwrap();
-    let answer = client.send(request(), Duration::from_secs(5)).await.unwrap();
-    assert_eq!((answer.status, answer.body.as_ref()), (200, b"hello".as_slice()));
+    let client = HttpsClient::trusting(&server.ca_bundle).unwrap();
+    let response = client.send(request(), Duration::from_secs(5)).await.unwrap();
+    assert_eq!((response.status, response.body.as_ref()), (200, b"hello".as_slice()));
     let other = CertificateAuthority::create("c1").unwrap();
-    let distrustful = HttpsClient::trusting(&Authorities::new(other.certificate_pem()).unwrap()).unwrap();
-    let error = distrustful
+    let untrusting_client = HttpsClient::trusting(&CaBundle::new(other.certificate_pem()).unwrap()).unwrap();
+    let error = untrusting_client
         .send(request(), Duration::from_secs(5))
         .await
         .unwrap_err()
@@ -287,7 +305,7 @@ async fn users_verify_the_server_and_are_served() {
 }
 
 #[tokio::test]
-async fn one_address_cannot_take_all_connections_and_keeps_no_peer_out() {
+async fn connection_limit_applies_per_address_and_exempts_peers() {
     let authority = CertificateAuthority::create("c1").unwrap();
     let (server, peer) = (identity(&authority, "c1", 1), identity(&authority, "c1", 2));
     let tasks = Tasks::new("test");
@@ -301,37 +319,37 @@ async fn one_address_cannot_take_all_connections_and_keeps_no_peer_out() {
         ServerTls::for_users_and_peers(&server).unwrap(),
         router,
     );
-    // Each keeps its connection for the next request.
+    // Each client keeps its connection open for the next request.
     let connect = async || {
-        let client = HttpsClient::trusting(&server.authorities).unwrap();
+        let client = HttpsClient::trusting(&server.ca_bundle).unwrap();
         let request = http::Request::get(format!("https://{address}/")).body(Full::new(Bytes::new()));
-        let answer = client.send(request.unwrap(), Duration::from_secs(5)).await;
-        answer.map(|_| client)
+        let response = client.send(request.unwrap(), Duration::from_secs(5)).await;
+        response.map(|_| client)
     };
     let mut clients = Vec::new();
     while let Ok(client) = connect().await {
         clients.push(client);
-        assert!(clients.len() <= 2048, "one address takes them all");
+        assert!(clients.len() <= 2048, "one address exceeded its connection limit");
     }
     let connector = PeerConnector::new(&peer).unwrap();
     let mut stream = connector.connect(1, "127.0.0.1", address.port()).await.unwrap();
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
     assert_eq!(stream.read_u8().await.unwrap(), b'H', "a peer is served");
     clients.pop().unwrap();
-    // The server hears of the end a moment later.
+    // The server notices the closed connection shortly afterwards.
     while connect().await.is_err() {}
     tasks.stop(Duration::from_secs(5)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_client_has_half_a_minute_for_its_handshake() {
+async fn handshake_times_out_after_30_seconds() {
     let tasks = Tasks::new("test");
     let authority = CertificateAuthority::create("c1").unwrap();
     let address = listen(&tasks, &identity(&authority, "c1", 1)).await;
-    let began = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     let mut silent = tokio::net::TcpStream::connect(address).await.unwrap();
     silent.read_u8().await.unwrap_err();
     // The clock is simulated.
-    assert_eq!(began.elapsed().as_secs(), 30);
+    assert_eq!(started.elapsed().as_secs(), 30);
     tasks.stop(Duration::from_secs(1)).await;
 }

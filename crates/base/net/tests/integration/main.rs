@@ -2,5 +2,5 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+mod early_rejection;
 mod handshake;
-mod refusals;

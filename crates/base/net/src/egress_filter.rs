@@ -1,4 +1,5 @@
-//! Keeps a client from addresses. Names are checked by what they resolve to for each connection, so that none can change in between.
+//! Egress filter that protects against server-side request forgery (SSRF). Host names are resolved and checked for each
+//! connection, so DNS rebinding cannot bypass the filter.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -8,34 +9,35 @@ use std::task::{Context, Poll};
 
 use hyper_util::client::legacy::connect::dns::Name;
 
-/// Where a client may go: anywhere by default.
+/// Restricts the addresses that a client may connect to. The default allows all addresses.
 #[derive(Debug, Clone, Default)]
-pub struct Reach(Option<Arc<Fence>>);
+pub struct EgressFilter(Option<Arc<FilterRules>>);
 
 #[derive(Debug)]
-struct Fence {
+struct FilterRules {
     nodes: Vec<IpAddr>,
     allowed: Vec<IpAddr>,
 }
 
-impl Reach {
-    /// Neither to this machine, link-local addresses nor `nodes`, but for those that are `allowed`.
+impl EgressFilter {
+    /// Creates a filter that blocks this machine, link-local addresses and `nodes`, except for the addresses in
+    /// `allowed`.
     #[must_use]
-    pub fn outside(nodes: Vec<IpAddr>, allowed: Vec<IpAddr>) -> Self {
-        Self(Some(Arc::new(Fence { nodes, allowed })))
+    pub fn external_only(nodes: Vec<IpAddr>, allowed: Vec<IpAddr>) -> Self {
+        Self(Some(Arc::new(FilterRules { nodes, allowed })))
     }
 
     pub(crate) fn check(&self, address: IpAddr) -> io::Result<()> {
         let address = address.to_canonical();
-        let Some(fence) = self.0.as_ref().filter(|fence| !fence.allowed.contains(&address)) else {
+        let Some(rules) = self.0.as_ref().filter(|rules| !rules.allowed.contains(&address)) else {
             return Ok(());
         };
         let (is_link_local, any) = match address {
             IpAddr::V4(address) => (address.is_link_local(), "0.0.0.0:0"),
             IpAddr::V6(address) => (address.is_unicast_link_local(), "[::]:0"),
         };
-        // The route to an address of this machine begins there. Nothing is sent.
-        let is_here = || {
+        // The route to a local address has that same address as its source. Connecting a UDP socket sends no packets.
+        let is_local = || {
             UdpSocket::bind(any)
                 .and_then(|socket| socket.connect((address, 9)).and(socket.local_addr()))
                 .is_ok_and(|from| from.ip() == address)
@@ -43,8 +45,8 @@ impl Reach {
         if is_link_local
             || address.is_loopback()
             || address.is_unspecified()
-            || fence.nodes.contains(&address)
-            || is_here()
+            || rules.nodes.contains(&address)
+            || is_local()
         {
             return Err(io::Error::other(format!(
                 "{address} is a cluster or link-local address: upload the file directly, or add the address to \
@@ -55,7 +57,7 @@ impl Reach {
     }
 }
 
-impl tower::Service<Name> for Reach {
+impl tower::Service<Name> for EgressFilter {
     type Response = std::vec::IntoIter<SocketAddr>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
@@ -65,15 +67,16 @@ impl tower::Service<Name> for Reach {
     }
 
     fn call(&mut self, name: Name) -> Self::Future {
-        let reach = self.clone();
+        let egress_filter = self.clone();
         Box::pin(async move {
-            let found = tokio::net::lookup_host((name.as_str(), 0)).await?;
-            let (open, closed): (Vec<_>, Vec<_>) = found.partition(|address| reach.check(address.ip()).is_ok());
-            closed
+            let resolved = tokio::net::lookup_host((name.as_str(), 0)).await?;
+            let (permitted, blocked): (Vec<_>, Vec<_>) =
+                resolved.partition(|address| egress_filter.check(address.ip()).is_ok());
+            blocked
                 .first()
-                .filter(|_| open.is_empty())
-                .map_or(Ok(()), |address| reach.check(address.ip()))?;
-            Ok(open.into_iter())
+                .filter(|_| permitted.is_empty())
+                .map_or(Ok(()), |address| egress_filter.check(address.ip()))?;
+            Ok(permitted.into_iter())
         })
     }
 }
@@ -83,10 +86,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_near_is_closed_unless_it_is_allowed() {
+    fn internal_addresses_are_blocked_unless_allowed() {
         let address = |text: &str| text.parse().unwrap();
-        let reach = Reach::outside(vec![address("192.0.2.1")], vec![address("127.0.0.9")]);
-        for closed in [
+        let egress_filter = EgressFilter::external_only(vec![address("192.0.2.1")], vec![address("127.0.0.9")]);
+        for blocked in [
             "127.0.0.1",
             "::1",
             "::ffff:127.0.0.1",
@@ -97,10 +100,11 @@ mod tests {
             "192.0.2.1",
         ] {
             assert!(
-                reach.check(address(closed)).is_err() && Reach::default().check(address(closed)).is_ok(),
-                "{closed}"
+                egress_filter.check(address(blocked)).is_err()
+                    && EgressFilter::default().check(address(blocked)).is_ok(),
+                "{blocked}"
             );
         }
-        reach.check(address("127.0.0.9")).unwrap();
+        egress_filter.check(address("127.0.0.9")).unwrap();
     }
 }

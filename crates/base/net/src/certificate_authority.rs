@@ -1,4 +1,4 @@
-//! The cluster's certificate authorities.
+//! The cluster's certificate authorities (CAs).
 
 use std::net::IpAddr;
 
@@ -13,12 +13,13 @@ use time::{Duration, OffsetDateTime};
 use crate::NetError;
 use crate::identity::{identity_name, is_identity_name};
 
-const CA_DAYS: i64 = 3650;
-const NODE_DAYS: i64 = 365;
-/// Clocks of nodes may differ by this much without a new certificate being "not yet valid".
+const CA_VALIDITY_DAYS: i64 = 3650;
+const NODE_VALIDITY_DAYS: i64 = 365;
+/// Certificates are backdated by this much, so that a node whose clock is behind does not reject them as "not yet
+/// valid".
 const CLOCK_SKEW_HOURS: i64 = 24;
 
-/// A name or IP address that clients may call a node by, such as a load balancer's.
+/// A host name or IP address that clients may use to reach a node, such as that of a load balancer.
 #[derive(Debug, Clone)]
 pub struct HostName(SanType);
 
@@ -38,86 +39,86 @@ impl std::str::FromStr for HostName {
     }
 }
 
-/// Signs the nodes' certificates. The first node makes it; its key lives sealed in the replicated state.
+/// A CA that signs node certificates. The first node creates it. Its key is stored encrypted in the replicated state.
 pub struct CertificateAuthority {
     certificate_pem: String,
     key: KeyPair,
-    further_names: Vec<SanType>,
+    extra_names: Vec<SanType>,
 }
 
 impl CertificateAuthority {
-    /// A new authority for the cluster.
+    /// Creates a CA for the cluster.
     ///
     /// # Errors
-    /// When a key or certificate cannot be made.
+    /// Fails if the key or certificate cannot be generated.
     pub fn create(cluster_id: &str) -> Result<Self, NetError> {
         let key = KeyPair::generate()?;
-        let params = authority_params(format!("Conclave cluster {cluster_id}"))?;
+        let params = ca_params(format!("Conclave cluster {cluster_id}"))?;
         let certificate_pem = params.self_signed(&key)?.pem();
         Ok(Self {
             certificate_pem,
             key,
-            further_names: Vec::new(),
+            extra_names: Vec::new(),
         })
     }
 
-    /// A new authority to take this one's place, and its certificate as this one signs it, PEM: whoever trusts this one alone
-    /// believes by it what the new one signs.
+    /// Creates a CA to replace this one. Also returns the new CA's certificate cross-signed by this CA, as PEM. With
+    /// the cross-signed certificate, a peer that trusts only this CA can verify certificates that the new CA issues.
     ///
     /// # Errors
-    /// When a key or certificate cannot be made.
-    pub fn successor(&self, name: &str) -> Result<(Self, String), NetError> {
+    /// Fails if the key or a certificate cannot be generated.
+    pub fn create_successor(&self, name: &str) -> Result<(Self, String), NetError> {
         let key = KeyPair::generate()?;
-        let params = authority_params(name.to_owned())?;
+        let params = ca_params(name.to_owned())?;
         let certificate_pem = params.self_signed(&key)?.pem();
         let issuer = Issuer::from_ca_cert_pem(&self.certificate_pem, &self.key)?;
-        let bridge = params.signed_by(&key, &issuer)?.pem();
+        let cross_signed = params.signed_by(&key, &issuer)?.pem();
         Ok((
             Self {
                 certificate_pem,
                 key,
-                further_names: Vec::new(),
+                extra_names: Vec::new(),
             },
-            bridge,
+            cross_signed,
         ))
     }
 
-    /// The authority with this certificate and key, both PEM.
+    /// Loads a CA from its certificate and private key, both PEM.
     ///
     /// # Errors
-    /// When one of them cannot be read.
+    /// Fails if either cannot be parsed.
     pub fn load(certificate_pem: &str, key_pem: &str) -> Result<Self, NetError> {
         let key = KeyPair::from_pem(key_pem)?;
         Issuer::from_ca_cert_pem(certificate_pem, &key)?;
         Ok(Self {
             certificate_pem: certificate_pem.to_owned(),
             key,
-            further_names: Vec::new(),
+            extra_names: Vec::new(),
         })
     }
 
-    /// Has what it signs carry these names too.
+    /// Adds subject alternative names to every certificate that this CA signs.
     #[must_use]
-    pub fn naming(mut self, names: impl IntoIterator<Item = HostName>) -> Self {
-        self.further_names.extend(names.into_iter().map(|name| name.0));
+    pub fn with_extra_names(mut self, names: impl IntoIterator<Item = HostName>) -> Self {
+        self.extra_names.extend(names.into_iter().map(|name| name.0));
         self
     }
 
-    /// Its certificate, PEM.
+    /// Returns the CA certificate as PEM.
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
     }
 
-    /// Its private key, PEM. Seal it before it leaves memory.
+    /// Returns the private key as PEM. The caller must encrypt it before storing or sending it.
     pub fn key_pem(&self) -> String {
         self.key.serialize_pem()
     }
 
-    /// Signs a node's request. What the request says of itself counts for nothing: the certificate names the given
-    /// node, and holds for a year.
+    /// Signs a node's certificate signing request (CSR). The names and attributes in the request are ignored: the
+    /// certificate identifies the given node and is valid for one year.
     ///
     /// # Errors
-    /// When the request cannot be read or its signature is wrong.
+    /// Fails if the request cannot be parsed or its signature is invalid.
     pub fn sign(
         &self,
         request_pem: &str,
@@ -126,21 +127,21 @@ impl CertificateAuthority {
         node_name: &str,
         address: &str,
     ) -> Result<String, NetError> {
-        self.sign_for(
+        self.sign_with_lifetime(
             request_pem,
             cluster_id,
             node_id,
             node_name,
             address,
-            SignedDuration::from_hours(24 * NODE_DAYS),
+            SignedDuration::from_hours(24 * NODE_VALIDITY_DAYS),
         )
     }
 
-    /// As [`Self::sign`], with another lifetime; one that is not positive gives a certificate that has expired.
+    /// Like [`Self::sign`], but with the given lifetime. A zero or negative lifetime produces an expired certificate.
     ///
     /// # Errors
-    /// As [`Self::sign`].
-    pub fn sign_for(
+    /// See [`Self::sign`].
+    pub fn sign_with_lifetime(
         &self,
         request_pem: &str,
         cluster_id: &str,
@@ -155,9 +156,9 @@ impl CertificateAuthority {
             node_name.to_owned(),
             "localhost".to_owned(),
         ])?;
-        let own = address.parse::<IpAddr>();
+        let parsed_address = address.parse::<IpAddr>();
         let mut addresses = vec![IpAddr::from([127, 0, 0, 1])];
-        match own {
+        match parsed_address {
             Ok(ip) => addresses.push(ip),
             Err(_) => params.subject_alt_names.push(SanType::DnsName(
                 address
@@ -168,7 +169,7 @@ impl CertificateAuthority {
         params
             .subject_alt_names
             .extend(addresses.into_iter().map(SanType::IpAddress));
-        params.subject_alt_names.extend(self.further_names.iter().cloned());
+        params.subject_alt_names.extend(self.extra_names.iter().cloned());
         params.distinguished_name.push(DnType::CommonName, node_name);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -180,12 +181,12 @@ impl CertificateAuthority {
     }
 }
 
-fn authority_params(name: String) -> Result<CertificateParams, NetError> {
+fn ca_params(name: String) -> Result<CertificateParams, NetError> {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    set_validity(&mut params, Duration::days(CA_DAYS))?;
+    set_validity(&mut params, Duration::days(CA_VALIDITY_DAYS))?;
     Ok(params)
 }
 

@@ -1,4 +1,5 @@
-//! A request that is refused before its body was read: the client gets the answer, and may go on.
+//! Tests of requests that are rejected before their body is read. The client must receive the response and be able to
+//! continue.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::post;
 use conclave_net::{
-    Authorities, CertificateAuthority, ClusterKey, Credentials, MemberKeys, NodeIdentity, PeerConnector, PeerStream,
+    CaBundle, CertificateAuthority, ClusterKey, Credentials, MemberKeys, NodeIdentity, PeerConnector, PeerStream,
     ServerTls, bind, new_key_and_request, serve,
 };
 use conclave_runtime::Tasks;
@@ -24,7 +25,7 @@ fn identity() -> NodeIdentity {
         cluster_id: "c1".into(),
         node_id: 1,
         name: "node1".into(),
-        authorities: Authorities::new(authority.certificate_pem()).unwrap(),
+        ca_bundle: CaBundle::new(authority.certificate_pem()).unwrap(),
         member_keys: MemberKeys::first(&credentials, authority.certificate_pem(), &cluster_key).unwrap(),
         credentials,
         generation: 0,
@@ -48,8 +49,8 @@ async fn connect(tasks: &Tasks) -> PeerStream {
     connector.connect(1, "127.0.0.1", port).await.unwrap()
 }
 
-/// Sends a request whose body comes after its head, and returns the head of the answer. The connection may be closed
-/// while the body is sent.
+/// Sends a request's headers and then its body, and returns the response in lowercase. The server may close the
+/// connection while the body is being sent.
 async fn request(stream: &mut PeerStream, body: usize) -> String {
     let head = format!("POST / HTTP/1.1\r\nhost: node1\r\ncontent-length: {body}\r\n\r\n");
     stream.write_all(head.as_bytes()).await.unwrap();
@@ -61,39 +62,39 @@ async fn request(stream: &mut PeerStream, body: usize) -> String {
             break;
         }
     }
-    let mut answer = Vec::new();
-    while !answer.ends_with(b"\r\n\r\nno") {
+    let mut response = Vec::new();
+    while !response.ends_with(b"\r\n\r\nno") {
         let byte = tokio::time::timeout(DEADLINE, stream.read_u8()).await.unwrap();
-        answer.push(byte.expect("an answer before the end of the connection"));
+        response.push(byte.expect("the response arrives before the connection closes"));
     }
-    String::from_utf8(answer).unwrap().to_lowercase()
+    String::from_utf8(response).unwrap().to_lowercase()
 }
 
 #[tokio::test]
-async fn a_refused_body_is_read_so_that_the_connection_can_be_used_again() {
+async fn rejected_body_is_drained_so_connection_can_be_reused() {
     let tasks = Tasks::new("test");
     let mut stream = connect(&tasks).await;
     for body in [100_000, 0, 2] {
-        let answer = request(&mut stream, body).await;
-        assert!(answer.starts_with("http/1.1 403"), "{answer}");
-        assert!(!answer.contains("connection: close"), "{answer}");
+        let response = request(&mut stream, body).await;
+        assert!(response.starts_with("http/1.1 403"), "{response}");
+        assert!(!response.contains("connection: close"), "{response}");
     }
     tasks.stop(Duration::from_secs(1)).await;
 }
 
 #[tokio::test]
-async fn the_end_of_a_connection_is_announced_when_the_body_is_too_large_to_read() {
+async fn connection_close_is_announced_when_body_is_too_large_to_drain() {
     let tasks = Tasks::new("test");
     let mut stream = connect(&tasks).await;
     let head = "POST / HTTP/1.1\r\nhost: node1\r\nexpect: 100-continue\r\ncontent-length: 50000000\r\n\r\n";
     stream.write_all(head.as_bytes()).await.unwrap();
     stream.flush().await.unwrap();
-    let mut answer = Vec::new();
-    let reading = stream.read_to_end(&mut answer);
-    // TLS may end without a goodbye.
+    let mut response = Vec::new();
+    let reading = stream.read_to_end(&mut response);
+    // The connection may close without a TLS `close_notify`.
     let _ended = tokio::time::timeout(DEADLINE, reading).await.unwrap();
-    let answer = String::from_utf8(answer).unwrap().to_lowercase();
-    assert!(answer.starts_with("http/1.1 403"), "{answer}");
-    assert!(answer.contains("connection: close"), "{answer}");
+    let response = String::from_utf8(response).unwrap().to_lowercase();
+    assert!(response.starts_with("http/1.1 403"), "{response}");
+    assert!(response.contains("connection: close"), "{response}");
     tasks.stop(Duration::from_secs(1)).await;
 }
