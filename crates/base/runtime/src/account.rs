@@ -1,6 +1,6 @@
-//! The unprivileged account that databases and brokers run under when the manager runs as root.
+//! The unprivileged account that databases and brokers use when the manager runs as root.
 //!
-//! PostgreSQL refuses to run as root, and nothing that listens should have more rights than it needs.
+//! PostgreSQL does not start as root, and a network service should have no more privileges than it needs.
 
 use std::path::Path;
 
@@ -12,116 +12,135 @@ pub struct Account {
     name: String,
     uid: Uid,
     gid: Gid,
-    switch: bool,
+    needs_switch: bool,
 }
 
-/// Why an account can't be used.
+/// An error from looking up, creating or using an account.
 #[derive(Debug, thiserror::Error)]
 pub enum AccountError {
     /// The account does not exist.
     #[error("account {0:?} does not exist: create it, or configure another account")]
     Unknown(String),
-    /// The account database or the file system refused.
-    #[error("account {name:?}: {what}: {source}")]
+    /// An operation on the account database or the file system failed.
+    #[error("account {name:?}: {action}: {source}")]
     System {
-        /// The account's name.
         name: String,
-        /// What was tried.
-        what: &'static str,
-        /// The system's answer.
+        /// The action that failed.
+        action: &'static str,
         source: std::io::Error,
     },
 }
 
 impl Account {
-    /// The account for child servers: `name` when this process is root, else whoever runs this process.
+    /// Returns the account for child servers: `name` if this process runs as root, and otherwise the process's own
+    /// account.
     ///
     /// # Errors
-    /// When this process is root and `name` does not exist.
+    /// Fails if this process runs as root and `name` does not exist.
     pub fn for_children(name: &str) -> Result<Self, AccountError> {
-        let system = |what, source: nix::Error| AccountError::System {
+        let system_error = |action, source: nix::Error| AccountError::System {
             name: name.into(),
-            what,
+            action,
             source: source.into(),
         };
         if Uid::effective().is_root() {
             let user = User::from_name(name)
-                .map_err(|error| system("look up", error))?
+                .map_err(|error| system_error("look up", error))?
                 .ok_or_else(|| AccountError::Unknown(name.into()))?;
             return Ok(Self {
                 name: user.name,
                 uid: user.uid,
                 gid: user.gid,
-                switch: true,
+                needs_switch: true,
             });
         }
-        let own = User::from_uid(Uid::effective()).map_err(|error| system("look up own account", error))?;
-        let name = own.map_or_else(|| Uid::effective().to_string(), |user| user.name);
+        let current_user =
+            User::from_uid(Uid::effective()).map_err(|error| system_error("look up own account", error))?;
+        let name = current_user.map_or_else(|| Uid::effective().to_string(), |user| user.name);
         Ok(Self {
             name,
             uid: Uid::effective(),
             gid: Gid::effective(),
-            switch: false,
+            needs_switch: false,
         })
     }
 
-    /// As [`Self::for_children`], but an account that is missing is made: without a shell, without a home.
+    /// Like [`Self::for_children`], but creates a missing account, without a login shell or home directory.
     ///
     /// # Errors
-    /// When it can't be made.
-    pub fn for_children_or_new(name: &str) -> Result<Self, AccountError> {
+    /// Fails if the account cannot be created.
+    pub fn for_children_or_create(name: &str) -> Result<Self, AccountError> {
+        Self::find_or_create(name, &[])
+    }
+
+    /// Like [`Self::for_children_or_create`], but uses IDs from 30000 to 39999, because the range for system accounts
+    /// is small.
+    ///
+    /// # Errors
+    /// Fails if the account cannot be created.
+    pub fn for_tenant(name: &str) -> Result<Self, AccountError> {
+        let range = [
+            "-KSYS_UID_MIN=30000",
+            "-KSYS_UID_MAX=39999",
+            "-KSYS_GID_MIN=30000",
+            "-KSYS_GID_MAX=39999",
+        ];
+        Self::find_or_create(name, &range)
+    }
+
+    fn find_or_create(name: &str, options: &[&str]) -> Result<Self, AccountError> {
         match Self::for_children(name) {
             Err(AccountError::Unknown(_)) => {}
-            found_or_failed => return found_or_failed,
+            result => return result,
         }
         let failed = |source| AccountError::System {
             name: name.into(),
-            what: "create it with useradd",
+            action: "create it with useradd",
             source,
         };
-        let made = std::process::Command::new("useradd")
+        let output = std::process::Command::new("useradd")
             .args(["--system", "--user-group", "--no-create-home"])
+            .args(options)
             .args(["--home-dir", "/nonexistent", "--shell", "/usr/sbin/nologin", name])
             .output()
             .map_err(failed)?;
-        // Another manager of this machine may have made it at the same time.
+        // Another manager on this machine may have created the account concurrently.
         match Self::for_children(name) {
             Err(AccountError::Unknown(_)) => {
-                let answer = String::from_utf8_lossy(&made.stderr).trim().to_owned();
-                Err(failed(std::io::Error::other(answer)))
+                let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+                Err(failed(std::io::Error::other(stderr)))
             }
-            found_or_failed => found_or_failed,
+            result => result,
         }
     }
 
-    /// User and group, when children change to them; `None` when they run as this process does.
+    /// Returns the user and group IDs that child processes switch to, or `None` if they keep this process's account.
     pub fn ids(&self) -> Option<(u32, u32)> {
-        self.switch.then(|| (self.uid.as_raw(), self.gid.as_raw()))
+        self.needs_switch.then(|| (self.uid.as_raw(), self.gid.as_raw()))
     }
 
-    /// The account's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
     /// Makes `command` run under this account.
     pub fn apply(&self, command: &mut tokio::process::Command) {
-        if self.switch {
+        if self.needs_switch {
             command.uid(self.uid.as_raw()).gid(self.gid.as_raw());
         }
     }
 
-    /// Gives `path` (one entry, not its content) to this account.
+    /// Changes the owner of `path` to this account. It is not recursive.
     ///
     /// # Errors
-    /// When the file system refuses.
-    pub fn own(&self, path: &Path) -> Result<(), AccountError> {
-        if !self.switch {
+    /// Fails if `chown` fails.
+    pub fn chown(&self, path: &Path) -> Result<(), AccountError> {
+        if !self.needs_switch {
             return Ok(());
         }
         nix::unistd::chown(path, Some(self.uid), Some(self.gid)).map_err(|error| AccountError::System {
             name: self.name.clone(),
-            what: "change a path's owner to the account",
+            action: "change a path's owner to the account",
             source: error.into(),
         })
     }

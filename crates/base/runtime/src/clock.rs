@@ -1,9 +1,10 @@
-//! The only place that reads the wall clock.
+//! The only module that reads the wall clock.
 //!
-//! Wall time is for people and for records; deadlines and leases use [`tokio::time::Instant`], which is monotonic.
+//! Wall-clock time is for display and for stored timestamps. Deadlines and leases use [`tokio::time::Instant`], which
+//! is monotonic.
 
-/// The current time, UTC.
-#[expect(clippy::disallowed_methods, reason = "this is the one place")]
+/// Returns the current time in UTC.
+#[expect(clippy::disallowed_methods, reason = "this is the only permitted call")]
 pub fn now() -> jiff::Timestamp {
     jiff::Timestamp::now()
 }

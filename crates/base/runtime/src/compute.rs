@@ -1,4 +1,4 @@
-//! Long computing, away from the threads that serve I/O.
+//! Runs CPU-heavy work on the blocking thread pool, so that it does not stall the threads that serve I/O.
 
 use std::sync::LazyLock;
 
@@ -7,49 +7,50 @@ use tokio::sync::Semaphore;
 
 use crate::TaskFailed;
 
-/// Work that runs at a time, for each core. Much of it waits for the record in between.
-const EACH_CORE: usize = 4;
+/// Number of concurrent jobs per CPU core. It is more than one because many jobs also wait for the database.
+const PERMITS_PER_CORE: usize = 4;
 
-static PLACES: LazyLock<Semaphore> = LazyLock::new(places);
-/// Work that waits has places of its own: it may wait for something that is computed.
-static PLACES_ASIDE: LazyLock<Semaphore> = LazyLock::new(places);
+static COMPUTE_PERMITS: LazyLock<Semaphore> = LazyLock::new(new_semaphore);
+/// Futures have separate permits, because they may await [`compute`].
+static FUTURE_PERMITS: LazyLock<Semaphore> = LazyLock::new(new_semaphore);
 
-fn places() -> Semaphore {
+fn new_semaphore() -> Semaphore {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    Semaphore::new(cores * EACH_CORE)
+    Semaphore::new(cores * PERMITS_PER_CORE)
 }
 
-/// Does `work` on a thread of its own. What comes when all places are taken waits for its turn, in order.
+/// Runs `work` on the blocking thread pool. If all permits are in use, callers wait in FIFO order.
 ///
 /// # Errors
-/// [`TaskFailed`] when it panicked.
+/// [`TaskFailed`] if the work panics.
 pub async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, TaskFailed> {
-    run_in(&PLACES, work).await
+    run_with_permit(&COMPUTE_PERMITS, work).await
 }
 
-async fn run_in<T: Send + 'static>(
-    places: &'static Semaphore,
+async fn run_with_permit<T: Send + 'static>(
+    semaphore: &'static Semaphore,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, TaskFailed> {
-    let place = places.acquire().await.map_err(|_| TaskFailed)?;
+    let permit = semaphore.acquire().await.map_err(|_| TaskFailed)?;
     let computing = tokio::task::spawn_blocking(move || {
-        let _until_done = place;
+        let _permit = permit;
         work()
     });
     computing.await.map_err(|_| TaskFailed)
 }
 
-/// The same for work that waits in between, such as for what it reads or stores, but not for other work aside. It goes on when nobody waits
-/// for it any more.
+/// Runs a CPU-heavy future on the blocking thread pool. The future may await I/O or [`compute`]. It must not call this
+/// function again, because that can deadlock when all permits are in use. Once started, the work is not cancelled if
+/// the caller is dropped.
 ///
 /// # Errors
-/// [`TaskFailed`] when it panicked.
-pub async fn aside<F>(work: F) -> Result<F::Output, TaskFailed>
+/// [`TaskFailed`] if the future panics.
+pub async fn spawn_blocking_future<F>(work: F) -> Result<F::Output, TaskFailed>
 where
     F: Future<Output: Send + 'static> + Send + 'static,
 {
     let runtime = Handle::current();
-    run_in(&PLACES_ASIDE, move || runtime.block_on(work)).await
+    run_with_permit(&FUTURE_PERMITS, move || runtime.block_on(work)).await
 }
 
 #[cfg(test)]
@@ -60,21 +61,26 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn there_are_so_many_places_and_no_more() {
-        let (running, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-        let places = PLACES.available_permits();
-        let all = (0..places * 3).map(|_| {
-            let (running, most) = (Arc::clone(&running), Arc::clone(&most));
+    async fn concurrency_is_limited_by_permits() {
+        let (running, max_running) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+        let permits = COMPUTE_PERMITS.available_permits();
+        let jobs = (0..permits * 3).map(|_| {
+            let (running, max_running) = (Arc::clone(&running), Arc::clone(&max_running));
             compute(move || {
-                most.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+                max_running.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
                 std::thread::sleep(std::time::Duration::from_millis(5));
                 running.fetch_sub(1, Ordering::SeqCst);
             })
         });
-        let outcomes = futures::future::join_all(all).await;
+        let outcomes = futures::future::join_all(jobs).await;
         assert!(outcomes.iter().all(Result::is_ok));
-        assert!((1..=places).contains(&most.load(Ordering::SeqCst)));
+        assert!((1..=permits).contains(&max_running.load(Ordering::SeqCst)));
         assert!(compute(|| panic!("expected by the test")).await.is_err());
-        assert_eq!(aside(async { compute(|| 7).await.unwrap() }).await.unwrap(), 7);
+        assert_eq!(
+            spawn_blocking_future(async { compute(|| 7).await.unwrap() })
+                .await
+                .unwrap(),
+            7
+        );
     }
 }

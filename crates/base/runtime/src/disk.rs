@@ -1,4 +1,4 @@
-//! Large files, written and removed so that nobody else waits for them.
+//! Writes and deletes large files without stalling other users of the disk.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -6,34 +6,56 @@ use std::path::Path;
 
 use tempfile::TempDir;
 
-/// What files leave of a node's disk: Raft and the database stop when it is full.
+/// Disk space that file writes must leave free. Raft and the database stop when the disk is full.
 pub const RESERVE_BYTES: u64 = 256 << 20;
-/// So much of a file may wait in memory: most files are smaller, and many are removed before the disk has seen them.
-const UNSYNCED_BYTES: u64 = 256 << 20;
-/// The rest goes to the disk in pieces of this.
-const PIECE_BYTES: u64 = 8 << 20;
+/// Number of bytes that are written before the first sync. Most files are smaller, and many are deleted before they
+/// reach the disk.
+const FIRST_SYNC_BYTES: u64 = 256 << 20;
+/// Number of bytes between syncs after that.
+const SYNC_INTERVAL_BYTES: u64 = 8 << 20;
 
-/// What accounts other than root's may still fill of the disk of a folder. It blocks.
+/// Returns the free space available to non-root accounts on the file system of `dir`. This function blocks.
 ///
 /// # Errors
-/// When the folder is not there, or its disk does not say.
-pub fn free_bytes(folder: &Path) -> io::Result<u64> {
-    let disk = rustix::fs::statvfs(folder)?;
+/// Fails if the directory does not exist or `statvfs` fails.
+pub fn free_bytes(dir: &Path) -> io::Result<u64> {
+    let disk = rustix::fs::statvfs(dir)?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-/// When a file that grows is to be synced. Gigabytes that the system writes out at once hold up every commit on that disk for seconds.
+/// Deletes a directory tree that an untrusted account has written, if it exists. This function blocks and does not
+/// follow symbolic links.
+///
+/// The standard library's function is recursive, so a deep tree would overflow the stack.
+///
+/// # Errors
+/// Fails if an entry cannot be deleted.
+pub fn remove_tree(path: &Path) -> io::Result<()> {
+    let output = std::process::Command::new("rm")
+        .args(["-rf", "--"])
+        .arg(path)
+        .output()?;
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(io::Error::other(
+            String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+        )),
+    }
+}
+
+/// Decides when to sync a growing file. If the kernel writes back gigabytes in one burst, every commit on that disk
+/// stalls for seconds.
 #[derive(Debug, Default)]
-pub struct Pace {
+pub struct SyncPacer {
     written: u64,
     synced: u64,
 }
 
-impl Pace {
-    /// Counts bytes that were written: whether to sync now.
-    pub fn is_due_after(&mut self, bytes: usize) -> bool {
+impl SyncPacer {
+    /// Records that `bytes` were written, and returns whether to sync now.
+    pub fn should_sync_after(&mut self, bytes: usize) -> bool {
         self.written += bytes as u64;
-        let is_due = self.written >= UNSYNCED_BYTES && self.written - self.synced >= PIECE_BYTES;
+        let is_due = self.written >= FIRST_SYNC_BYTES && self.written - self.synced >= SYNC_INTERVAL_BYTES;
         if is_due {
             self.synced = self.written;
         }
@@ -41,25 +63,25 @@ impl Pace {
     }
 }
 
-/// Writes a file at its [`Pace`]. It blocks.
+/// A blocking file writer that syncs periodically, as scheduled by [`SyncPacer`].
 #[derive(Debug)]
-pub struct Paced<'a> {
+pub struct PacedWriter<'a> {
     file: &'a File,
-    pace: Pace,
+    pacer: SyncPacer,
 }
 
-impl<'a> Paced<'a> {
-    /// For a file that is new.
+impl<'a> PacedWriter<'a> {
+    /// Creates a writer for a new file.
     pub fn new(file: &'a File) -> Self {
-        let pace = Pace::default();
-        Self { file, pace }
+        let pacer = SyncPacer::default();
+        Self { file, pacer }
     }
 }
 
-impl Write for Paced<'_> {
+impl Write for PacedWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.file.write(bytes)?;
-        if self.pace.is_due_after(written) {
+        if self.pacer.should_sync_after(written) {
             self.file.sync_data()?;
         }
         Ok(written)
@@ -70,36 +92,36 @@ impl Write for Paced<'_> {
     }
 }
 
-/// A folder that is removed soon after it is dropped, on a thread that serves nobody: a gigabyte takes a second.
+/// A temporary directory that is deleted on the blocking thread pool after it is dropped, because deleting a gigabyte
+/// takes about a second.
 #[derive(Debug)]
-pub struct WorkFolder(Option<TempDir>);
+pub struct TempWorkDir(Option<TempDir>);
 
-impl WorkFolder {
-    /// A new one, within `folder`.
+impl TempWorkDir {
+    /// Creates a temporary directory inside `dir`.
     ///
     /// # Errors
-    /// When it cannot be made.
-    pub fn new(folder: &Path) -> io::Result<Self> {
-        Ok(Self(Some(tempfile::tempdir_in(folder)?)))
+    /// Fails if the directory cannot be created.
+    pub fn new(dir: &Path) -> io::Result<Self> {
+        Ok(Self(Some(tempfile::tempdir_in(dir)?)))
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         self.0.as_ref().expect("only `drop` takes it").path()
     }
 }
 
-impl Drop for WorkFolder {
+impl Drop for TempWorkDir {
     fn drop(&mut self) {
-        let Some(folder) = self.0.take() else { return };
+        let Some(dir) = self.0.take() else { return };
         let remove = move || {
-            if let Err(error) = folder.close() {
+            if let Err(error) = dir.close() {
                 tracing::warn!(%error, "failed to remove a temporary directory");
             }
         };
         match tokio::runtime::Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn_blocking(remove)),
-            Err(_outside) => remove(),
+            Err(_no_runtime) => remove(),
         }
     }
 }
@@ -109,16 +131,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_rest_of_a_large_file_is_synced_piece_by_piece() {
-        let mut pace = Pace::default();
-        let due: Vec<u32> = (1..=275).filter(|_| pace.is_due_after(1 << 20)).collect();
+    fn large_file_is_synced_periodically_after_threshold() {
+        let mut pacer = SyncPacer::default();
+        let due: Vec<u32> = (1..=275).filter(|_| pacer.should_sync_after(1 << 20)).collect();
         assert_eq!(due, [256, 264, 272]);
     }
 
     #[test]
-    fn a_work_folder_goes_with_a_runtime_and_without() {
+    fn work_dir_is_deleted_with_and_without_runtime() {
         let dir = tempfile::tempdir().unwrap();
-        let fill = || std::fs::write(WorkFolder::new(dir.path()).unwrap().path().join("file"), "text").unwrap();
+        let fill = || std::fs::write(TempWorkDir::new(dir.path()).unwrap().path().join("file"), "text").unwrap();
         fill();
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async { fill() });

@@ -1,26 +1,25 @@
-//! How the process runs: who owns a task, how it is told to stop, what time it is, and what other processes it looks after.
+//! Runtime support: task ownership, shutdown signals, the clock and supervision of child processes.
 //!
-//! Every task in Conclave is spawned through [`Tasks`], so that it has an owner, a name and a shutdown signal. The
-//! wall clock is read in [`clock`] and nowhere else (`clippy.toml` refuses the alternatives), and nothing's correctness
-//! may rest on it.
+//! Every task in Conclave is spawned through [`Tasks`], so that it has an owner, a name and a shutdown signal. Only
+//! [`clock`] reads the wall clock (`clippy.toml` forbids the alternatives), and correctness must never depend on it.
 //!
-//! This crate knows nothing about clusters, databases or blueprints.
+//! This crate is independent of clusters, databases and blueprints.
 
 pub mod account;
 mod backoff;
 pub mod clock;
 mod compute;
 mod disk;
-mod lane;
+mod poll_monitor;
 pub mod process;
+mod runtime_kind;
 mod shutdown;
 mod tasks;
-mod turns;
 
 pub use backoff::Backoff;
-pub use compute::{aside, compute};
-pub use disk::{Pace, Paced, RESERVE_BYTES, WorkFolder, free_bytes};
-pub use lane::Lane;
+pub use compute::{compute, spawn_blocking_future};
+pub use disk::{PacedWriter, RESERVE_BYTES, SyncPacer, TempWorkDir, free_bytes, remove_tree};
+pub use poll_monitor::{SlowPolls, Watched, watched};
+pub use runtime_kind::RuntimeKind;
 pub use shutdown::{Shutdown, ShutdownTrigger};
 pub use tasks::{StopReport, TaskFailed, TaskHandle, Tasks};
-pub use turns::{LongTurns, Watched, watched};

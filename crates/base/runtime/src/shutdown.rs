@@ -1,25 +1,25 @@
-//! The signal that asks tasks to end.
+//! The shutdown signal for tasks.
 
 use tokio_util::sync::CancellationToken;
 
-/// The side that asks for the end.
+/// The sending side of a shutdown signal.
 #[derive(Debug, Clone, Default)]
 pub struct ShutdownTrigger {
     token: CancellationToken,
 }
 
 impl ShutdownTrigger {
-    /// A trigger that has not fired.
+    /// Creates a trigger that has not fired.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Asks every holder of a [`Shutdown`] of this trigger to end. Repeating it changes nothing.
+    /// Signals shutdown to every [`Shutdown`] created from this trigger. It is idempotent.
     pub fn fire(&self) {
         self.token.cancel();
     }
 
-    /// The listening side.
+    /// Returns a receiver for the signal.
     pub fn signal(&self) -> Shutdown {
         Shutdown {
             token: self.token.clone(),
@@ -27,38 +27,38 @@ impl ShutdownTrigger {
     }
 }
 
-/// The listening side: cheap to clone, given to every task.
+/// The receiving side of a shutdown signal. It is cheap to clone, and every task gets one.
 #[derive(Debug, Clone)]
 pub struct Shutdown {
     token: CancellationToken,
 }
 
 impl Shutdown {
-    /// A signal that never comes, for tests and one-shot commands.
+    /// Returns a signal that never fires, for tests and one-shot commands.
     pub fn never() -> Self {
         Self {
             token: CancellationToken::new(),
         }
     }
 
-    /// Resolves when the end has been asked for. Cancellation-safe.
+    /// Waits until shutdown is requested. It is cancellation-safe.
     pub async fn requested(&self) {
         self.token.cancelled().await;
     }
 
-    /// Whether the end has been asked for.
+    /// Returns whether shutdown has been requested.
     pub fn is_requested(&self) -> bool {
         self.token.is_cancelled()
     }
 
-    /// A trigger that fires with this signal, or on its own before it.
+    /// Returns a trigger that fires with this signal, and can also be fired independently.
     pub fn child(&self) -> ShutdownTrigger {
         ShutdownTrigger {
             token: self.token.child_token(),
         }
     }
 
-    /// Runs `work` until it is finished or the end is asked for; `None` in the second case, with `work` dropped.
+    /// Runs `work` until it completes. If shutdown is requested first, drops `work` and returns `None`.
     pub async fn run_until<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
@@ -67,7 +67,7 @@ impl Shutdown {
         }
     }
 
-    /// Waits for `duration`; `false` when the end was asked for first.
+    /// Sleeps for `duration`. Returns `false` if shutdown is requested first.
     pub async fn sleep(&self, duration: std::time::Duration) -> bool {
         self.run_until(tokio::time::sleep(duration)).await.is_some()
     }

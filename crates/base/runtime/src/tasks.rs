@@ -9,8 +9,8 @@ use tokio_util::task::TaskTracker;
 
 use crate::{Shutdown, ShutdownTrigger, watched};
 
-/// A set of tasks with one owner and one shutdown signal. They run on the threads of the runtime that the set was made in, whoever
-/// spawns them.
+/// A set of tasks with one owner and one shutdown signal. The tasks run on the runtime in which the set was created,
+/// regardless of where they are spawned from.
 #[derive(Debug, Clone)]
 pub struct Tasks {
     inner: Arc<Inner>,
@@ -19,12 +19,12 @@ pub struct Tasks {
 #[derive(Debug)]
 struct Inner {
     owner: String,
-    /// `None` for a set that was made outside of any: its tasks run where they are spawned.
+    /// `None` if the set was created outside a runtime. Its tasks then run on the runtime that spawns them.
     runtime: Option<Handle>,
     tracker: TaskTracker,
     trigger: ShutdownTrigger,
     running: Mutex<Vec<(u64, &'static str)>>,
-    next: std::sync::atomic::AtomicU64,
+    next_id: std::sync::atomic::AtomicU64,
 }
 
 /// A running task. Dropping the handle leaves the task running under its owner.
@@ -33,32 +33,32 @@ pub struct TaskHandle<T> {
     handle: tokio::task::JoinHandle<Option<T>>,
 }
 
-/// The task ended without a result: it panicked (logged with its name) or was aborted.
+/// The task exited without a result, because it panicked or was aborted. A panic is logged with the task's name.
 #[derive(Debug, thiserror::Error)]
 #[error("a task panicked or was aborted; the log has its name")]
 pub struct TaskFailed;
 
-/// What [`Tasks::stop`] found.
+/// The outcome of [`Tasks::stop`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StopReport {
-    /// Every task ended in time.
+    /// Every task exited in time.
     Clean,
-    /// These were still running at the deadline and have been left behind.
+    /// These tasks were still running at the deadline and were abandoned.
     StillRunning(Vec<&'static str>),
 }
 
 impl Tasks {
-    /// An empty set with a shutdown signal of its own. `owner` appears in logs.
+    /// Creates an empty set with its own shutdown signal. `owner` appears in logs.
     pub fn new(owner: impl Into<String>) -> Self {
         Self::with_trigger(owner.into(), Handle::try_current().ok(), ShutdownTrigger::new())
     }
 
-    /// The same on the threads of another runtime.
-    pub fn on(runtime: &Handle, owner: impl Into<String>) -> Self {
+    /// Like [`Self::new`], but the tasks run on the given runtime.
+    pub fn on_runtime(runtime: &Handle, owner: impl Into<String>) -> Self {
         Self::with_trigger(owner.into(), Some(runtime.clone()), ShutdownTrigger::new())
     }
 
-    /// A set that is told to end when this one is, and can be stopped alone.
+    /// Creates a set that shuts down with this one, and can also be stopped independently.
     pub fn child(&self, owner: impl Into<String>) -> Self {
         Self::with_trigger(owner.into(), self.inner.runtime.clone(), self.shutdown().child())
     }
@@ -70,24 +70,24 @@ impl Tasks {
             tracker: TaskTracker::new(),
             trigger,
             running: Mutex::default(),
-            next: std::sync::atomic::AtomicU64::new(0),
+            next_id: std::sync::atomic::AtomicU64::new(0),
         };
         Self { inner: Arc::new(inner) }
     }
 
-    /// The signal that tasks of this set listen to.
+    /// Returns the shutdown signal for the tasks in this set.
     pub fn shutdown(&self) -> Shutdown {
         self.inner.trigger.signal()
     }
 
-    /// Spawns `work` under `name`. A panic is logged and ends that task alone.
+    /// Spawns `work` under `name`. A panic is logged and affects only that task.
     pub fn spawn<T, F>(&self, name: &'static str, work: F) -> TaskHandle<T>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
         let inner = Arc::clone(&self.inner);
-        let id = inner.next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        let id = inner.next_id.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         inner.lock_running().push((id, name));
         let entry = RunningEntry { inner, id };
         let work = watched(name, async move {
@@ -109,12 +109,12 @@ impl Tasks {
         TaskHandle { handle }
     }
 
-    /// Asks the tasks to end and does not wait for it.
+    /// Signals the tasks to shut down, without waiting for them.
     pub fn request_stop(&self) {
         self.inner.trigger.fire();
     }
 
-    /// Asks the tasks to end and waits for them until `deadline` has passed.
+    /// Signals the tasks to shut down, and waits for them for at most `deadline`.
     pub async fn stop(&self, deadline: Duration) -> StopReport {
         self.inner.trigger.fire();
         self.inner.tracker.close();
@@ -137,7 +137,7 @@ impl Inner {
     }
 }
 
-/// Removes the task from the list also when its future is dropped.
+/// A guard that removes a task from the running list, even if its future is dropped.
 struct RunningEntry {
     inner: Arc<Inner>,
     id: u64,
@@ -150,20 +150,20 @@ impl Drop for RunningEntry {
 }
 
 impl<T> TaskHandle<T> {
-    /// Waits for the task.
+    /// Waits for the task to finish.
     ///
     /// # Errors
-    /// [`TaskFailed`] when it panicked or was aborted.
+    /// [`TaskFailed`] if it panicked or was aborted.
     pub async fn join(self) -> Result<T, TaskFailed> {
         self.handle.await.ok().flatten().ok_or(TaskFailed)
     }
 
-    /// Ends the task at its next await point.
+    /// Cancels the task at its next await point.
     pub fn abort(&self) {
         self.handle.abort();
     }
 
-    /// Whether it has ended.
+    /// Returns whether the task has finished.
     pub fn is_finished(&self) -> bool {
         self.handle.is_finished()
     }
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn stop_waits_for_tasks_that_listen() {
+    async fn stop_waits_for_tasks_that_observe_shutdown() {
         let tasks = Tasks::new("test");
         let shutdown = tasks.shutdown();
         let handle = tasks.spawn("listener", async move {
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn stop_names_tasks_that_do_not_end() {
+    async fn stop_reports_tasks_that_do_not_exit() {
         let tasks = Tasks::new("test");
         tasks.spawn("deaf", std::future::pending::<()>());
         assert_eq!(
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panic_ends_one_task_only() {
+    async fn panic_affects_only_one_task() {
         let tasks = Tasks::new("test");
         let failing = tasks.spawn("failing", async { panic!("expected by the test") });
         let fine = tasks.spawn("fine", async { 1 });

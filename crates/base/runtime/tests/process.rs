@@ -1,38 +1,38 @@
-//! Real processes are started, found again, watched and ended.
+//! Tests that start, find, monitor and stop real processes.
 
-#![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use conclave_runtime::process::{Process, Signal, find, kill_all, own_session};
+use conclave_runtime::process::{Process, Signal, detached_command, find, kill_all};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Child;
 
-const LONG: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A shell that runs this script, which says something when it is ready.
-async fn shell(script: &str, folder: &Path) -> (Process, Child) {
-    let mut child = own_session("sh")
+/// Runs a script in a shell. The script must print a line when it is ready.
+async fn shell(script: &str, dir: &Path) -> (Process, Child) {
+    let mut child = detached_command("sh")
         .args(["-c", script])
-        .current_dir(folder)
+        .current_dir(dir)
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
         .unwrap();
-    let mut said = String::new();
+    let mut ready_line = String::new();
     let output = child.stdout.take().unwrap();
-    BufReader::new(output).read_line(&mut said).await.unwrap();
-    (Process::of(&child).unwrap(), child)
+    BufReader::new(output).read_line(&mut ready_line).await.unwrap();
+    (Process::from_child(&child).unwrap(), child)
 }
 
-fn file(name: &str) -> std::path::PathBuf {
+fn temp_path(name: &str) -> std::path::PathBuf {
     std::env::temp_dir().join(format!("conclave-process-{}-{name}", std::process::id()))
 }
 
 #[tokio::test]
-async fn a_process_leads_a_session_of_its_own() {
+async fn detached_process_is_session_leader() {
     let (process, _child) = shell("echo ready; sleep 60", Path::new("/")).await;
     let session = nix::unistd::getsid(Some(nix::unistd::Pid::from_raw(process.pid))).unwrap();
     assert_eq!(session.as_raw(), process.pid);
@@ -41,74 +41,86 @@ async fn a_process_leads_a_session_of_its_own() {
 }
 
 #[tokio::test]
-async fn it_is_found_again_and_never_mistaken() {
-    let remembered = file("remembered");
+async fn pid_file_finds_process_and_detects_pid_reuse() {
+    let pid_file = temp_path("remembered");
     let (process, mut child) = shell("echo ready; exec sleep 60", Path::new("/")).await;
-    process.remember(&remembered).unwrap();
-    assert_eq!(Process::recall(&remembered), Some(process));
-    // The same number, started at another time.
-    let text = std::fs::read_to_string(&remembered).unwrap();
+    process.write_pid_file(&pid_file).unwrap();
+    assert_eq!(Process::read_pid_file(&pid_file), Some(process));
+    // This handle has the same PID but a different start time.
+    let text = std::fs::read_to_string(&pid_file).unwrap();
     let mut other: serde_json::Value = serde_json::from_str(&text).unwrap();
     other["started"] = (other["started"].as_u64().unwrap() + 1).into();
     let other: Process = serde_json::from_value(other).unwrap();
     other.signal(Signal::SIGKILL);
-    tokio::time::timeout(LONG, other.ended()).await.unwrap();
+    tokio::time::timeout(TIMEOUT, other.wait_for_exit()).await.unwrap();
     assert!(process.is_running() && !other.is_running());
     process.signal(Signal::SIGKILL);
     child.wait().await.unwrap();
-    assert_eq!(Process::recall(&remembered), None);
-    std::fs::remove_file(&remembered).unwrap();
+    assert_eq!(Process::read_pid_file(&pid_file), None);
+    std::fs::remove_file(&pid_file).unwrap();
 }
 
 #[tokio::test]
-async fn its_end_is_noticed_at_once_though_nobody_has_reaped_it() {
+async fn exit_is_detected_before_process_is_reaped() {
     let (process, mut child) = shell("echo ready; exec sleep 60", Path::new("/")).await;
-    let waiting = process.ended();
-    let begun = Instant::now();
+    let waiting = process.wait_for_exit();
+    let started = Instant::now();
     process.signal(Signal::SIGTERM);
-    tokio::time::timeout(LONG, waiting).await.unwrap();
-    println!("noticed after {:?}", begun.elapsed());
+    tokio::time::timeout(TIMEOUT, waiting).await.unwrap();
+    println!("noticed after {:?}", started.elapsed());
     assert!(!process.is_running());
     assert!(child.wait().await.is_ok());
 }
 
 #[tokio::test]
-async fn who_does_not_listen_is_killed() {
+async fn process_that_ignores_sigterm_is_killed() {
     let grace = Duration::from_millis(200);
-    let polite = "trap 'exit 0' TERM; echo ready; while :; do sleep 0.01; done";
-    let (process, mut child) = shell(polite, Path::new("/")).await;
-    process.end(Signal::SIGTERM, LONG).await.unwrap();
+    let handles_sigterm = "trap 'exit 0' TERM; echo ready; while :; do sleep 0.01; done";
+    let (process, mut child) = shell(handles_sigterm, Path::new("/")).await;
+    process.terminate(Signal::SIGTERM, TIMEOUT).await.unwrap();
     assert_eq!(child.wait().await.unwrap().code(), Some(0));
-    let deaf = "trap '' TERM; echo ready; while :; do sleep 0.01; done";
-    let (process, mut child) = shell(deaf, Path::new("/")).await;
-    let begun = Instant::now();
-    process.end(Signal::SIGTERM, grace).await.unwrap();
-    assert!(begun.elapsed() >= grace);
-    let ended = child.wait().await.unwrap();
-    assert_eq!(std::os::unix::process::ExitStatusExt::signal(&ended), Some(9));
-    // Once more is no fault.
-    process.end(Signal::SIGTERM, LONG).await.unwrap();
+    let ignores_sigterm = "trap '' TERM; echo ready; while :; do sleep 0.01; done";
+    let (process, mut child) = shell(ignores_sigterm, Path::new("/")).await;
+    let started = Instant::now();
+    process.terminate(Signal::SIGTERM, grace).await.unwrap();
+    assert!(started.elapsed() >= grace);
+    let status = child.wait().await.unwrap();
+    assert_eq!(std::os::unix::process::ExitStatusExt::signal(&status), Some(9));
+    // Terminating an exited process is not an error.
+    process.terminate(Signal::SIGTERM, TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
-async fn what_a_killed_process_leaves_is_ended_too() {
-    let folder = file("folder");
-    std::fs::create_dir(&folder).unwrap();
-    let folder = folder.canonicalize().unwrap();
-    let (leader, mut child) = shell("sleep 61 & sleep 62 & echo ready; wait", &folder).await;
-    let works_here = |process: &Process| process.working_dir().as_deref() == Some(&folder);
-    assert_eq!(find(works_here).len(), 3);
+async fn kill_all_kills_orphans_of_killed_process() {
+    let dir = temp_path("folder");
+    std::fs::create_dir(&dir).unwrap();
+    let dir = dir.canonicalize().unwrap();
+    let (leader, mut child) = shell("sleep 61 & sleep 62 & echo ready; wait", &dir).await;
+    let is_in_dir = |process: &Process| process.working_dir().as_deref() == Some(&dir);
+    assert_eq!(find(is_in_dir).len(), 3);
     leader.kill().await.unwrap();
     child.wait().await.unwrap();
-    assert_eq!(find(works_here).len(), 2);
-    kill_all(works_here).await.unwrap();
-    assert_eq!(find(works_here), []);
-    std::fs::remove_dir(&folder).unwrap();
+    assert_eq!(find(is_in_dir).len(), 2);
+    kill_all(is_in_dir).await.unwrap();
+    assert_eq!(find(is_in_dir), []);
+    std::fs::remove_dir(&dir).unwrap();
 }
 
 #[tokio::test]
-async fn a_program_that_is_not_there_says_so() {
-    let output = own_session("/nowhere/at-all").output().await.unwrap();
+async fn the_same_path_in_another_mount_namespace_is_another_directory() {
+    let dir = temp_path("namespaced");
+    std::fs::create_dir(&dir).unwrap();
+    let script = "exec unshare --mount sh -ec 'mount -t tmpfs other $PWD; cd $PWD; echo ready; exec sleep 60'";
+    let (process, _child) = shell(script, &dir).await;
+    // Without permission to mount, the shell has exited and has no working directory either.
+    assert_eq!(process.working_dir(), None);
+    process.kill().await.unwrap();
+    std::fs::remove_dir(&dir).unwrap();
+}
+
+#[tokio::test]
+async fn missing_program_exits_with_127_and_message() {
+    let output = detached_command("/nowhere/at-all").output().await.unwrap();
     assert_eq!(output.status.code(), Some(127));
     assert!(String::from_utf8_lossy(&output.stderr).contains("/nowhere/at-all"));
 }

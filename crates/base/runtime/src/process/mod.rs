@@ -1,21 +1,23 @@
-//! Processes that may outlive the program that starts them: databases, brokers, interpreters, whole managers.
+//! Manages processes that may outlive the program that starts them: databases, brokers, interpreters and entire
+//! managers.
 //!
-//! [`own_session`] begins the command of one. A [`Process`] is known by number *and* start time, so that it can be written to a
-//! file, found again by the next program, watched and ended there, and is never taken for another one that has got its number.
+//! [`detached_command`] builds the command for such a process. A [`Process`] is identified by its PID *and* its start
+//! time. It can therefore be saved to a file and later be found, monitored and stopped by another program, without
+//! being confused with a process that has reused the PID.
 //!
 //! ```no_run
-//! # use conclave_runtime::process::{Process, Signal, own_session};
+//! # use conclave_runtime::process::{Process, Signal, detached_command};
 //! # async fn example(file: &std::path::Path) -> Result<(), Box<dyn std::error::Error>> {
-//! let server = match Process::recall(file) {
+//! let server = match Process::read_pid_file(file) {
 //!     Some(running) => running,
 //!     None => {
-//!         let child = own_session("/usr/bin/influxd").spawn()?;
-//!         let started = Process::of(&child)?;
-//!         started.remember(file)?;
+//!         let child = detached_command("/usr/bin/influxd").spawn()?;
+//!         let started = Process::from_child(&child)?;
+//!         started.write_pid_file(file)?;
 //!         started
 //!     }
 //! };
-//! server.end(Signal::SIGTERM, std::time::Duration::from_secs(10)).await?;
+//! server.terminate(Signal::SIGTERM, std::time::Duration::from_secs(10)).await?;
 //! # Ok(())
 //! # }
 //! ```
@@ -37,182 +39,192 @@ use tokio::time::Instant;
 
 pub use nix::sys::signal::Signal;
 
-/// As many open files as are of use.
-const FILES_MAX: u64 = 65_536;
-/// How long a killed process may take to end. One that waits for a broken disk takes for ever.
-const KILL_LIMIT: Duration = Duration::from_secs(5);
-/// How soon to look again where the system gives no descriptor to wait with.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The highest useful limit on open files.
+const MAX_OPEN_FILES: u64 = 65_536;
+/// Timeout for a killed process to exit. A process that is blocked on a broken disk never exits.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Polling interval for when the kernel provides no pidfd to wait on.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A process, running or not.
+/// A handle to a process, which may have exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
-    /// Its number.
     pub pid: i32,
-    /// When it started, in the kernel's clock ticks since boot.
+    /// Start time, in kernel clock ticks since boot.
     started: u64,
 }
 
-/// A process that does not even end when it is killed.
+/// A process did not exit after `SIGKILL`.
 #[derive(Debug, thiserror::Error)]
-#[error("process {pid} was killed but has not exited after {} s: it may be blocked on disk I/O", KILL_LIMIT.as_secs())]
-pub struct NotEnded {
-    /// Its number.
+#[error("process {pid} was killed but has not exited after {} s: it may be blocked on disk I/O", KILL_TIMEOUT.as_secs())]
+pub struct KillTimeoutError {
     pub pid: i32,
 }
 
-/// The command of a program that gets a session of its own: neither the end of this program nor a signal to its group or from its
-/// terminal reaches it. A program that cannot be started ends with status 126 or 127 and a line on standard error.
+/// Returns a command that runs `program` in a new session. The child is not affected by this process's exit, by signals
+/// to its process group, or by its terminal. If the program cannot be started, the child exits with status 126 or 127
+/// and writes a line to standard error.
 #[must_use]
-pub fn own_session(program: impl AsRef<OsStr>) -> Command {
-    // It becomes the program, so the number stays the same.
+pub fn detached_command(program: impl AsRef<OsStr>) -> Command {
+    // `setsid` execs the program, so the PID stays the same.
     let mut command = Command::new("setsid");
     command.arg(program);
     command
 }
 
-/// Keeps what this process was given open, beside its standard input and outputs, from those that it starts. To be called first of all.
-pub fn keep_files() {
+/// Sets close-on-exec on all inherited file descriptors except the standard streams, so that child processes do not
+/// inherit them. Call it first at startup.
+pub fn set_inherited_fds_cloexec() {
     close_fds::set_fds_cloexec(3, &[]);
 }
 
-/// How many files this process may have open. Connections are files too.
-pub fn files_max() -> u64 {
+/// Returns the size of the machine's memory in bytes.
+pub fn machine_memory() -> u64 {
+    nix::sys::sysinfo::sysinfo().map_or(u64::MAX, |machine| machine.ram_total())
+}
+
+/// Returns this process's limit on open files, which includes sockets.
+pub fn open_file_limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Has this process and those that it starts open as many files as the machine allows, within reason: many begin with 1024.
+/// Raises the limit on open files for this process and its children to the hard limit, up to `MAX_OPEN_FILES`. The
+/// initial limit is often 1024.
 ///
 /// # Errors
-/// When the machine refuses what it allows.
-pub fn raise_files_max() -> io::Result<()> {
+/// Fails if `setrlimit` fails.
+pub fn raise_open_file_limit() -> io::Result<()> {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    let wanted = maximum.map_or(FILES_MAX, |allowed| allowed.min(FILES_MAX));
-    if files_max() >= wanted {
+    let target = maximum.map_or(MAX_OPEN_FILES, |allowed| allowed.min(MAX_OPEN_FILES));
+    if open_file_limit() >= target {
         return Ok(());
     }
-    let current = Some(wanted);
+    let current = Some(target);
     Ok(setrlimit(Resource::Nofile, Rlimit { current, maximum })?)
 }
 
-/// All running processes that fit.
-pub fn find(fits: impl Fn(&Process) -> bool) -> Vec<Process> {
-    proc::pids().filter_map(Process::running).filter(fits).collect()
+/// Returns all running processes that match `predicate`.
+pub fn find(predicate: impl Fn(&Process) -> bool) -> Vec<Process> {
+    proc::pids().filter_map(Process::running).filter(predicate).collect()
 }
 
-/// Kills all processes that fit, and those that appear meanwhile, until there are none.
+/// Kills all processes that match `predicate`, including any that start in the meantime, until none remain.
 ///
 /// # Errors
-/// When one does not end.
-pub async fn kill_all(fits: impl Fn(&Process) -> bool) -> Result<(), NotEnded> {
-    let begun = Instant::now();
+/// Fails if a process does not exit.
+pub async fn kill_all(predicate: impl Fn(&Process) -> bool) -> Result<(), KillTimeoutError> {
+    let started_at = Instant::now();
     loop {
-        let found = find(&fits);
+        let found = find(&predicate);
         let Some(first) = found.first() else { return Ok(()) };
-        if begun.elapsed() > KILL_LIMIT {
-            return Err(NotEnded { pid: first.pid });
+        if started_at.elapsed() > KILL_TIMEOUT {
+            return Err(KillTimeoutError { pid: first.pid });
         }
         found.iter().for_each(|process| process.signal(Signal::SIGKILL));
         for process in found {
-            process.killed().await?;
+            process.wait_after_kill().await?;
         }
     }
 }
 
 impl Process {
-    /// The running process with this number; `None` when there is none.
+    /// Returns the running process with this PID, if there is one.
     pub fn running(pid: i32) -> Option<Self> {
         let stat = proc::Stat::read(pid)?;
         let started = stat.started;
         stat.is_running().then_some(Self { pid, started })
     }
 
-    /// The process of a child that nobody has waited for yet.
+    /// Returns the process of a child that has not been waited for yet.
     ///
     /// # Errors
-    /// When somebody has.
-    pub fn of(child: &Child) -> io::Result<Self> {
-        let found = || {
+    /// Fails if the child has already been reaped.
+    pub fn from_child(child: &Child) -> io::Result<Self> {
+        let lookup = || {
             let pid = i32::try_from(child.id()?).ok()?;
             let started = proc::Stat::read(pid)?.started;
             Some(Self { pid, started })
         };
-        found().ok_or_else(|| io::Error::other("the process has already exited"))
+        lookup().ok_or_else(|| io::Error::other("the process has already exited"))
     }
 
-    /// The process that [`Self::remember`] wrote down, if it still runs.
-    pub fn recall(file: &Path) -> Option<Self> {
+    /// Returns the process that [`Self::write_pid_file`] saved, if it is still running.
+    pub fn read_pid_file(file: &Path) -> Option<Self> {
         let process: Self = serde_json::from_slice(&std::fs::read(file).ok()?).ok()?;
         process.is_running().then_some(process)
     }
 
-    /// Writes it down for a later program.
+    /// Saves the PID and start time for a later program.
     ///
     /// # Errors
-    /// When the file cannot be written.
-    pub fn remember(&self, file: &Path) -> io::Result<()> {
+    /// Fails if the file cannot be written.
+    pub fn write_pid_file(&self, file: &Path) -> io::Result<()> {
         std::fs::write(file, serde_json::to_vec(self)?)
     }
 
-    /// Whether it still runs.
+    /// Returns whether the process is still running.
     pub fn is_running(&self) -> bool {
         Self::running(self.pid) == Some(*self)
     }
 
-    /// Whether its command line names this path. After a reboot another process may have both its number and its start time.
-    pub fn names(&self, path: &Path) -> bool {
+    /// Returns whether the command line contains `path`. This check is needed because, after a reboot, another process
+    /// may have the same PID and start time.
+    pub fn command_line_contains(&self, path: &Path) -> bool {
         let (command, path) = (proc::command_line(self.pid), path.as_os_str().as_encoded_bytes());
         command.windows(path.len()).any(|part| part == path)
     }
 
-    /// The name of its program, of which the kernel keeps 15 characters.
+    /// Returns the program name, which the kernel truncates to 15 characters.
     pub fn name(&self) -> Option<String> {
         proc::name(self.pid)
     }
 
-    /// Where it works; `None` when it belongs to another account.
+    /// Returns the working directory, or `None` if the process belongs to another account or the directory has a
+    /// different path in this mount namespace.
     pub fn working_dir(&self) -> Option<PathBuf> {
         proc::working_dir(self.pid)
     }
 
-    /// The number of the process that started it, or of the one that has taken it over.
+    /// Returns the PID of the parent, which is the process that started or adopted this one.
     pub fn parent(&self) -> Option<i32> {
         proc::Stat::read(self.pid).map(|stat| stat.parent)
     }
 
-    /// Sends a signal, unless it has ended.
+    /// Sends a signal, unless the process has exited.
     pub fn signal(&self, signal: Signal) {
-        let Ok(Some(handle)) = self.open() else { return };
+        let Ok(Some(handle)) = self.open_pidfd() else { return };
         let Some(signal) = rustix::process::Signal::from_named_raw(signal as i32) else {
             return;
         };
-        // It may end between the two; then there is nobody left to tell.
-        let _ended_meanwhile = rustix::process::pidfd_send_signal(handle, signal);
+        // The process may have exited since the pidfd was opened, in which case no signal is needed.
+        let _already_exited = rustix::process::pidfd_send_signal(handle, signal);
     }
 
-    /// Resolves when it has ended.
-    pub async fn ended(&self) {
+    /// Waits until the process has exited.
+    pub async fn wait_for_exit(&self) {
         while let Err(error) = self.wait().await {
             tracing::debug!(pid = self.pid, %error, "cannot wait for a process to exit; polling instead");
-            tokio::time::sleep(RETRY_DELAY).await;
+            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
         }
     }
 
     async fn wait(&self) -> io::Result<()> {
-        let Some(handle) = self.open()? else { return Ok(()) };
-        // A descriptor of a process is readable once it has ended. Of tokio's types that take any descriptor this is the one that
-        // needs no unsafe code; nothing is read from it.
+        let Some(handle) = self.open_pidfd()? else {
+            return Ok(());
+        };
+        // A pidfd becomes readable when the process exits. `Receiver` is the only Tokio type that accepts an arbitrary
+        // descriptor without unsafe code. Nothing is read from it.
         Receiver::from_owned_fd_unchecked(handle)?.readable().await
     }
 
-    /// A descriptor that stands for this very process, whoever has its number later; `None` when it has ended.
-    fn open(&self) -> io::Result<Option<OwnedFd>> {
+    /// Opens a pidfd, which refers to this process even if the PID is reused. Returns `None` if the process has exited.
+    fn open_pidfd(&self) -> io::Result<Option<OwnedFd>> {
         use rustix::process::{Pid, PidfdFlags, pidfd_open};
         let Some(pid) = Pid::from_raw(self.pid) else {
             return Ok(None);
         };
         match pidfd_open(pid, PidfdFlags::NONBLOCK) {
-            // Looked at once it is open: from here on it cannot be another one.
+            // The identity is checked after opening, because from then on the pidfd cannot refer to another process.
             Ok(handle) => Ok(self.is_running().then_some(handle)),
             Err(rustix::io::Errno::SRCH) => Ok(None),
             Err(error) if self.is_running() => Err(error.into()),
@@ -220,13 +232,13 @@ impl Process {
         }
     }
 
-    /// Asks it to end by this signal, and kills it when it has not within `grace`.
+    /// Sends `signal`, and kills the process if it has not exited within `grace`.
     ///
     /// # Errors
-    /// When it does not end even then.
-    pub async fn end(&self, signal: Signal, grace: Duration) -> Result<(), NotEnded> {
+    /// Fails if the process does not exit after being killed.
+    pub async fn terminate(&self, signal: Signal, grace: Duration) -> Result<(), KillTimeoutError> {
         self.signal(signal);
-        if tokio::time::timeout(grace, self.ended()).await.is_ok() {
+        if tokio::time::timeout(grace, self.wait_for_exit()).await.is_ok() {
             return Ok(());
         }
         let seconds = grace.as_secs_f32();
@@ -234,22 +246,22 @@ impl Process {
         self.kill().await
     }
 
-    /// Ends it without asking.
+    /// Kills the process with `SIGKILL` and waits for it to exit.
     ///
     /// # Errors
-    /// When it does not end.
-    pub async fn kill(&self) -> Result<(), NotEnded> {
+    /// Fails if the process does not exit.
+    pub async fn kill(&self) -> Result<(), KillTimeoutError> {
         self.signal(Signal::SIGKILL);
-        self.killed().await
+        self.wait_after_kill().await
     }
 
-    async fn killed(&self) -> Result<(), NotEnded> {
-        let waiting = tokio::time::timeout(KILL_LIMIT, self.ended()).await;
-        waiting.map_err(|_| NotEnded { pid: self.pid })
+    async fn wait_after_kill(&self) -> Result<(), KillTimeoutError> {
+        let waiting = tokio::time::timeout(KILL_TIMEOUT, self.wait_for_exit()).await;
+        waiting.map_err(|_| KillTimeoutError { pid: self.pid })
     }
 
-    /// Lets the kernel forget a child that has ended and that no [`Child`] stands for: a program that has replaced itself has the
-    /// children of the one before.
+    /// Reaps an exited child for which there is no [`Child`]. This is needed after `exec`, because the new program
+    /// inherits the children of the old one.
     pub fn reap(&self) {
         let _not_ours = waitpid(nix::unistd::Pid::from_raw(self.pid), Some(WaitPidFlag::WNOHANG));
     }

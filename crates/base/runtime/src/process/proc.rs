@@ -1,5 +1,6 @@
-//! What `/proc` says of a process.
+//! Reads process information from `/proc`.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 /// The fields of `/proc/<pid>/stat` that we need.
@@ -7,12 +8,13 @@ pub(super) struct Stat {
     state: char,
     pub(super) parent: i32,
     threads: u32,
-    /// In clock ticks since boot.
+    /// Start time, in clock ticks since boot.
     pub(super) started: u64,
 }
 
 impl Stat {
-    /// The name in brackets may hold anything, so fields count from its closing bracket.
+    /// Parses the `stat` file. The program name in parentheses may contain any character, so fields are counted from
+    /// the last closing parenthesis.
     pub(super) fn read(pid: i32) -> Option<Self> {
         let stat = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
         let stat = String::from_utf8_lossy(&stat);
@@ -25,19 +27,20 @@ impl Stat {
         })
     }
 
-    /// A process is a zombie once its first thread has ended; the others keep its ports and files as long as they live.
+    /// Returns whether any thread is alive. A process appears as a zombie once its main thread exits, but its other
+    /// threads keep its ports and files open.
     pub(super) fn is_running(&self) -> bool {
         self.state != 'Z' || self.threads > 1
     }
 }
 
-/// The numbers of all processes.
+/// Returns the PIDs of all processes.
 pub(super) fn pids() -> impl Iterator<Item = i32> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
-/// Empty when it has ended.
+/// Returns the command line, which is empty if the process has exited.
 pub(super) fn command_line(pid: i32) -> Vec<u8> {
     std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default()
 }
@@ -48,5 +51,9 @@ pub(super) fn name(pid: i32) -> Option<String> {
 }
 
 pub(super) fn working_dir(pid: i32) -> Option<PathBuf> {
-    std::fs::read_link(format!("/proc/{pid}/cwd")).ok()
+    let link = PathBuf::from(format!("/proc/{pid}/cwd"));
+    let path = link.read_link().ok()?;
+    // In another mount namespace, the same path can name a different directory.
+    let identity = |path: &PathBuf| path.metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()));
+    (identity(&link)? == identity(&path)?).then_some(path)
 }
