@@ -1,48 +1,63 @@
-//! Logging: what the process writes about itself, and how.
+//! Logging setup for the process.
 //!
-//! One line an event, to standard error: for people on a terminal, JSON elsewhere. Levels: *error* needs an operator,
-//! *warn* may need one, *info* is a change of state worth a line, *debug* is for whoever looks for a cause.
+//! Each event is one line on standard error: text for a terminal, and JSON otherwise. The levels are used as follows:
+//! *error* needs an operator, *warn* may need one, *info* is a notable state change, and *debug* is for
+//! troubleshooting.
 //!
-//! Knows nothing of what is logged.
+//! This crate is independent of what is logged.
 
 use std::io::IsTerminal;
 
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::time::SystemTime;
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     /// Text, coloured on a terminal.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// The log filter cannot be read, or logging has been set up already.
+/// An error from setting up logging.
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
-    /// See the syntax of `tracing-subscriber`'s filters.
+    /// The filter is invalid. See `tracing-subscriber` for the syntax.
     #[error("log filter {filter:?}: {reason}")]
-    Filter {
-        /// As given.
-        filter: String,
-        /// What is wrong with it.
-        reason: String,
-    },
-    /// A second call.
+    Filter { filter: String, reason: String },
+    /// [`init`] was called twice.
     #[error("logging has been set up already")]
     AlreadySetUp,
 }
 
-/// Sends log lines to standard error, filtered by `CONCLAVE_LOG`, else by `filter` (such as `info,openraft=warn`).
+/// The log targets of crates that had another name in releases 1 and 2.
+const RENAMED_TARGETS: [(&str, &str); 3] = [
+    ("conclave_catalog", "conclave_cluster_state"),
+    ("conclave_fleet", "conclave_agent_manager"),
+    ("conclave_intake", "conclave_services"),
+];
+
+/// Translates former crate names, so that filters written for an earlier release keep working.
+fn with_current_targets(filter: &str) -> String {
+    let translate = |directive: &str| {
+        RENAMED_TARGETS
+            .iter()
+            .find_map(|(former, current)| Some(format!("{current}{}", directive.trim().strip_prefix(former)?)))
+            .unwrap_or_else(|| directive.to_owned())
+    };
+    filter.split(',').map(translate).collect::<Vec<_>>().join(",")
+}
+
+/// Sends log lines to standard error. The filter is `CONCLAVE_LOG` if it is set, and otherwise `filter` (such as
+/// `info,openraft=warn`).
 ///
 /// # Errors
-/// When the filter cannot be read or logging has been set up already.
+/// Fails if the filter is invalid or logging is already set up.
 pub fn init(filter: &str, format: Format) -> Result<(), TelemetryError> {
-    let wanted = std::env::var("CONCLAVE_LOG").unwrap_or_else(|_| filter.to_owned());
-    let filter = EnvFilter::try_new(&wanted).map_err(|error| TelemetryError::Filter {
-        filter: wanted,
+    let directives = std::env::var("CONCLAVE_LOG").unwrap_or_else(|_| filter.to_owned());
+    let filter = EnvFilter::try_new(with_current_targets(&directives)).map_err(|error| TelemetryError::Filter {
+        filter: directives,
         reason: error.to_string(),
     })?;
     let builder = tracing_subscriber::fmt()
@@ -55,4 +70,17 @@ pub fn init(filter: &str, format: Format) -> Result<(), TelemetryError> {
         Format::Json => builder.json().try_init(),
     };
     outcome.map_err(|_| TelemetryError::AlreadySetUp)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filters_accept_former_crate_names() {
+        assert_eq!(
+            with_current_targets("info,conclave_fleet::ssh=debug,conclave_postgres=warn"),
+            "info,conclave_agent_manager::ssh=debug,conclave_postgres=warn"
+        );
+    }
 }
