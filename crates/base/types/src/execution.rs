@@ -2,39 +2,38 @@
 
 use serde::{Deserialize, Serialize};
 
-/// State of an execution, spelt as clients know it.
+/// The status of an execution, with the names that clients use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ExecutionStatus {
-    /// Its start lies in the future.
+    /// Scheduled to start in the future.
     Scheduled,
-    /// Waits for another execution.
+    /// Waiting for another execution.
     Queued,
-    /// Waits for a manager to take it.
+    /// Waiting for a manager to claim it.
     Pending,
     /// Running.
     Started,
-    /// A cooperative cancel was asked for.
+    /// A graceful cancellation was requested.
     Cancelling,
-    /// A forced cancel was asked for.
+    /// A forced cancellation was requested.
     ForceCancelling,
-    /// A kill was asked for.
+    /// A kill was requested.
     KillCancelling,
-    /// Ended by a cancel.
+    /// Stopped by a cancellation.
     Cancelled,
-    /// Ended by an error.
+    /// Stopped by an error.
     Failed,
-    /// Ended well; clients show "completed".
+    /// Finished successfully. Clients display this as "completed".
     Terminated,
 }
 
-/// The text names no execution status.
+/// The string is not a valid execution status.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not an execution status")]
 pub struct UnknownExecutionStatus(pub String);
 
 impl ExecutionStatus {
-    /// Every status.
     pub const ALL: [Self; 10] = [
         Self::Scheduled,
         Self::Queued,
@@ -48,7 +47,7 @@ impl ExecutionStatus {
         Self::Terminated,
     ];
 
-    /// As stored and as clients spell it.
+    /// Returns the name that the database and clients use.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Scheduled => "scheduled",
@@ -64,18 +63,19 @@ impl ExecutionStatus {
         }
     }
 
-    /// Whether it has ended.
-    pub fn is_end(self) -> bool {
+    /// Returns whether this is a final status.
+    pub fn is_final(self) -> bool {
         matches!(self, Self::Cancelled | Self::Failed | Self::Terminated)
     }
 
-    /// Whether a cancel of some kind was asked for.
+    /// Returns whether any kind of cancellation is in progress.
     pub fn is_cancelling(self) -> bool {
         matches!(self, Self::Cancelling | Self::ForceCancelling | Self::KillCancelling)
     }
 
-    /// Whether a status update may lead from here to `next`. The cancel and resume actions have rules of their own.
-    pub fn may_become(self, next: Self) -> bool {
+    /// Returns whether a status update may change this status to `next`. The cancel and resume actions have their own
+    /// rules.
+    pub fn can_transition_to(self, next: Self) -> bool {
         match self {
             _ if self == next => true,
             Self::Cancelled | Self::Failed | Self::Terminated => false,
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_status_reads_back() {
+    fn every_status_round_trips() {
         for status in ExecutionStatus::ALL {
             assert_eq!(status.as_str().parse(), Ok(status));
             assert_eq!(serde_json::to_value(status).unwrap(), status.as_str());
@@ -118,14 +118,14 @@ mod tests {
     }
 
     #[test]
-    fn ends_are_final_and_a_cancelled_run_cannot_succeed() {
-        for end in ExecutionStatus::ALL.into_iter().filter(|status| status.is_end()) {
+    fn final_statuses_cannot_change_and_cancelling_cannot_succeed() {
+        for final_status in ExecutionStatus::ALL.into_iter().filter(|status| status.is_final()) {
             for next in ExecutionStatus::ALL {
-                assert_eq!(end.may_become(next), end == next);
+                assert_eq!(final_status.can_transition_to(next), final_status == next);
             }
         }
-        assert!(!ExecutionStatus::Cancelling.may_become(ExecutionStatus::Terminated));
-        assert!(ExecutionStatus::Cancelling.may_become(ExecutionStatus::Failed));
-        assert!(ExecutionStatus::Pending.may_become(ExecutionStatus::Started));
+        assert!(!ExecutionStatus::Cancelling.can_transition_to(ExecutionStatus::Terminated));
+        assert!(ExecutionStatus::Cancelling.can_transition_to(ExecutionStatus::Failed));
+        assert!(ExecutionStatus::Pending.can_transition_to(ExecutionStatus::Started));
     }
 }

@@ -1,4 +1,4 @@
-//! Ids made by the manager.
+//! IDs that the manager generates.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -27,14 +27,15 @@ macro_rules! uuid_id {
 }
 
 uuid_id!(
-    /// One run of a workflow.
+    /// The ID of one run of a workflow.
     ExecutionId
 );
 uuid_id!(
-    /// A task of a stored graph. A retry is a new operation with an id of its own (docs/reference/executions.md#tasks).
+    /// The ID of a task in a stored graph. A retry is a new operation with its own ID
+    /// (docs/reference/executions.md#tasks).
     OperationId
 );
 uuid_id!(
-    /// A stored tasks graph.
+    /// The ID of a stored task graph.
     GraphId
 );

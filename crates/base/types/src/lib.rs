@@ -1,6 +1,7 @@
-//! The manager's words: ids, states and records that several crates speak of.
+//! Domain types that several crates share: IDs, states and event records.
 //!
-//! Parsed at the edge, so that no text of unknown meaning travels inside. Knows nothing but serde.
+//! Values are parsed at the system boundary, so that internal code does not pass unvalidated strings. This crate
+//! depends on no other part of Conclave.
 
 mod event;
 mod execution;

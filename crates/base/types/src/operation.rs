@@ -2,36 +2,35 @@
 
 use serde::{Deserialize, Serialize};
 
-/// State of an operation, spelt as clients know it.
+/// The state of an operation, with the names that clients use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationState {
-    /// Not ready, or not yet handed out.
+    /// Not ready, or not yet dispatched.
     Pending,
-    /// Being handed to a worker.
+    /// Being dispatched to a worker.
     Sending,
-    /// Handed to a worker.
+    /// Dispatched to a worker.
     Sent,
-    /// A worker claimed it and runs it.
+    /// Claimed by a worker and running.
     Started,
-    /// It has ended and its outcome is stored, but the code of the workflow has not said yet what that means.
+    /// Finished with a stored result that the workflow code has not processed yet.
     #[serde(rename = "response-sent")]
     ResponseSent,
-    /// Failed in a way that a retry follows, under a new id.
+    /// Failed, and will be retried under a new ID.
     Rescheduled,
-    /// Ended well.
+    /// Finished successfully.
     Succeeded,
-    /// Ended by an error.
+    /// Finished with an error.
     Failed,
 }
 
-/// The text names no operation state.
+/// The string is not a valid operation state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not an operation state")]
 pub struct UnknownOperationState(pub String);
 
 impl OperationState {
-    /// Every state.
     pub const ALL: [Self; 8] = [
         Self::Pending,
         Self::Sending,
@@ -43,7 +42,7 @@ impl OperationState {
         Self::Failed,
     ];
 
-    /// As stored and as clients spell it.
+    /// Returns the name that the database and clients use.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Pending => "pending",
@@ -57,8 +56,8 @@ impl OperationState {
         }
     }
 
-    /// Whether it has ended.
-    pub fn is_end(self) -> bool {
+    /// Returns whether this is a final state.
+    pub fn is_final(self) -> bool {
         matches!(self, Self::Rescheduled | Self::Succeeded | Self::Failed)
     }
 }
@@ -85,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_state_reads_back() {
+    fn every_state_round_trips() {
         for state in OperationState::ALL {
             assert_eq!(state.as_str().parse(), Ok(state));
             assert_eq!(serde_json::to_value(state).unwrap(), state.as_str());
