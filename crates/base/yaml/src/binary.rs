@@ -1,38 +1,41 @@
-//! `!!binary`: bytes, for which JSON has no word.
+//! The `!!binary` tag, for which JSON has no equivalent type.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::{Kind, Node, Place};
+use crate::{Kind, Node, SourcePosition};
 
-/// The bytes of a Base64 text. Characters that mean nothing there are passed over, as the reference does.
-pub(crate) fn read(text: &str) -> Result<Vec<u8>, String> {
+/// Decodes Base64. Like the reference parser, it skips ASCII characters outside the Base64 alphabet.
+pub(crate) fn decode_base64(text: &str) -> Result<Vec<u8>, String> {
     if !text.is_ascii() {
         return Err(format!(
             "{text:?} is not valid Base64: it contains non-ASCII characters"
         ));
     }
-    let means = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '+' | '/' | '=');
-    let digits: String = text.chars().filter(means).collect();
+    let is_base64_char = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '+' | '/' | '=');
+    let digits: String = text.chars().filter(is_base64_char).collect();
     STANDARD
         .decode(digits)
         .map_err(|error| format!("{text:?} is not valid Base64: {error}"))
 }
 
-/// A mapping that marks them, as dates are marked in JSON: `{"$bytes": "b'hi'"}`.
-pub(crate) fn marked(bytes: &[u8], place: Place) -> Kind {
-    let entry = (Node::text("$bytes", place), Node::text(literal(bytes), place));
-    Node::map(vec![entry], place).kind
+/// Wraps bytes in a tagged mapping, in the same way that dates are represented in JSON: `{"$bytes": "b'hi'"}`.
+pub(crate) fn to_tagged_map(bytes: &[u8], position: SourcePosition) -> Kind {
+    let entry = (
+        Node::string("$bytes", position),
+        Node::string(python_literal(bytes), position),
+    );
+    Node::map(vec![entry], position).kind
 }
 
-/// As Python writes bytes.
-fn literal(bytes: &[u8]) -> String {
+/// Formats bytes as a Python bytes literal.
+fn python_literal(bytes: &[u8]) -> String {
     let quote = if bytes.contains(&b'\'') && !bytes.contains(&b'"') {
         '"'
     } else {
         '\''
     };
-    let shown = |byte: &u8| match byte {
+    let escape = |byte: &u8| match byte {
         b'\\' => r"\\".to_owned(),
         b'\n' => r"\n".to_owned(),
         b'\r' => r"\r".to_owned(),
@@ -41,7 +44,7 @@ fn literal(bytes: &[u8]) -> String {
         b' '..=b'~' => char::from(*byte).to_string(),
         byte => format!("\\x{byte:02x}"),
     };
-    format!("b{quote}{}{quote}", bytes.iter().map(shown).collect::<String>())
+    format!("b{quote}{}{quote}", bytes.iter().map(escape).collect::<String>())
 }
 
 #[cfg(test)]
@@ -49,14 +52,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_shown_as_python_shows_them() {
-        for (text, shown) in [
+    fn bytes_are_formatted_as_python_literals() {
+        for (text, expected) in [
             ("AP8KDSc=", r#"b"\x00\xff\n\r'""#),
             ("IidcCQ==", r#"b'"\'\\\t'"#),
             ("a G k =", "b'hi'"),
             ("", "b''"),
         ] {
-            assert_eq!(literal(&read(text).unwrap()), shown);
+            assert_eq!(python_literal(&decode_base64(text).unwrap()), expected);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Scans texts in blocks: `|` keeps lines, `>` folds them.
+//! Scans block scalars: `|` preserves line breaks and `>` folds them.
 
 use std::borrow::Cow;
 
@@ -6,19 +6,19 @@ use crate::YamlError;
 use crate::scanner::Scanner;
 use crate::token::TokenKind;
 
-/// What becomes of the ends of lines at the end of a block.
+/// How trailing line breaks of a block scalar are handled.
 #[derive(Clone, Copy, PartialEq)]
 enum Chomping {
-    /// One stays.
+    /// Keeps one line break.
     Clip,
-    /// None stays.
+    /// Removes all line breaks.
     Strip,
-    /// All stay.
+    /// Keeps all line breaks.
     Keep,
 }
 
 impl<'t> Scanner<'t> {
-    /// Scans a block from its indicator on.
+    /// Scans a block scalar, starting at its indicator.
     pub(crate) fn scan_block_scalar(&mut self, folds: bool) -> Result<TokenKind<'t>, YamlError> {
         self.cursor.forward(1);
         let (chomping, increment) = self.scan_block_indicators()?;
@@ -101,7 +101,7 @@ impl<'t> Scanner<'t> {
         Ok(())
     }
 
-    /// Finds out how far a block is indented, from its first line and the empty ones before.
+    /// Detects a block's indentation from its first line and any preceding empty lines.
     fn scan_block_indentation(&mut self, breaks: &mut String) -> i64 {
         let mut indent = 0;
         loop {

@@ -1,15 +1,15 @@
-//! Makes the tree of the tokens: which may follow which, what anchors name, how deep and how large it may become.
+//! Builds the tree from tokens. It checks the grammar, resolves anchors, and enforces the depth and size limits.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
-use crate::construct::{Constructor, Tagged};
+use crate::construct::{CollectionKind, Constructor};
 use crate::scanner::Scanner;
 use crate::token::{Mark, TokenKind};
-use crate::{Kind, Limits, Node, RepeatedKey, Stage, Text, YamlError};
+use crate::{DuplicateKey, Kind, Limits, Node, SharedStr, Stage, YamlError};
 
-/// Reads one document.
+/// A parser for one document.
 pub(crate) struct Composer<'t, 'l> {
     scanner: Scanner<'t>,
     limits: &'l Limits,
@@ -17,20 +17,20 @@ pub(crate) struct Composer<'t, 'l> {
     nodes: usize,
     alias_nodes: usize,
     anchors: HashMap<&'t str, Anchor>,
-    /// What the short names of tags stand for.
+    /// The declared tag handles and their prefixes.
     handles: Vec<(Cow<'t, str>, Cow<'t, str>)>,
     constructor: Constructor<'t>,
 }
 
-/// What an anchor names.
+/// The value of an anchor.
 enum Anchor {
-    /// It is not complete yet.
-    Open,
-    /// It is, and this many values it has.
-    Known(Node, usize),
+    /// The value is still being parsed.
+    InProgress,
+    /// The complete value and the number of nodes in it.
+    Complete(Node, usize),
 }
 
-/// What may stand before a value.
+/// The anchor and tag that may precede a value.
 #[derive(Default)]
 struct Properties<'t> {
     anchor: Option<&'t str>,
@@ -53,15 +53,15 @@ impl<'t, 'l> Composer<'t, 'l> {
         }
     }
 
-    /// Reads the document for the keys that stand in one mapping twice.
-    pub(crate) fn repeated_keys(mut self) -> Vec<RepeatedKey> {
-        self.constructor.watch_keys();
-        // What is no YAML is told by whoever wants the values.
+    /// Parses the document and returns its duplicate keys.
+    pub(crate) fn duplicate_keys(mut self) -> Vec<DuplicateKey> {
+        self.constructor.track_duplicate_keys();
+        // Syntax errors are ignored here. They are reported when the caller parses the values.
         drop(self.run());
-        self.constructor.repeated_keys()
+        self.constructor.duplicate_keys()
     }
 
-    /// The value of the one document; none where there is no document.
+    /// Parses the only document and returns its value, or `None` if the input has no document.
     pub(crate) fn run(&mut self) -> Result<Option<Node>, YamlError> {
         let first = &self.scanner.peek()?.kind;
         let is_bare = !matches!(
@@ -92,12 +92,12 @@ impl<'t, 'l> Composer<'t, 'l> {
                 next,
             ));
         }
-        self.constructor.refuse_mark(&root);
+        self.constructor.reject_key_only_scalar(&root);
         self.constructor.finish()?;
         Ok(Some(root))
     }
 
-    /// Reads up to the start of a document; false at the end of the text.
+    /// Advances to the start of a document. Returns `false` at the end of the input.
     fn begin_document(&mut self) -> Result<bool, YamlError> {
         while matches!(self.scanner.peek()?.kind, TokenKind::DocumentEnd) {
             self.scanner.next()?;
@@ -145,7 +145,7 @@ impl<'t, 'l> Composer<'t, 'l> {
     }
 
     fn error(&self, stage: Stage, message: impl Into<String>, mark: Mark) -> YamlError {
-        YamlError::new(stage, message, self.scanner.place_of(mark))
+        YamlError::new(stage, message, self.scanner.position_of(mark))
     }
 
     fn count(&mut self, mark: Mark) -> Result<(), YamlError> {
@@ -157,7 +157,8 @@ impl<'t, 'l> Composer<'t, 'l> {
         Ok(())
     }
 
-    /// Reads a value. `block` tells whether a block may begin, `indentless` whether a list may stand at the column of its key.
+    /// Parses a value. `block` allows a block collection here, and `indentless` allows a list in the same column as its
+    /// key.
     fn node(&mut self, block: bool, indentless: bool) -> Result<Node, YamlError> {
         if let TokenKind::Alias(name) = self.scanner.peek()?.kind {
             let mark = self.scanner.next()?.mark;
@@ -169,7 +170,7 @@ impl<'t, 'l> Composer<'t, 'l> {
         if let Some(name) = properties.anchor {
             match self.anchors.entry(name) {
                 Entry::Vacant(entry) => {
-                    entry.insert(Anchor::Open);
+                    entry.insert(Anchor::InProgress);
                 }
                 Entry::Occupied(_) => {
                     return Err(self.error(
@@ -190,7 +191,7 @@ impl<'t, 'l> Composer<'t, 'l> {
         self.depth -= 1;
         if let Some(name) = anchor {
             let size = self.nodes - first_node;
-            self.anchors.insert(name, Anchor::Known(node.clone(), size));
+            self.anchors.insert(name, Anchor::Complete(node.clone(), size));
         }
         Ok(node)
     }
@@ -198,14 +199,17 @@ impl<'t, 'l> Composer<'t, 'l> {
     fn alias(&mut self, name: &str, mark: Mark) -> Result<Node, YamlError> {
         match self.anchors.get(name) {
             None => Err(self.error(Stage::Composer, format!("the anchor {name:?} is not defined"), mark)),
-            Some(Anchor::Open) => {
+            Some(Anchor::InProgress) => {
                 let message = format!("the value of {name:?} contains itself");
-                self.constructor
-                    .defer(YamlError::new(Stage::Constructor, message, self.scanner.place_of(mark)));
+                self.constructor.defer(YamlError::new(
+                    Stage::Constructor,
+                    message,
+                    self.scanner.position_of(mark),
+                ));
                 self.count(mark)?;
-                Ok(Node::new(Kind::Null, self.scanner.place_of(mark)))
+                Ok(Node::new(Kind::Null, self.scanner.position_of(mark)))
             }
-            Some(Anchor::Known(node, size)) => {
+            Some(Anchor::Complete(node, size)) => {
                 let (node, size) = (node.clone(), *size);
                 self.nodes = self.nodes.saturating_add(size);
                 self.alias_nodes = self.alias_nodes.saturating_add(size);
@@ -273,11 +277,13 @@ impl<'t, 'l> Composer<'t, 'l> {
             TokenKind::Scalar { .. } => {
                 let token = self.scanner.next()?;
                 self.count(mark)?;
-                let place = self.scanner.place_of(mark);
+                let position = self.scanner.position_of(mark);
                 let TokenKind::Scalar { text, plain } = token.kind else {
-                    return Ok(Node::new(Kind::Null, place));
+                    return Ok(Node::new(Kind::Null, position));
                 };
-                Ok(self.constructor.scalar(text, plain, properties.tag.as_deref(), place))
+                Ok(self
+                    .constructor
+                    .scalar(text, plain, properties.tag.as_deref(), position))
             }
             TokenKind::BlockEntry if indentless => self.indentless_sequence(mark, &properties),
             TokenKind::FlowSequenceStart => self.flow_sequence(mark, &properties),
@@ -292,13 +298,13 @@ impl<'t, 'l> Composer<'t, 'l> {
         }
     }
 
-    /// A value that is not written.
+    /// Returns the node for an omitted value.
     fn empty(&mut self, mark: Mark, properties: Properties<'t>) -> Result<Node, YamlError> {
         self.count(mark)?;
-        let place = self.scanner.place_of(mark);
+        let position = self.scanner.position_of(mark);
         Ok(self
             .constructor
-            .scalar(Cow::Borrowed(""), true, properties.tag.as_deref(), place))
+            .scalar(Cow::Borrowed(""), true, properties.tag.as_deref(), position))
     }
 
     fn empty_here(&mut self) -> Result<Node, YamlError> {
@@ -306,16 +312,16 @@ impl<'t, 'l> Composer<'t, 'l> {
         self.empty(mark, Properties::default())
     }
 
-    fn begin(&mut self, mark: Mark, properties: &Properties<'t>, expected: Tagged) -> Result<(), YamlError> {
+    fn begin(&mut self, mark: Mark, properties: &Properties<'t>, expected: CollectionKind) -> Result<(), YamlError> {
         self.count(mark)?;
-        let place = self.scanner.place_of(mark);
+        let position = self.scanner.position_of(mark);
         self.constructor
-            .collection_tag(properties.tag.as_deref(), expected, place);
+            .collection_tag(properties.tag.as_deref(), expected, position);
         Ok(())
     }
 
     fn block_sequence(&mut self, mark: Mark, properties: &Properties<'t>) -> Result<Node, YamlError> {
-        self.begin(mark, properties, Tagged::Seq)?;
+        self.begin(mark, properties, CollectionKind::Seq)?;
         self.scanner.next()?;
         let mut items = Vec::new();
         loop {
@@ -331,8 +337,8 @@ impl<'t, 'l> Composer<'t, 'l> {
                     items.push(item);
                 }
                 TokenKind::BlockEnd => {
-                    let place = self.scanner.place_of(mark);
-                    return Ok(self.constructor.sequence(items, place));
+                    let position = self.scanner.position_of(mark);
+                    return Ok(self.constructor.sequence(items, position));
                 }
                 other => {
                     let message = format!("the next item of a list is expected, found {}", other.name());
@@ -342,9 +348,9 @@ impl<'t, 'l> Composer<'t, 'l> {
         }
     }
 
-    /// A list whose dashes stand at the column of its key.
+    /// Parses a list whose dashes are in the same column as its key.
     fn indentless_sequence(&mut self, mark: Mark, properties: &Properties<'t>) -> Result<Node, YamlError> {
-        self.begin(mark, properties, Tagged::Seq)?;
+        self.begin(mark, properties, CollectionKind::Seq)?;
         let mut items = Vec::new();
         while matches!(self.scanner.peek()?.kind, TokenKind::BlockEntry) {
             self.scanner.next()?;
@@ -354,12 +360,12 @@ impl<'t, 'l> Composer<'t, 'l> {
             };
             items.push(item);
         }
-        let place = self.scanner.place_of(mark);
-        Ok(self.constructor.sequence(items, place))
+        let position = self.scanner.position_of(mark);
+        Ok(self.constructor.sequence(items, position))
     }
 
     fn block_mapping(&mut self, mark: Mark, properties: &Properties<'t>) -> Result<Node, YamlError> {
-        self.begin(mark, properties, Tagged::Map)?;
+        self.begin(mark, properties, CollectionKind::Map)?;
         self.scanner.next()?;
         let mut entries = Vec::new();
         loop {
@@ -376,8 +382,8 @@ impl<'t, 'l> Composer<'t, 'l> {
                     entries.push((key, value));
                 }
                 TokenKind::BlockEnd => {
-                    let place = self.scanner.place_of(mark);
-                    return Ok(self.constructor.mapping(entries, properties.tag.as_deref(), place));
+                    let position = self.scanner.position_of(mark);
+                    return Ok(self.constructor.mapping(entries, properties.tag.as_deref(), position));
                 }
                 other => {
                     let message = format!("the next key of a mapping is expected, found {}", other.name());
@@ -395,7 +401,7 @@ impl<'t, 'l> Composer<'t, 'l> {
     }
 
     fn flow_sequence(&mut self, mark: Mark, properties: &Properties<'t>) -> Result<Node, YamlError> {
-        self.begin(mark, properties, Tagged::Seq)?;
+        self.begin(mark, properties, CollectionKind::Seq)?;
         self.scanner.next()?;
         let mut items: Vec<Node> = Vec::new();
         while !matches!(self.scanner.peek()?.kind, TokenKind::FlowSequenceEnd) {
@@ -409,20 +415,20 @@ impl<'t, 'l> Composer<'t, 'l> {
                     self.count(next_mark)?;
                     self.scanner.next()?;
                     let pair = self.flow_pair(false)?;
-                    let place = self.scanner.place_of(next_mark);
-                    items.push(self.constructor.mapping(vec![pair], None, place));
+                    let position = self.scanner.position_of(next_mark);
+                    items.push(self.constructor.mapping(vec![pair], None, position));
                 }
                 TokenKind::FlowSequenceEnd => break,
                 _ => items.push(self.node(false, false)?),
             }
         }
         self.scanner.next()?;
-        let place = self.scanner.place_of(mark);
-        Ok(self.constructor.sequence(items, place))
+        let position = self.scanner.position_of(mark);
+        Ok(self.constructor.sequence(items, position))
     }
 
     fn flow_mapping(&mut self, mark: Mark, properties: &Properties<'t>) -> Result<Node, YamlError> {
-        self.begin(mark, properties, Tagged::Map)?;
+        self.begin(mark, properties, CollectionKind::Map)?;
         self.scanner.next()?;
         let mut entries = Vec::new();
         while !matches!(self.scanner.peek()?.kind, TokenKind::FlowMappingEnd) {
@@ -442,8 +448,8 @@ impl<'t, 'l> Composer<'t, 'l> {
             }
         }
         self.scanner.next()?;
-        let place = self.scanner.place_of(mark);
-        Ok(self.constructor.mapping(entries, properties.tag.as_deref(), place))
+        let position = self.scanner.position_of(mark);
+        Ok(self.constructor.mapping(entries, properties.tag.as_deref(), position))
     }
 
     fn flow_entry(&mut self, end: &str) -> Result<(), YamlError> {
@@ -455,7 +461,7 @@ impl<'t, 'l> Composer<'t, 'l> {
         Err(self.error(Stage::Parser, message, token.mark))
     }
 
-    /// A key with its value between brackets, from behind the mark of the key on.
+    /// Parses a key and its value in a flow collection, starting after the key token.
     fn flow_pair(&mut self, in_mapping: bool) -> Result<(Node, Node), YamlError> {
         let ends = |kind: &TokenKind<'_>| match kind {
             TokenKind::FlowEntry => true,
@@ -482,18 +488,18 @@ impl<'t, 'l> Composer<'t, 'l> {
     }
 }
 
-/// Texts that were met before, so that a key that stands in a file ten thousand times is one text.
+/// A string interner, so that a key that occurs many times in a file is allocated once.
 #[derive(Default)]
-pub(crate) struct Interner<'t>(HashMap<&'t str, Text, std::hash::BuildHasherDefault<rustc_hash::FxHasher>>);
+pub(crate) struct Interner<'t>(HashMap<&'t str, SharedStr, std::hash::BuildHasherDefault<rustc_hash::FxHasher>>);
 
-/// Longer texts seldom repeat.
-const INTERNED_BYTES_MAX: usize = 64;
+/// Maximum length of an interned string. Longer strings rarely repeat.
+const MAX_INTERNED_BYTES: usize = 64;
 
 impl<'t> Interner<'t> {
-    pub(crate) fn text(&mut self, text: Cow<'t, str>) -> Text {
+    pub(crate) fn intern(&mut self, text: Cow<'t, str>) -> SharedStr {
         match text {
-            Cow::Borrowed(text) if text.len() <= INTERNED_BYTES_MAX => {
-                self.0.entry(text).or_insert_with(|| Text::from(text)).clone()
+            Cow::Borrowed(text) if text.len() <= MAX_INTERNED_BYTES => {
+                self.0.entry(text).or_insert_with(|| SharedStr::from(text)).clone()
             }
             Cow::Borrowed(text) => text.into(),
             Cow::Owned(text) => text.into(),

@@ -1,6 +1,7 @@
-//! What scalars and collections mean: tags, merges, repeated keys.
+//! Constructs values from scalars and collections: tags, merge keys and duplicate keys.
 //!
-//! The original builds values only once the whole document is composed; faults found here are therefore kept back until then.
+//! Cloudify's parser only constructs values after it has composed the entire document. Errors found here are therefore
+//! deferred until then.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -8,126 +9,135 @@ use std::collections::hash_map::Entry;
 use std::hash::BuildHasherDefault;
 
 use crate::compose::Interner;
-use crate::{Kind, Node, Place, Stage, Text, YamlError, binary, scalar};
+use crate::{Kind, Node, SharedStr, SourcePosition, Stage, YamlError, binary, scalar};
 
-/// The kinds of collections that a tag can ask for.
+/// The kinds of collection that a tag can specify.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Tagged {
+pub(crate) enum CollectionKind {
     Seq,
     Map,
 }
 
-/// Makes values, and keeps the first fault.
+/// Constructs values and records the first error.
 #[derive(Default)]
 pub(crate) struct Constructor<'t> {
-    texts: Interner<'t>,
-    fault: Option<YamlError>,
-    /// None where nobody asks for them.
-    repeated: Option<Vec<RepeatedKey>>,
+    interner: Interner<'t>,
+    first_error: Option<YamlError>,
+    /// `None` unless the caller requested duplicate keys.
+    duplicates: Option<Vec<DuplicateKey>>,
 }
 
-/// A key that stands in one mapping twice. The later value counts.
+/// A key that occurs more than once in a mapping. The last value wins.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RepeatedKey {
-    /// As text.
+pub struct DuplicateKey {
+    /// The key as a string.
     pub key: String,
-    /// Where it stands first.
-    pub first: Place,
-    /// Where it stands again.
-    pub again: Place,
+    /// Position of the first occurrence.
+    pub first: SourcePosition,
+    /// Position of the duplicate.
+    pub duplicate: SourcePosition,
 }
 
-/// Up to here a mapping is searched for repeated keys one by one.
-const LINEAR_KEYS_MAX: usize = 12;
+/// Maximum size of a mapping that is checked for duplicate keys by linear search.
+const MAX_LINEAR_SEARCH_KEYS: usize = 12;
 
 const CORE_PREFIX: &str = "tag:yaml.org,2002:";
 
 impl<'t> Constructor<'t> {
-    pub(crate) fn watch_keys(&mut self) {
-        self.repeated = Some(Vec::new());
+    pub(crate) fn track_duplicate_keys(&mut self) {
+        self.duplicates = Some(Vec::new());
     }
 
-    pub(crate) fn repeated_keys(self) -> Vec<RepeatedKey> {
-        self.repeated.unwrap_or_default()
+    pub(crate) fn duplicate_keys(self) -> Vec<DuplicateKey> {
+        self.duplicates.unwrap_or_default()
     }
 
-    /// Notes the keys that are there twice, but for `<<`, which may be.
-    fn note_repeated(&mut self, entries: &[(Node, Node)]) {
-        let Some(repeated) = &mut self.repeated else { return };
-        let mut first: HashMap<Cow<'_, str>, Place> = HashMap::new();
+    /// Records duplicate keys, except for `<<`, which may be repeated.
+    fn record_duplicates(&mut self, entries: &[(Node, Node)]) {
+        let Some(duplicates) = &mut self.duplicates else { return };
+        let mut first: HashMap<Cow<'_, str>, SourcePosition> = HashMap::new();
         for (key, _) in entries.iter().filter(|(key, _)| key.as_str() != Some("\0<<")) {
             match first.entry(identity(key)) {
-                Entry::Occupied(first) => repeated.push(RepeatedKey {
-                    key: key.key_text(),
+                Entry::Occupied(first) => duplicates.push(DuplicateKey {
+                    key: key.key_string(),
                     first: *first.get(),
-                    again: key.place,
+                    duplicate: key.position,
                 }),
-                Entry::Vacant(slot) => drop(slot.insert(key.place)),
+                Entry::Vacant(slot) => drop(slot.insert(key.position)),
             }
         }
     }
 
     pub(crate) fn defer(&mut self, error: YamlError) {
-        self.fault.get_or_insert(error);
+        self.first_error.get_or_insert(error);
     }
 
-    fn fail(&mut self, message: impl Into<String>, place: Place) {
-        self.defer(YamlError::new(Stage::Constructor, message, place));
+    fn fail(&mut self, message: impl Into<String>, position: SourcePosition) {
+        self.defer(YamlError::new(Stage::Constructor, message, position));
     }
 
+    /// Completes the document.
+    ///
     /// # Errors
-    /// The first fault that was kept back.
+    /// Returns the first deferred error.
     pub(crate) fn finish(&mut self) -> Result<(), YamlError> {
-        self.fault.take().map_or(Ok(()), Err)
+        self.first_error.take().map_or(Ok(()), Err)
     }
 
-    pub(crate) fn collection_tag(&mut self, tag: Option<&str>, expected: Tagged, place: Place) {
+    pub(crate) fn collection_tag(&mut self, tag: Option<&str>, expected: CollectionKind, position: SourcePosition) {
         let name = match expected {
-            Tagged::Seq => "seq",
-            Tagged::Map => "map",
+            CollectionKind::Seq => "seq",
+            CollectionKind::Map => "map",
         };
         match tag {
             None | Some("!") => {}
             Some(tag) if tag.strip_prefix(CORE_PREFIX) == Some(name) => {}
-            Some(tag) if expected == Tagged::Map && is_set(tag) => {}
-            Some(tag) => self.fail(format!("the tag {tag} cannot be used for a {name}"), place),
+            Some(tag) if expected == CollectionKind::Map && is_set(tag) => {}
+            Some(tag) => self.fail(format!("the tag {tag} cannot be used for a {name}"), position),
         }
     }
 
-    pub(crate) fn scalar(&mut self, text: Cow<'t, str>, plain: bool, tag: Option<&str>, place: Place) -> Node {
+    pub(crate) fn scalar(
+        &mut self,
+        text: Cow<'t, str>,
+        plain: bool,
+        tag: Option<&str>,
+        position: SourcePosition,
+    ) -> Node {
         let kind = match tag {
             None if !plain => self.string(text),
-            None | Some("!") => self.plain(text, place),
-            Some(tag) => self.tagged(text, tag, place),
+            None | Some("!") => self.plain(text, position),
+            Some(tag) => self.tagged(text, tag, position),
         };
-        Node::new(kind, place)
+        Node::new(kind, position)
     }
 
     fn string(&mut self, text: Cow<'t, str>) -> Kind {
-        Kind::Str(self.texts.text(text))
+        Kind::Str(self.interner.intern(text))
     }
 
-    fn plain(&mut self, text: Cow<'t, str>, place: Place) -> Kind {
+    fn plain(&mut self, text: Cow<'t, str>, position: SourcePosition) -> Kind {
         match scalar::resolve(&text) {
             Ok(Some(kind)) => kind,
             Ok(None) => {
                 if matches!(&*text, "=" | "<<") {
-                    // As a key `<<` is a merge and `=` a text; the mapping takes care of them.
-                    return Kind::Str(self.texts.text(Cow::Owned(format!("\0{text}"))));
+                    // As a key, `<<` is a merge and `=` is a string. The NUL prefix marks them for the mapping to
+                    // handle.
+                    return Kind::Str(self.interner.intern(Cow::Owned(format!("\0{text}"))));
                 }
                 self.string(text)
             }
             Err(message) => {
-                self.fail(message, place);
+                self.fail(message, position);
                 Kind::Null
             }
         }
     }
 
-    fn tagged(&mut self, text: Cow<'t, str>, tag: &str, place: Place) -> Kind {
+    fn tagged(&mut self, text: Cow<'t, str>, tag: &str, position: SourcePosition) -> Kind {
         let resolved = match tag.strip_prefix(CORE_PREFIX) {
             Some("str") => return self.string(text),
-            Some("binary") => binary::read(&text).map(|bytes| binary::marked(&bytes, place)),
+            Some("binary") => binary::decode_base64(&text).map(|bytes| binary::to_tagged_map(&bytes, position)),
             Some("null") => return Kind::Null,
             Some("bool") => match text.to_ascii_lowercase().as_str() {
                 "yes" | "true" | "on" => Ok(Kind::Bool(true)),
@@ -143,34 +153,35 @@ impl<'t> Constructor<'t> {
             _ => Err(format!("the tag {tag} is unknown")),
         };
         resolved.unwrap_or_else(|message| {
-            self.fail(message, place);
+            self.fail(message, position);
             Kind::Null
         })
     }
 
-    pub(crate) fn sequence(&mut self, items: Vec<Node>, place: Place) -> Node {
-        items.iter().for_each(|item| self.refuse_mark(item));
-        Node::seq(items, place)
+    pub(crate) fn sequence(&mut self, items: Vec<Node>, position: SourcePosition) -> Node {
+        items.iter().for_each(|item| self.reject_key_only_scalar(item));
+        Node::seq(items, position)
     }
 
-    /// Applies `<<`: own keys win over merged ones, of several merged mappings the earlier one wins. Of repeated keys the last
-    /// value stands at the place of the first.
+    /// Builds a mapping and applies `<<`. The mapping's own keys override merged ones, and earlier merged mappings
+    /// override later ones. A duplicate key keeps its first position and takes the last value.
     ///
-    /// A set is the list of its keys. It has no order, so it gets one that does not depend on how it is written.
-    pub(crate) fn mapping(&mut self, entries: Vec<(Node, Node)>, tag: Option<&str>, place: Place) -> Node {
-        self.note_repeated(&entries);
+    /// A set becomes the list of its keys. The keys are sorted, so that the result does not depend on the order in the
+    /// source.
+    pub(crate) fn mapping(&mut self, entries: Vec<(Node, Node)>, tag: Option<&str>, position: SourcePosition) -> Node {
+        self.record_duplicates(&entries);
         let has_merge = entries.iter().any(|(key, _)| key.as_str() == Some("\0<<"));
-        let entries = if has_merge { self.merged(entries) } else { entries };
-        let entries = self.unique(entries);
+        let entries = if has_merge { self.apply_merges(entries) } else { entries };
+        let entries = self.deduplicate(entries);
         if !tag.is_some_and(is_set) {
-            return Node::map(entries, place);
+            return Node::map(entries, position);
         }
         let mut keys: Vec<Node> = entries.into_iter().map(|(key, _)| key).collect();
         keys.sort_by_cached_key(|key| key.to_json().to_string());
-        Node::seq(keys, place)
+        Node::seq(keys, position)
     }
 
-    fn merged(&mut self, entries: Vec<(Node, Node)>) -> Vec<(Node, Node)> {
+    fn apply_merges(&mut self, entries: Vec<(Node, Node)>) -> Vec<(Node, Node)> {
         let (mut inherited, mut own) = (Vec::new(), Vec::new());
         for (key, value) in entries {
             if key.as_str() != Some("\0<<") {
@@ -180,49 +191,52 @@ impl<'t> Constructor<'t> {
             match &value.kind {
                 Kind::Map(merged) => inherited.extend(merged.iter().cloned()),
                 Kind::Seq(items) => {
-                    // Later entries win in the end, so the earlier mapping comes last.
+                    // Later entries override earlier ones, so the first mapping is added last.
                     for item in items.iter().rev() {
                         match &item.kind {
                             Kind::Map(merged) => inherited.extend(merged.iter().cloned()),
-                            _ => self.fail("only mappings can be merged with <<", item.place),
+                            _ => self.fail("only mappings can be merged with <<", item.position),
                         }
                     }
                 }
-                _ => self.fail("only mappings can be merged with <<", value.place),
+                _ => self.fail("only mappings can be merged with <<", value.position),
             }
         }
         inherited.extend(own);
         inherited
     }
 
-    fn unique(&mut self, mut entries: Vec<(Node, Node)>) -> Vec<(Node, Node)> {
+    fn deduplicate(&mut self, mut entries: Vec<(Node, Node)>) -> Vec<(Node, Node)> {
         for (key, value) in &mut entries {
             match &key.kind {
-                Kind::Seq(_) | Kind::Map(_) => self.fail("a list or mapping cannot be a key", key.place),
-                Kind::Str(text) if &**text == "\0=" => key.kind = Kind::Str(self.texts.text(Cow::Borrowed("="))),
+                Kind::Seq(_) | Kind::Map(_) => self.fail("a list or mapping cannot be a key", key.position),
+                Kind::Str(text) if &**text == "\0=" => key.kind = Kind::Str(self.interner.intern(Cow::Borrowed("="))),
                 _ => {}
             }
-            self.refuse_mark(value);
+            self.reject_key_only_scalar(value);
         }
-        if entries.len() <= LINEAR_KEYS_MAX {
+        if entries.len() <= MAX_LINEAR_SEARCH_KEYS {
             for at in 1..entries.len() {
                 let first = (0..at).find(|earlier| is_same_key(&entries[*earlier].0, &entries[at].0));
                 if first.is_some() {
-                    return unique_by_index(entries);
+                    return deduplicate_with_index(entries);
                 }
             }
             return entries;
         }
-        unique_by_index(entries)
+        deduplicate_with_index(entries)
     }
 
-    /// A plain `<<` or `=` that is no key of a mapping has no meaning.
-    pub(crate) fn refuse_mark(&mut self, value: &Node) {
+    /// Rejects a plain `<<` or `=` that is not a mapping key.
+    pub(crate) fn reject_key_only_scalar(&mut self, value: &Node) {
         if value
             .as_str()
             .is_some_and(|text| text.starts_with('\0') && text.len() > 1)
         {
-            self.fail("'<<' and '=' are only allowed as keys: put them in quotes", value.place);
+            self.fail(
+                "'<<' and '=' are only allowed as keys: put them in quotes",
+                value.position,
+            );
         }
     }
 }
@@ -233,26 +247,26 @@ fn is_set(tag: &str) -> bool {
 
 fn is_same_key(a: &Node, b: &Node) -> bool {
     match (&a.kind, &b.kind) {
-        (Kind::Str(a), Kind::Str(b)) => Text::ptr_eq(a, b) || a == b,
+        (Kind::Str(a), Kind::Str(b)) => SharedStr::ptr_eq(a, b) || a == b,
         (Kind::Str(_), _) | (_, Kind::Str(_)) => false,
         _ => identity(a) == identity(b),
     }
 }
 
-/// Keys that are equal for the original: 1, 1.0 and true are one.
+/// Returns the string by which keys are compared. As in Cloudify's parser, 1, 1.0 and true are the same key.
 fn identity(key: &Node) -> Cow<'_, str> {
     match &key.kind {
         Kind::Str(text) => Cow::Borrowed(text),
         Kind::Bool(value) => Cow::Owned(format!("\0{}", i64::from(*value))),
         Kind::Int(value) => Cow::Owned(format!("\0{value}")),
         Kind::Float(value) => Cow::Owned(format!("\0{value}")),
-        _ => Cow::Owned(format!("\0{}:{}", key.type_name(), key.key_text())),
+        _ => Cow::Owned(format!("\0{}:{}", key.type_name(), key.key_string())),
     }
 }
 
-fn unique_by_index(entries: Vec<(Node, Node)>) -> Vec<(Node, Node)> {
+fn deduplicate_with_index(entries: Vec<(Node, Node)>) -> Vec<(Node, Node)> {
     let mut result: Vec<(Node, Node)> = Vec::with_capacity(entries.len());
-    let mut positions: HashMap<Text, usize, BuildHasherDefault<rustc_hash::FxHasher>> =
+    let mut positions: HashMap<SharedStr, usize, BuildHasherDefault<rustc_hash::FxHasher>> =
         HashMap::with_capacity_and_hasher(entries.len(), BuildHasherDefault::default());
     for (key, value) in entries {
         let identity = match &key.kind {
@@ -260,7 +274,7 @@ fn unique_by_index(entries: Vec<(Node, Node)>) -> Vec<(Node, Node)> {
             _ => identity(&key).into(),
         };
         match positions.get(&identity) {
-            Some(position) => result[*position].1 = value,
+            Some(index) => result[*index].1 = value,
             None => {
                 positions.insert(identity, result.len());
                 result.push((key, value));

@@ -1,9 +1,9 @@
-//! Moves through the bytes of a text and counts lines and columns.
+//! A cursor over the input bytes that tracks lines and columns.
 
 use crate::token::Mark;
-use crate::{Place, Stage, YamlError};
+use crate::{SourcePosition, Stage, YamlError};
 
-/// A position in a text, and ways to move on.
+/// The current position in the input.
 pub(crate) struct Cursor<'t> {
     text: &'t str,
     bytes: &'t [u8],
@@ -33,21 +33,21 @@ impl<'t> Cursor<'t> {
         }
     }
 
-    /// The place that a mark stands for.
-    pub(crate) fn place_of(&self, mark: Mark) -> Place {
-        Place {
+    /// Converts a mark to a source position.
+    pub(crate) fn position_of(&self, mark: Mark) -> SourcePosition {
+        SourcePosition {
             source: self.source,
             line: mark.line.saturating_add(1),
             column: u16::try_from(mark.column.saturating_add(1)).unwrap_or(u16::MAX),
         }
     }
 
-    pub(crate) fn place(&self) -> Place {
-        self.place_of(self.mark())
+    pub(crate) fn position(&self) -> SourcePosition {
+        self.position_of(self.mark())
     }
 
     pub(crate) fn error(&self, message: impl Into<String>) -> YamlError {
-        YamlError::new(Stage::Scanner, message, self.place())
+        YamlError::new(Stage::Scanner, message, self.position())
     }
 
     pub(crate) fn index(&self) -> usize {
@@ -58,17 +58,18 @@ impl<'t> Cursor<'t> {
         self.line
     }
 
-    /// Bytes since the start of the line; indentation is of one-byte characters only.
+    /// Returns the number of bytes since the start of the line. Indentation consists only of single-byte characters.
     pub(crate) fn column(&self) -> u32 {
         u32::try_from(self.index - self.line_start).unwrap_or(u32::MAX)
     }
 
-    /// The byte `ahead` of here; 0 beyond the end (the reader lets no 0 into a text).
+    /// Returns the byte at offset `ahead`, or 0 past the end. The input cannot contain NUL, because it was validated
+    /// earlier.
     pub(crate) fn peek(&self, ahead: usize) -> u8 {
         self.bytes.get(self.index + ahead).copied().unwrap_or(0)
     }
 
-    /// The text from `start` to here. Both are ends of characters.
+    /// Returns the input from `start` to the cursor. Both must be character boundaries.
     pub(crate) fn since(&self, start: usize) -> &'t str {
         self.text.get(start..self.index).unwrap_or_default()
     }
@@ -77,19 +78,19 @@ impl<'t> Cursor<'t> {
         self.bytes.get(self.index..).unwrap_or_default()
     }
 
-    /// Moves on within a line.
+    /// Advances within the current line.
     pub(crate) fn forward(&mut self, count: usize) {
         self.index = (self.index + count).min(self.bytes.len());
     }
 
-    /// Moves over spaces; answers how many.
+    /// Skips spaces and returns their number.
     pub(crate) fn skip_spaces(&mut self) -> usize {
         let count = self.rest().iter().take_while(|byte| **byte == b' ').count();
         self.forward(count);
         count
     }
 
-    /// How many bytes the line break `ahead` of here has; 0 for what is none.
+    /// Returns the length in bytes of the line break at offset `ahead`, or 0 if there is none.
     pub(crate) fn break_length(&self, ahead: usize) -> usize {
         match self.peek(ahead) {
             b'\n' => 1,
@@ -101,20 +102,20 @@ impl<'t> Cursor<'t> {
         }
     }
 
-    /// Whether a line break or the end is `ahead`.
+    /// Returns whether there is a line break or the end of the input at offset `ahead`.
     pub(crate) fn is_end_of_line(&self, ahead: usize) -> bool {
         self.peek(ahead) == 0 || self.break_length(ahead) > 0
     }
 
-    /// Whether white space, a line break or the end is `ahead`.
+    /// Returns whether there is white space, a line break or the end of the input at offset `ahead`.
     pub(crate) fn is_blank(&self, ahead: usize) -> bool {
         matches!(self.peek(ahead), b' ' | b'\t') || self.is_end_of_line(ahead)
     }
 
-    /// Moves over a line break; answers what it stands for, nothing where there is none.
+    /// Consumes a line break and returns its normalized form, or an empty string if there is none.
     pub(crate) fn take_break(&mut self) -> &'static str {
         let length = self.break_length(0);
-        let meaning = match (length, self.peek(0)) {
+        let normalized = match (length, self.peek(0)) {
             (0, _) => return "",
             (3, _) if self.peek(2) == 0xA8 => "\u{2028}",
             (3, _) => "\u{2029}",
@@ -123,10 +124,10 @@ impl<'t> Cursor<'t> {
         self.index += length;
         self.line += 1;
         self.line_start = self.index;
-        meaning
+        normalized
     }
 
-    /// Moves to the end of the line.
+    /// Advances to the end of the line.
     pub(crate) fn skip_line(&mut self) {
         let mut count = 0;
         while !self.is_end_of_line(count) {
@@ -135,7 +136,7 @@ impl<'t> Cursor<'t> {
         self.forward(count);
     }
 
-    /// Whether `---` or `...` stands here, as a word of its own.
+    /// Returns whether the cursor is at a `---` or `...` that is followed by white space or the end of the input.
     pub(crate) fn is_document_mark(&self) -> bool {
         matches!(self.rest().get(..3), Some(b"---" | b"...")) && self.is_blank(3)
     }

@@ -1,44 +1,41 @@
-//! What is wrong with a text.
+//! YAML parse errors.
 
-use crate::Place;
+use crate::SourcePosition;
 
-/// Which part of reading a text failed.
+/// The parsing stage that failed.
 ///
-/// Those who speak to clients of the original tell grammar errors (`Parser`) from all others.
+/// Code that reports errors to Cloudify's clients distinguishes grammar errors (`Parser`) from all others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Stage {
     /// Characters that are not allowed.
     Reader,
     /// Indentation, quotes, indicators.
     Scanner,
-    /// The order of what was scanned.
+    /// The order of tokens.
     Parser,
     /// Anchors, aliases, several documents.
     Composer,
     /// Tags, keys, merges, numbers and dates out of range.
     Constructor,
-    /// A limit of this reader.
+    /// A resource limit of this parser.
     Limit,
 }
 
-/// Why a text can't be read.
+/// An error from parsing YAML.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("line {}, column {}: {message}", place.line, place.column)]
+#[error("line {}, column {}: {message}", position.line, position.column)]
 pub struct YamlError {
-    /// Which part of reading failed.
     pub stage: Stage,
-    /// What is wrong.
     pub message: String,
-    /// Where.
-    pub place: Place,
+    pub position: SourcePosition,
 }
 
 impl YamlError {
-    pub(crate) fn new(stage: Stage, message: impl Into<String>, place: Place) -> Self {
+    pub(crate) fn new(stage: Stage, message: impl Into<String>, position: SourcePosition) -> Self {
         Self {
             stage,
             message: message.into(),
-            place,
+            position,
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::scanner::Scanner;
 use crate::token::TokenKind;
 
 impl<'t> Scanner<'t> {
-    /// Scans a text without quotes; one line of it is the text itself, not a copy.
+    /// Scans an unquoted scalar. A single-line scalar is borrowed from the input, not copied.
     pub(crate) fn scan_plain(&mut self) -> TokenKind<'t> {
         let indent = self.indent() + 1;
         let mut text = Cow::Borrowed("");
@@ -26,9 +26,9 @@ impl<'t> Scanner<'t> {
             if text.is_empty() {
                 text = Cow::Borrowed(piece);
             } else {
-                let whole = text.to_mut();
-                whole.push_str(&spaces);
-                whole.push_str(piece);
+                let owned = text.to_mut();
+                owned.push_str(&spaces);
+                owned.push_str(piece);
             }
             spaces.clear();
             let more = self.scan_plain_spaces(&mut spaces);
@@ -40,9 +40,9 @@ impl<'t> Scanner<'t> {
         TokenKind::Scalar { text, plain: true }
     }
 
-    /// How far a plain scalar goes without white space between words breaking lines.
+    /// Returns the length of the part of a plain scalar that is on the current line.
     ///
-    /// Blanks within a line belong to it as long as something follows them, so that the usual scalar is one piece.
+    /// Spaces are included if more text follows them, so that a typical scalar is a single slice.
     fn plain_length(&self) -> usize {
         let rest = self.cursor.rest();
         let in_flow = self.is_in_flow();
@@ -71,7 +71,7 @@ impl<'t> Scanner<'t> {
         end
     }
 
-    /// Scans what stands between two pieces; false where a document ends.
+    /// Scans the white space between two parts of a plain scalar. Returns `false` at the end of a document.
     fn scan_plain_spaces(&mut self, spaces: &mut String) -> bool {
         let start = self.cursor.index();
         self.cursor.skip_spaces();
@@ -103,9 +103,9 @@ impl<'t> Scanner<'t> {
         true
     }
 
-    /// Scans a text in quotes; one line without escapes is the text itself, not a copy.
+    /// Scans a quoted scalar. A single-line scalar without escapes is borrowed from the input, not copied.
     pub(crate) fn scan_quoted(&mut self, quote: u8) -> Result<TokenKind<'t>, YamlError> {
-        let open = self.cursor.place();
+        let open = self.cursor.position();
         self.cursor.forward(1);
         let mut text = Cow::Borrowed("");
         loop {
@@ -115,7 +115,7 @@ impl<'t> Scanner<'t> {
             match self.cursor.peek(0) {
                 0 => {
                     let mut error = self.cursor.error("the quoted string that begins here is not closed");
-                    error.place = open;
+                    error.position = open;
                     return Err(error);
                 }
                 byte if byte == quote => {
@@ -133,7 +133,7 @@ impl<'t> Scanner<'t> {
         }
     }
 
-    /// How far the text in quotes goes as it is: white space belongs to it unless a line ends with it.
+    /// Returns the length of the quoted text that can be used verbatim. White space is included unless it ends a line.
     fn quoted_length(&self, quote: u8) -> usize {
         let rest = self.cursor.rest();
         let mut at = 0;
@@ -156,7 +156,7 @@ impl<'t> Scanner<'t> {
         end
     }
 
-    /// Scans the end of a line within quotes, with the white space around it.
+    /// Scans a line break inside quotes, with the surrounding white space.
     fn scan_quoted_spaces(&mut self, text: &mut String) -> Result<(), YamlError> {
         let start = self.cursor.index();
         while matches!(self.cursor.peek(0), b' ' | b'\t') {
@@ -194,7 +194,7 @@ impl<'t> Scanner<'t> {
 
     fn scan_escape(&mut self, text: &mut String) -> Result<(), YamlError> {
         self.cursor.forward(1);
-        let plain = match self.cursor.peek(0) {
+        let unescaped = match self.cursor.peek(0) {
             b'0' => '\0',
             b'a' => '\u{7}',
             b'b' => '\u{8}',
@@ -219,7 +219,7 @@ impl<'t> Scanner<'t> {
             _ => return Err(self.cursor.error("unknown escape sequence in a double-quoted string")),
         };
         self.cursor.forward(1);
-        text.push(plain);
+        text.push(unescaped);
         Ok(())
     }
 
@@ -237,14 +237,14 @@ impl<'t> Scanner<'t> {
                 .cursor
                 .error(format!("an escape of {digits} hexadecimal digits is expected")));
         };
-        // Halves of surrogate pairs are no characters of their own; the mark of what cannot be shown takes their place.
+        // A surrogate is not a valid character, so it becomes the replacement character.
         text.push(char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER));
         self.cursor.forward(digits);
         Ok(())
     }
 }
 
-/// A single end of line is a blank; of more than one, all but the first stay.
+/// Folds line breaks: a single one becomes a space, and of several, all but the first are kept.
 fn fold(first: &str, breaks: &str, text: &mut String) {
     if first != "\n" {
         text.push_str(first);

@@ -1,10 +1,12 @@
-//! YAML as blueprints and configurations are written: the 1.1 rules of scalars and merges, every value with its place.
+//! A YAML parser for blueprints and configuration files. It follows the YAML 1.1 rules for scalars and merge keys, and
+//! records the source position of every value.
 //!
-//! Text becomes a tree of [`Node`]s that know file, line and column. Aliases share what they name, under a limit for their
-//! expanded size; `<<` merges are applied; of repeated keys the last one wins (docs/reference/language.md#yaml). Hostile text costs
-//! bounded time and memory.
+//! The result is a tree of [`Node`]s with file, line and column. An alias shares its anchor's value, and the expanded
+//! size is limited. `<<` merges are applied, and the last of several duplicate keys wins
+//! (docs/reference/language.md#yaml). Time and memory are bounded even for malicious input.
 //!
-//! A scanner cuts the text into tokens, a composer makes the tree of them. Pure; knows nothing of what the text means.
+//! A scanner splits the input into tokens, and a composer builds the tree from them. This crate does no I/O and does
+//! not interpret the values.
 
 mod binary;
 mod block_scalar;
@@ -22,16 +24,17 @@ mod tag;
 mod timestamp;
 mod token;
 
-pub use construct::RepeatedKey;
+pub use construct::DuplicateKey;
 pub use decode::decode;
 pub use error::{Stage, YamlError};
-pub use node::{Kind, Node, Place, Text};
-pub use parse::{Limits, parse, parse_source, repeated_keys};
+pub use node::{Kind, Node, SharedStr, SourcePosition};
+pub use parse::{Limits, duplicate_keys, parse, parse_source};
 
-/// Reads a text whose places do not matter, as JSON.
+/// Parses YAML into JSON, discarding source positions.
 ///
 /// # Errors
-/// When it is no YAML or holds what JSON can't say.
+/// Fails if the input is not valid YAML, exceeds a default limit, or contains something that JSON cannot represent,
+/// such as a list as a key.
 pub fn to_json(text: &str) -> Result<serde_json::Value, YamlError> {
     Ok(parse(text, &Limits::default())?.to_json())
 }

@@ -1,78 +1,75 @@
-//! The tree.
+//! The tree of parsed values.
 
 use std::sync::Arc;
 
 use serde_json::{Map, Number, Value};
 
-/// A text that is shared, not copied.
-pub type Text = Arc<str>;
+/// A reference-counted string.
+pub type SharedStr = Arc<str>;
 
-/// Where a value begins.
+/// The position in the source at which a value starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Place {
-    /// The number that the reader of several files gave this one.
+pub struct SourcePosition {
+    /// The index that the caller assigned to the file, when it parses several.
     pub source: u16,
-    /// From 1; 65535 for all that is farther right.
+    /// One-based column, saturating at 65535.
     pub column: u16,
-    /// From 1; 0 where the value stands in no text.
+    /// One-based line, or 0 if the value does not come from a source file.
     pub line: u32,
 }
 
-/// A value with its place.
+/// A value with its source position.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Node {
-    /// What it is.
     pub kind: Kind,
-    /// Where it begins.
-    pub place: Place,
+    pub position: SourcePosition,
 }
 
-/// What a value is. Cheap to clone: lists and mappings are shared.
+/// The type and content of a value. It is cheap to clone, because lists and mappings are shared.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Kind {
     /// `null`, `~` or nothing.
     Null,
     /// `true`, `yes`, `on` and their opposites.
     Bool(bool),
-    /// A whole number.
+    /// An integer.
     Int(i64),
-    /// A whole number that does not fit, as its decimal digits.
-    BigInt(Text),
+    /// An integer that does not fit in an `i64`, as decimal digits.
+    BigInt(SharedStr),
     /// Any other number.
     Float(f64),
-    /// A text.
-    Str(Text),
-    /// A date (`2001-12-14`) or a date with a time (`2001-12-14 21:59:43.100000-05:00`), in this one form: YAML 1.1 makes it
-    /// more than a text, JSON has no word for it.
-    Timestamp(Text),
+    /// A string.
+    Str(SharedStr),
+    /// A date (`2001-12-14`) or a date and time (`2001-12-14 21:59:43.100000-05:00`), normalized to these formats. YAML
+    /// 1.1 distinguishes timestamps from strings, but JSON has no such type.
+    Timestamp(SharedStr),
     /// A list.
     Seq(Arc<Vec<Node>>),
-    /// Keys and values in the order of the text, each key once.
+    /// Key-value pairs in source order, with unique keys.
     Map(Arc<Vec<(Node, Node)>>),
 }
 
 impl Node {
-    /// A value at a place.
-    pub fn new(kind: Kind, place: Place) -> Self {
-        Self { kind, place }
+    pub fn new(kind: Kind, position: SourcePosition) -> Self {
+        Self { kind, position }
     }
 
-    /// A text at a place.
-    pub fn text(text: impl Into<Text>, place: Place) -> Self {
-        Self::new(Kind::Str(text.into()), place)
+    /// Creates a string node.
+    pub fn string(text: impl Into<SharedStr>, position: SourcePosition) -> Self {
+        Self::new(Kind::Str(text.into()), position)
     }
 
-    /// A mapping at a place; the caller sees to it that no key is there twice.
-    pub fn map(entries: Vec<(Node, Node)>, place: Place) -> Self {
-        Self::new(Kind::Map(Arc::new(entries)), place)
+    /// Creates a mapping node. The caller must ensure that the keys are unique.
+    pub fn map(entries: Vec<(Node, Node)>, position: SourcePosition) -> Self {
+        Self::new(Kind::Map(Arc::new(entries)), position)
     }
 
-    /// A list at a place.
-    pub fn seq(items: Vec<Node>, place: Place) -> Self {
-        Self::new(Kind::Seq(Arc::new(items)), place)
+    /// Creates a list node.
+    pub fn seq(items: Vec<Node>, position: SourcePosition) -> Self {
+        Self::new(Kind::Seq(Arc::new(items)), position)
     }
 
-    /// The text, if it is one.
+    /// Returns the value if it is a string.
     pub fn as_str(&self) -> Option<&str> {
         match &self.kind {
             Kind::Str(text) => Some(text),
@@ -80,15 +77,15 @@ impl Node {
         }
     }
 
-    /// The text, if it is one, to be shared.
-    pub fn as_text(&self) -> Option<&Text> {
+    /// Returns the shared string if the value is a string.
+    pub fn as_shared_str(&self) -> Option<&SharedStr> {
         match &self.kind {
             Kind::Str(text) => Some(text),
             _ => None,
         }
     }
 
-    /// The entries, if it is a mapping.
+    /// Returns the entries if the value is a mapping.
     pub fn as_map(&self) -> Option<&[(Node, Node)]> {
         match &self.kind {
             Kind::Map(entries) => Some(entries),
@@ -96,7 +93,7 @@ impl Node {
         }
     }
 
-    /// The items, if it is a list.
+    /// Returns the items if the value is a list.
     pub fn as_seq(&self) -> Option<&[Node]> {
         match &self.kind {
             Kind::Seq(items) => Some(items),
@@ -104,22 +101,21 @@ impl Node {
         }
     }
 
-    /// The value of a key, if it is a mapping that has it. Linear: for mappings of known small size.
+    /// Returns the value for `key` in a mapping. The search is linear, so use it only for small mappings.
     pub fn get(&self, key: &str) -> Option<&Node> {
         self.entry(key).map(|(_, value)| value)
     }
 
-    /// A key with its value, if it is a mapping that has it. Linear as well.
+    /// Returns the key and value nodes for `key` in a mapping. The search is linear.
     pub fn entry(&self, key: &str) -> Option<&(Node, Node)> {
         self.as_map()?.iter().find(|(name, _)| name.as_str() == Some(key))
     }
 
-    /// Whether it is null.
     pub fn is_null(&self) -> bool {
         self.kind == Kind::Null
     }
 
-    /// What it is, in the words that messages use.
+    /// Returns the name of the value's type, as used in error messages.
     pub fn type_name(&self) -> &'static str {
         match self.kind {
             Kind::Null => "null",
@@ -133,8 +129,8 @@ impl Node {
         }
     }
 
-    /// As JSON. Keys that are no texts become their JSON text; infinities, dates and whole numbers beyond 64 bits become `{"$float": …}`,
-    /// `{"$date": …}`, `{"$datetime": …}` and `{"$int": …}`.
+    /// Converts the value to JSON. Non-string keys become their JSON text. Non-finite floats, dates and integers beyond
+    /// 64 bits become `{"$float": …}`, `{"$date": …}`, `{"$datetime": …}` and `{"$int": …}`.
     pub fn to_json(&self) -> Value {
         match &self.kind {
             Kind::Null => Value::Null,
@@ -142,22 +138,22 @@ impl Node {
             Kind::Int(value) => Value::from(*value),
             Kind::BigInt(digits) => digits
                 .parse::<u64>()
-                .map_or_else(|_| marked("$int", digits), Value::from),
+                .map_or_else(|_| tagged_object("$int", digits), Value::from),
             Kind::Float(value) => float_to_json(*value),
             Kind::Str(text) => Value::String(text.to_string()),
-            Kind::Timestamp(text) => marked(if text.len() > 10 { "$datetime" } else { "$date" }, text),
+            Kind::Timestamp(text) => tagged_object(if text.len() > 10 { "$datetime" } else { "$date" }, text),
             Kind::Seq(items) => Value::Array(items.iter().map(Node::to_json).collect()),
             Kind::Map(entries) => Value::Object(
                 entries
                     .iter()
-                    .map(|(key, value)| (key.key_text(), value.to_json()))
+                    .map(|(key, value)| (key.key_string(), value.to_json()))
                     .collect(),
             ),
         }
     }
 
-    /// A mapping's key as JSON can hold it.
-    pub fn key_text(&self) -> String {
+    /// Returns a mapping key as a JSON object key.
+    pub fn key_string(&self) -> String {
         match &self.kind {
             Kind::Str(text) => text.to_string(),
             _ => self.to_json().to_string(),
@@ -165,15 +161,15 @@ impl Node {
     }
 }
 
-fn marked(mark: &str, text: &str) -> Value {
-    Value::Object(Map::from_iter([(mark.to_owned(), Value::String(text.to_owned()))]))
+fn tagged_object(tag: &str, text: &str) -> Value {
+    Value::Object(Map::from_iter([(tag.to_owned(), Value::String(text.to_owned()))]))
 }
 
 fn float_to_json(value: f64) -> Value {
     match Number::from_f64(value) {
         Some(number) => Value::Number(number),
-        None if value.is_nan() => marked("$float", "nan"),
-        None if value > 0.0 => marked("$float", "inf"),
-        None => marked("$float", "-inf"),
+        None if value.is_nan() => tagged_object("$float", "nan"),
+        None if value > 0.0 => tagged_object("$float", "inf"),
+        None => tagged_object("$float", "-inf"),
     }
 }

@@ -1,23 +1,23 @@
-//! From text to tree: what a text may cost, and the way in.
+//! The parser's entry points and resource limits.
 
 use crate::compose::Composer;
-use crate::{Kind, Node, Place, RepeatedKey, Stage, YamlError};
+use crate::{DuplicateKey, Kind, Node, SourcePosition, Stage, YamlError};
 
-/// What a text may cost, and hold.
+/// Resource limits for parsing one input.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
-    /// How deep values may be nested.
+    /// Maximum nesting depth.
     pub depth: usize,
-    /// How many values the tree may hold once aliases are expanded.
+    /// Maximum number of values after aliases are expanded.
     pub nodes: usize,
-    /// How many of them may come from aliases.
+    /// Maximum number of values that come from aliases.
     pub alias_nodes: usize,
-    /// How long the text may be, in bytes.
+    /// Maximum input size in bytes.
     pub bytes: usize,
 }
 
 impl Default for Limits {
-    /// Far above any real blueprint: 50,000 node templates make about 3 million values.
+    /// Returns limits that are far above any real blueprint: 50,000 node templates produce about 3 million values.
     fn default() -> Self {
         Self {
             depth: 200,
@@ -28,20 +28,20 @@ impl Default for Limits {
     }
 }
 
-/// Reads a text that holds one document; an empty one is null.
+/// Parses a single document. An empty input is null.
 ///
 /// # Errors
-/// When it is no YAML, holds more than one document, an unknown tag or alias, or exceeds a limit.
+/// Fails if the input is not valid YAML, contains several documents, uses an unknown tag or alias, or exceeds a limit.
 pub fn parse(text: &str, limits: &Limits) -> Result<Node, YamlError> {
     parse_source(text, 0, limits)
 }
 
-/// The same for one text of several, whose number every place carries.
+/// Like [`parse`], for one of several files. Every position in the result carries the index `source`.
 ///
 /// # Errors
-/// As [`parse`].
+/// See [`parse`].
 pub fn parse_source(text: &str, source: u16, limits: &Limits) -> Result<Node, YamlError> {
-    let start = Place {
+    let start = SourcePosition {
         source,
         line: 1,
         column: 1,
@@ -56,13 +56,14 @@ pub fn parse_source(text: &str, source: u16, limits: &Limits) -> Result<Node, Ya
     Ok(root.unwrap_or(Node::new(Kind::Null, start)))
 }
 
-/// The keys that stand twice in one mapping of a text, as far as it can be read. `source` is as of [`parse_source`].
-pub fn repeated_keys(text: &str, source: u16, limits: &Limits) -> Vec<RepeatedKey> {
+/// Returns the keys that occur more than once in a mapping, up to the first syntax error. See [`parse_source`] for
+/// `source`.
+pub fn duplicate_keys(text: &str, source: u16, limits: &Limits) -> Vec<DuplicateKey> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    Composer::new(text, source, limits).repeated_keys()
+    Composer::new(text, source, limits).duplicate_keys()
 }
 
-/// Control characters and the like are no part of YAML.
+/// Rejects control characters and other characters that YAML does not allow.
 fn check_characters(text: &str, source: u16) -> Result<(), YamlError> {
     let is_plain = |byte: &u8| matches!(byte, b' '..=b'~' | b'\n' | b'\t' | b'\r');
     if text.as_bytes().iter().all(is_plain) {
@@ -74,9 +75,9 @@ fn check_characters(text: &str, source: u16) -> Result<(), YamlError> {
     };
     let before = &text[..at];
     let line = before.matches('\n').count() + 1;
-    // In bytes, as all columns are.
+    // Like all columns, this one is counted in bytes.
     let column = before.len() - before.rfind('\n').map_or(0, |at| at + 1) + 1;
-    let place = Place {
+    let position = SourcePosition {
         source,
         line: u32::try_from(line).unwrap_or(u32::MAX),
         column: u16::try_from(column).unwrap_or(u16::MAX),
@@ -85,7 +86,7 @@ fn check_characters(text: &str, source: u16) -> Result<(), YamlError> {
         "the character {:?} is not allowed",
         text[at..].chars().next().unwrap_or_default()
     );
-    Err(YamlError::new(Stage::Reader, message, place))
+    Err(YamlError::new(Stage::Reader, message, position))
 }
 
 #[cfg(test)]
@@ -104,20 +105,23 @@ mod tests {
     }
 
     #[test]
-    fn values_know_their_place() {
+    fn values_have_source_positions() {
         let node = parse_source("a: 1\nb:\n  - x\n  - {c: d}\n", 7, &Limits::default()).unwrap();
         let item = &node.get("b").unwrap().as_seq().unwrap()[1];
-        assert_eq!((item.place.source, item.place.line, item.place.column), (7, 4, 5));
-        assert_eq!(item.get("c").unwrap().place.line, 4);
+        assert_eq!(
+            (item.position.source, item.position.line, item.position.column),
+            (7, 4, 5)
+        );
+        assert_eq!(item.get("c").unwrap().position.line, 4);
     }
 
     #[test]
-    fn keys_that_repeat_are_found_where_somebody_asks() {
+    fn duplicate_keys_are_reported_on_request() {
         let text = "a: &x {k: 1}\nb: {<<: *x, k: 2}\nc:\n  one: 1\n  'one': 2\na: 3\n";
-        let found = repeated_keys(text, 0, &Limits::default());
+        let found = duplicate_keys(text, 0, &Limits::default());
         let lines: Vec<_> = found
             .iter()
-            .map(|repeated| (&*repeated.key, repeated.first.line, repeated.again.line))
+            .map(|duplicate| (&*duplicate.key, duplicate.first.line, duplicate.duplicate.line))
             .collect();
         assert_eq!(lines, [("one", 4, 5), ("a", 1, 6)]);
     }
@@ -164,12 +168,12 @@ mod tests {
     }
 
     #[test]
-    fn quoted_scalars_are_texts() {
+    fn quoted_scalars_are_strings() {
         assert_eq!(read("[yes, 'yes', \"1\", 1]"), json!([true, "yes", "1", 1]));
     }
 
     #[test]
-    fn errors_know_their_stage() {
+    fn errors_report_their_stage() {
         for (text, expected) in [
             ("\tb: c", Stage::Scanner),
             ("a: b: c", Stage::Scanner),
@@ -198,15 +202,15 @@ mod tests {
     }
 
     #[test]
-    fn the_text_may_begin_with_a_byte_order_mark() {
+    fn leading_byte_order_mark_is_skipped() {
         let node = parse("\u{feff}a: b", &Limits::default()).unwrap();
         let (key, _) = node.entry("a").unwrap();
-        assert_eq!((key.place.line, key.place.column), (1, 1));
+        assert_eq!((key.position.line, key.position.column), (1, 1));
         assert_eq!(stage("a: \u{feff}\u{1}"), Stage::Reader);
     }
 
     #[test]
-    fn sets_are_lists_and_bytes_are_marked() {
+    fn sets_become_lists_and_bytes_become_tagged_maps() {
         assert_eq!(read("!!set {b, a, b, 3}"), json!(["a", "b", 3]));
         assert_eq!(read("!!set\n? b\n? a\n"), json!(["a", "b"]));
         assert_eq!(read("!!binary aGk="), json!({"$bytes": "b'hi'"}));
@@ -216,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn alias_bombs_and_deep_nests_are_refused() {
+    fn alias_bombs_and_deep_nesting_are_rejected() {
         let mut bomb = "a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n".to_owned();
         for level in 1..12 {
             let last = level - 1;
@@ -232,13 +236,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_ends_in_a_value_or_an_error(text in "[-a \n\t:,#&*!|>'\"%@\\[\\]{}?0-9é]{0,60}") {
+        fn arbitrary_input_does_not_panic(text in "[-a \n\t:,#&*!|>'\"%@\\[\\]{}?0-9é]{0,60}") {
             let limits = Limits { depth: 20, nodes: 1000, bytes: 1000, ..Limits::default() };
-            let _either = parse(&text, &limits);
+            let _result = parse(&text, &limits);
         }
 
         #[test]
-        fn what_json_says_yaml_reads(value in any_json()) {
+        fn json_parses_as_yaml(value in any_json()) {
             let text = serde_json::to_string_pretty(&value).unwrap();
             prop_assert_eq!(crate::to_json(&text).unwrap(), value);
         }

@@ -1,24 +1,24 @@
-//! What a plain scalar means by the rules of YAML 1.1 (docs/reference/language.md#yaml).
+//! Resolves the type of a plain scalar according to YAML 1.1 (docs/reference/language.md#yaml).
 
 use crate::Kind;
 use crate::timestamp::timestamp;
 
-/// Resolves a plain scalar; none for a text.
+/// Resolves a plain scalar. Returns `None` if it is a string.
 ///
 /// # Errors
-/// When it has the form of a number or date and is none.
+/// Fails if the scalar has the form of a number or date but is not a valid one.
 pub(crate) fn resolve(text: &str) -> Result<Option<Kind>, String> {
     let Some(first) = text.as_bytes().first() else {
         return Ok(Some(Kind::Null));
     };
     match first {
-        b'~' | b'n' | b'N' | b'y' | b'Y' | b't' | b'T' | b'f' | b'F' | b'o' | b'O' => Ok(word(text)),
+        b'~' | b'n' | b'N' | b'y' | b'Y' | b't' | b'T' | b'f' | b'F' | b'o' | b'O' => Ok(keyword(text)),
         b'0'..=b'9' | b'+' | b'-' | b'.' => number(text),
         _ => Ok(None),
     }
 }
 
-fn word(text: &str) -> Option<Kind> {
+fn keyword(text: &str) -> Option<Kind> {
     match text {
         "~" | "null" | "Null" | "NULL" => Some(Kind::Null),
         "yes" | "Yes" | "YES" | "true" | "True" | "TRUE" | "on" | "On" | "ON" => Some(Kind::Bool(true)),
@@ -37,26 +37,26 @@ fn number(text: &str) -> Result<Option<Kind>, String> {
     Ok(timestamp(text)?.map(|text| Kind::Timestamp(text.into())))
 }
 
-/// What the tag `!!int` makes of a text.
+/// Parses a scalar with the tag `!!int`.
 ///
 /// # Errors
-/// When it is no whole number.
+/// Fails if it is not an integer.
 pub(crate) fn forced_integer(text: &str) -> Result<Kind, String> {
     integer(text)?.ok_or_else(|| format!("{text:?} is not an integer"))
 }
 
-/// What the tag `!!float` makes of a text.
+/// Parses a scalar with the tag `!!float`.
 ///
 /// # Errors
-/// When it is no number.
+/// Fails if it is not a number.
 pub(crate) fn forced_float(text: &str) -> Result<Kind, String> {
-    let plain = text.replace('_', "").to_lowercase();
+    let normalized = text.replace('_', "").to_lowercase();
     float(text)
         .or_else(|| {
-            plain
+            normalized
                 .parse::<f64>()
                 .ok()
-                .filter(|_| plain.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c)))
+                .filter(|_| normalized.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c)))
         })
         .map(Kind::Float)
         .ok_or_else(|| format!("{text:?} is not a number"))
@@ -103,24 +103,31 @@ fn integer(text: &str) -> Result<Option<Kind>, String> {
     if !all(rest, allowed) {
         return Ok(None);
     }
-    let plain = rest.replace('_', "");
-    if plain.is_empty() {
-        // `0_` is zero, `0b_` and `0x_` are nothing at all.
+    let normalized = rest.replace('_', "");
+    if normalized.is_empty() {
+        // `0_` is zero, but `0b_` and `0x_` are invalid.
         return if radix == 8 {
             Ok(Some(Kind::Int(0)))
         } else {
             Err(format!("{text:?} is not a number"))
         };
     }
-    Ok(Some(match i64::from_str_radix(&plain, radix) {
+    Ok(Some(match i64::from_str_radix(&normalized, radix) {
         Ok(value) => Kind::Int(if negative { -value } else { value }),
-        Err(_) => Kind::BigInt(format!("{}{}", if negative { "-" } else { "" }, decimal_digits(&plain, radix)).into()),
+        Err(_) => Kind::BigInt(
+            format!(
+                "{}{}",
+                if negative { "-" } else { "" },
+                decimal_digits(&normalized, radix)
+            )
+            .into(),
+        ),
     }))
 }
 
-/// Decimal digits of a number in any base.
+/// Converts the digits of a number in any base to decimal.
 fn decimal_digits(digits: &str, radix: u32) -> String {
-    // Limbs of nine decimal digits, the lowest first.
+    // Each limb holds nine decimal digits. The least significant limb comes first.
     const LIMB: u64 = 1_000_000_000;
     if radix == 10 {
         return digits.trim_start_matches('0').to_owned();
@@ -144,12 +151,12 @@ fn decimal_digits(digits: &str, radix: u32) -> String {
     result
 }
 
-/// `190:20:30` is base 60: hours, minutes, seconds.
+/// Parses a base-60 number such as `190:20:30` (hours, minutes, seconds).
 fn sexagesimal(digits: &str) -> Option<i64> {
     let mut parts = digits.split(':');
     let first = parts.next()?;
-    let fits = first.bytes().all(|byte| byte.is_ascii_digit() || byte == b'_');
-    let mut value: i64 = first.replace('_', "").parse().ok().filter(|_| fits)?;
+    let is_valid = first.bytes().all(|byte| byte.is_ascii_digit() || byte == b'_');
+    let mut value: i64 = first.replace('_', "").parse().ok().filter(|_| is_valid)?;
     for part in parts {
         value = value.checked_mul(60)?.checked_add(below_sixty(part)?)?;
     }
@@ -157,8 +164,8 @@ fn sexagesimal(digits: &str) -> Option<i64> {
 }
 
 fn below_sixty(part: &str) -> Option<i64> {
-    let fits = (1..=2).contains(&part.len()) && part.bytes().all(|byte| byte.is_ascii_digit());
-    part.parse().ok().filter(|value| fits && *value < 60)
+    let is_valid = (1..=2).contains(&part.len()) && part.bytes().all(|byte| byte.is_ascii_digit());
+    part.parse().ok().filter(|value| is_valid && *value < 60)
 }
 
 fn float(text: &str) -> Option<f64> {
@@ -170,31 +177,32 @@ fn float(text: &str) -> Option<f64> {
         _ => {}
     }
     if body.contains(':') {
-        let (whole, fraction) = body.split_once('.')?;
-        let value = sexagesimal(whole)? as f64;
+        let (integer_part, fraction) = body.split_once('.')?;
+        let value = sexagesimal(integer_part)? as f64;
         if !fraction.bytes().all(|byte| byte.is_ascii_digit() || byte == b'_') {
             return None;
         }
         let fraction = fraction.replace('_', "");
         return signed(value + format!("0.{fraction}0").parse::<f64>().ok()?);
     }
-    // A float needs its dot, and a sign in its exponent: `1e3` is a text.
+    // A float requires a dot, and its exponent requires a sign, so `1e3` is a string.
     let (mantissa, exponent) = match body.find(['e', 'E']) {
         Some(at) => (&body[..at], Some(&body[at + 1..])),
         None => (body, None),
     };
-    let (whole, fraction) = mantissa.split_once('.')?;
+    let (integer_part, fraction) = mantissa.split_once('.')?;
     let digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit() || byte == b'_');
     let begins_with_digit = |part: &str| part.as_bytes().first().is_some_and(u8::is_ascii_digit);
-    // What begins with the dot has no sign.
-    let fits = digits(whole)
+    // A float that starts with a dot cannot have a sign.
+    let is_valid = digits(integer_part)
         && digits(fraction)
-        && (begins_with_digit(whole) || (whole.is_empty() && text == body && begins_with_digit(fraction)));
-    let exponent_fits = exponent.is_none_or(|exponent| {
+        && (begins_with_digit(integer_part)
+            || (integer_part.is_empty() && text == body && begins_with_digit(fraction)));
+    let is_exponent_valid = exponent.is_none_or(|exponent| {
         let (sign, digits) = exponent.split_at_checked(1).unwrap_or(("", ""));
         matches!(sign, "+" | "-") && !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
     });
-    if !fits || !exponent_fits {
+    if !is_valid || !is_exponent_valid {
         return None;
     }
     signed(body.replace('_', "").parse().ok()?)
@@ -209,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn booleans_are_many_and_letters_are_texts() {
+    fn boolean_keywords_resolve_and_single_letters_are_strings() {
         assert_eq!(kind("Yes"), Some(Kind::Bool(true)));
         assert_eq!(kind("off"), Some(Kind::Bool(false)));
         assert_eq!(kind("y"), None);
@@ -217,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn integers_have_bases() {
+    fn integers_parse_in_all_bases() {
         for (text, value) in [
             ("0777", 511),
             ("0x1F", 31),

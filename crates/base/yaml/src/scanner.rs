@@ -1,32 +1,33 @@
-//! Cuts a text into tokens: indentation becomes starts and ends of blocks, and what turns out to be a key is marked as one.
+//! Splits the input into tokens. Indentation becomes block start and end tokens, and a key token is inserted before
+//! each implicit key.
 
 use std::collections::VecDeque;
 
 use crate::cursor::Cursor;
 use crate::token::{Mark, Token, TokenKind};
-use crate::{Place, YamlError};
+use crate::{SourcePosition, YamlError};
 
-/// A key on one line may not be longer than this, as YAML 1.1 has it.
-const SIMPLE_KEY_BYTES_MAX: usize = 1024;
+/// Maximum length of a simple (implicit) key, as specified by YAML 1.1.
+const MAX_SIMPLE_KEY_BYTES: usize = 1024;
 
-/// Cuts one text into tokens, a few ahead of those that are taken.
+/// A tokenizer for one input, which scans a few tokens ahead of its consumer.
 pub(crate) struct Scanner<'t> {
     pub(crate) cursor: Cursor<'t>,
     tokens: VecDeque<Token<'t>>,
-    /// How many tokens have left the queue.
-    taken: usize,
+    /// Number of tokens that have been consumed.
+    consumed: usize,
     done: bool,
-    /// The column of the innermost open block; −1 outside of all.
+    /// The column of the innermost open block, or -1 outside any block.
     indent: i64,
     indents: Vec<i64>,
-    /// How many `[` and `{` are open.
+    /// Number of open `[` and `{` brackets.
     flow_level: usize,
     pub(crate) simple_key_allowed: bool,
-    /// By flow level: where a key may have begun.
+    /// The possible start of a key at each flow level.
     simple_keys: Vec<Option<SimpleKey>>,
 }
 
-/// What becomes a key when a `:` follows.
+/// A token that becomes a key if a `:` follows.
 #[derive(Clone, Copy)]
 struct SimpleKey {
     token: usize,
@@ -43,7 +44,7 @@ impl<'t> Scanner<'t> {
         Self {
             cursor,
             tokens: VecDeque::new(),
-            taken: 0,
+            consumed: 0,
             done: false,
             indent: -1,
             indents: Vec::new(),
@@ -53,7 +54,7 @@ impl<'t> Scanner<'t> {
         }
     }
 
-    /// The next token, which stays. The end of the text comes again and again.
+    /// Returns the next token without consuming it. At the end of the input, it always returns `StreamEnd`.
     pub(crate) fn peek(&mut self) -> Result<&Token<'t>, YamlError> {
         while self.needs_more()? {
             self.fetch()?;
@@ -68,10 +69,10 @@ impl<'t> Scanner<'t> {
         Ok(&self.tokens[0])
     }
 
-    /// The next token, taken.
+    /// Consumes and returns the next token.
     pub(crate) fn next(&mut self) -> Result<Token<'t>, YamlError> {
         self.peek()?;
-        self.taken += 1;
+        self.consumed += 1;
         let mark = self.cursor.mark();
         Ok(self.tokens.pop_front().unwrap_or(Token {
             kind: TokenKind::StreamEnd,
@@ -79,8 +80,8 @@ impl<'t> Scanner<'t> {
         }))
     }
 
-    pub(crate) fn place_of(&self, mark: Mark) -> Place {
-        self.cursor.place_of(mark)
+    pub(crate) fn position_of(&self, mark: Mark) -> SourcePosition {
+        self.cursor.position_of(mark)
     }
 
     pub(crate) fn is_in_flow(&self) -> bool {
@@ -99,8 +100,8 @@ impl<'t> Scanner<'t> {
             return Ok(true);
         }
         self.drop_stale_keys()?;
-        // The first token must wait as long as it may turn out to be a key.
-        Ok(self.simple_keys.iter().flatten().any(|key| key.token == self.taken))
+        // The first token cannot be returned while it may still become a key.
+        Ok(self.simple_keys.iter().flatten().any(|key| key.token == self.consumed))
     }
 
     fn push(&mut self, kind: TokenKind<'t>, mark: Mark) {
@@ -163,8 +164,8 @@ impl<'t> Scanner<'t> {
             }
             b'\t' => Err(self.cursor.error("a tab cannot begin a token: indent with spaces")),
             _ => {
-                let shown = char::from(byte);
-                Err(self.cursor.error(format!("{shown:?} cannot begin a token")))
+                let character = char::from(byte);
+                Err(self.cursor.error(format!("{character:?} cannot begin a token")))
             }
         }
     }
@@ -196,7 +197,7 @@ impl<'t> Scanner<'t> {
 
     // Keys.
 
-    /// Whatever begins here may be a key.
+    /// Records that the token at the cursor may be a key.
     fn save_simple_key(&mut self) -> Result<(), YamlError> {
         let required = !self.is_in_flow() && self.indent == i64::from(self.cursor.column());
         if !self.simple_key_allowed {
@@ -204,7 +205,7 @@ impl<'t> Scanner<'t> {
         }
         self.remove_simple_key()?;
         let key = SimpleKey {
-            token: self.taken + self.tokens.len(),
+            token: self.consumed + self.tokens.len(),
             required,
             mark: self.cursor.mark(),
         };
@@ -219,12 +220,12 @@ impl<'t> Scanner<'t> {
         }
     }
 
-    /// A key must end on its line, and soon.
+    /// Discards possible keys that are on an earlier line or exceed the length limit.
     fn drop_stale_keys(&mut self) -> Result<(), YamlError> {
         let (line, index) = (self.cursor.line(), self.cursor.index());
         for level in 0..self.simple_keys.len() {
             let Some(key) = self.simple_keys[level] else { continue };
-            if key.mark.line != line || index - key.mark.index > SIMPLE_KEY_BYTES_MAX {
+            if key.mark.line != line || index - key.mark.index > MAX_SIMPLE_KEY_BYTES {
                 self.simple_keys[level] = None;
                 if key.required {
                     return Err(self.missing_colon(key));
@@ -236,7 +237,7 @@ impl<'t> Scanner<'t> {
 
     fn missing_colon(&self, key: SimpleKey) -> YamlError {
         let mut error = self.cursor.error("a key is expected here, but no ':' follows");
-        error.place = self.place_of(key.mark);
+        error.position = self.position_of(key.mark);
         error
     }
 
@@ -390,9 +391,9 @@ impl<'t> Scanner<'t> {
         Ok(())
     }
 
-    /// What was scanned before is a key after all.
+    /// Inserts a key token before the earlier token that turned out to be a key.
     fn insert_key(&mut self, key: SimpleKey) {
-        let at = key.token - self.taken;
+        let at = key.token - self.consumed;
         self.tokens.insert(
             at,
             Token {

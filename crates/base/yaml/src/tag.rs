@@ -29,7 +29,7 @@ impl<'t> Scanner<'t> {
         Ok(TokenKind::Tag { handle, suffix })
     }
 
-    /// `!name!` if a second mark follows within the word, else `!`.
+    /// Scans a tag handle: `!name!` if the word contains a second `!`, and otherwise `!`.
     fn scan_shorthand_handle(&mut self) -> Result<Cow<'t, str>, YamlError> {
         let mut length = 1;
         while self.cursor.peek(length) != b' ' && !self.cursor.is_end_of_line(length) {
@@ -111,7 +111,7 @@ impl<'t> Scanner<'t> {
         if !self.cursor.is_end_of_line(0) {
             return Err(self.cursor.error("a comment or the end of the line is expected"));
         }
-        // The end of the line belongs to the directive: no key may begin right behind.
+        // The directive consumes its line break, so that no key can start directly after it.
         self.cursor.take_break();
         Ok(kind)
     }

@@ -1,26 +1,27 @@
 //! Dates and times of YAML 1.1.
 
-/// Reads a date, or a date with a time, in the one form that [`crate::Kind::Timestamp`] has. None if the text is no date.
+/// Parses a date, or a date and time, into the normalized format of [`crate::Kind::Timestamp`]. Returns `None` if the
+/// input is not a timestamp.
 ///
 /// # Errors
-/// When it looks like a date and is none: the 13th month.
+/// Fails if the input has the form of a timestamp but is out of range, such as month 13.
 pub(crate) fn timestamp(text: &str) -> Result<Option<String>, String> {
     let Some(parts) = split(text) else { return Ok(None) };
-    let wrong = || format!("{text:?} is not a valid date");
+    let invalid = || format!("{text:?} is not a valid date");
     let month_days = match parts.month {
         1 | 3 | 5 | 7 | 8 | 10 | 12 => 31,
         4 | 6 | 9 | 11 => 30,
         2 if parts.year % 4 == 0 && (parts.year % 100 != 0 || parts.year % 400 == 0) => 29,
         2 => 28,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
     if parts.year == 0 || parts.day == 0 || parts.day > month_days {
-        return Err(wrong());
+        return Err(invalid());
     }
     let date = format!("{:04}-{:02}-{:02}", parts.year, parts.month, parts.day);
     let Some(time) = parts.time else { return Ok(Some(date)) };
     if time.hour > 23 || time.minute > 59 || time.second > 59 {
-        return Err(wrong());
+        return Err(invalid());
     }
     let mut result = format!("{date} {:02}:{:02}:{:02}", time.hour, time.minute, time.second);
     if time.micros > 0 {
@@ -28,7 +29,7 @@ pub(crate) fn timestamp(text: &str) -> Result<Option<String>, String> {
     }
     if let Some((negative, hours, minutes)) = time.zone {
         if hours > 23 {
-            return Err(wrong());
+            return Err(invalid());
         }
         let sign = if negative && (hours, minutes) != (0, 0) {
             '-'
@@ -55,7 +56,7 @@ struct Time {
     zone: Option<(bool, u32, u32)>,
 }
 
-/// Takes between `min` and `max` digits from the front.
+/// Parses between `min` and `max` leading digits.
 fn digits(text: &str, min: usize, max: usize) -> Option<(u32, &str)> {
     let count = text.bytes().take(max).take_while(u8::is_ascii_digit).count();
     if count < min {
@@ -70,7 +71,7 @@ fn split(text: &str) -> Option<Parts> {
     let (month, rest) = digits(rest.strip_prefix('-')?, 1, 2)?;
     let (day, rest) = digits(rest.strip_prefix('-')?, 1, 2)?;
     if rest.is_empty() {
-        // A date alone has two digits for month and day.
+        // A date without a time must have a two-digit month and day.
         return (text.len() == 10).then_some(Parts {
             year,
             month,
@@ -129,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates_have_one_form() {
+    fn timestamps_are_normalized() {
         for (text, expected) in [
             ("2001-12-14", "2001-12-14"),
             ("2001-12-14t21:59:43.10-05:00", "2001-12-14 21:59:43.100000-05:00"),
@@ -142,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_no_dates_and_bad_dates_are_faults() {
+    fn other_strings_are_not_timestamps_and_invalid_dates_are_errors() {
         for text in [
             "2001-12-1",
             "2001-12",

@@ -1,26 +1,26 @@
-//! What the scanner cuts a text into.
+//! The tokens that the scanner produces.
 
 use std::borrow::Cow;
 
-/// A position in the text.
+/// A position in the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Mark {
-    /// In bytes from the start of the text.
+    /// Byte offset from the start of the input.
     pub index: usize,
-    /// From 0.
+    /// Zero-based line.
     pub line: u32,
-    /// In bytes from the start of the line.
+    /// Byte offset from the start of the line.
     pub column: u32,
 }
 
-/// A piece of the text.
+/// A token and its position.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Token<'t> {
     pub kind: TokenKind<'t>,
     pub mark: Mark,
 }
 
-/// What a piece is.
+/// The type and content of a token.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum TokenKind<'t> {
     StreamEnd,
@@ -58,7 +58,7 @@ pub(crate) enum TokenKind<'t> {
 }
 
 impl TokenKind<'_> {
-    /// How messages name it.
+    /// Returns the token's description for error messages.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::StreamEnd => "the end of the text",
