@@ -1,17 +1,18 @@
-//! Whose archive a place is.
+//! Ownership of a backup repository.
 //!
-//! A database that was brought back from a backup has the system identifier of the one that was backed up, and that one may go on
-//! elsewhere: a drill, a copy for tests. Two that write below one identifier would mix their logs and remove each other's backups. So the
-//! first cluster claims it, and others only read.
+//! A restored database has the same system identifier as its source, and the source may still be running, for example
+//! when the restore was a drill or a test copy. Two clusters that wrote under one identifier would mix their WAL and
+//! prune each other's backups. The first cluster therefore claims the identifier, and other clusters only have read
+//! access.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{BackupError, Depot};
+use crate::{BackupError, BackupRepository};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Claim {
-    /// The cluster, and which of its lives.
+    /// The owning cluster and its incarnation.
     owner: String,
 }
 
@@ -21,18 +22,18 @@ fn name(system_id: &str) -> String {
 
 fn text(owner: &str) -> Result<Bytes, BackupError> {
     let claim = Claim { owner: owner.into() };
-    let text = serde_json::to_vec(&claim).map_err(|error| BackupError::Nothing(error.to_string()))?;
+    let text = serde_json::to_vec(&claim).map_err(|error| BackupError::Other(error.to_string()))?;
     Ok(text.into())
 }
 
-impl Depot {
-    /// Who writes here what belongs to a database; nobody before the first backup or segment. Backups from before there were claims say
-    /// which cluster made them.
+impl BackupRepository {
+    /// Returns the owner of a database's backups, or `None` before the first backup or segment is written. If there is
+    /// no claim, as with backups from older versions, the owner is the cluster named in the newest manifest.
     ///
     /// # Errors
-    /// When the place cannot be read.
+    /// Fails if the repository cannot be read.
     pub async fn owner(&self, system_id: &str) -> Result<Option<String>, BackupError> {
-        if let Some(owner) = self.claimed(system_id).await? {
+        if let Some(owner) = self.read_claim(system_id).await? {
             return Ok(Some(owner));
         }
         let contents = self.contents(system_id).await?;
@@ -40,7 +41,7 @@ impl Depot {
         Ok(newest.map(|backup| backup.cluster_id))
     }
 
-    async fn claimed(&self, system_id: &str) -> Result<Option<String>, BackupError> {
+    async fn read_claim(&self, system_id: &str) -> Result<Option<String>, BackupError> {
         let name = name(system_id);
         let Some(text) = self.get(&name).await? else {
             return Ok(None);
@@ -52,34 +53,34 @@ impl Depot {
         Ok(Some(claim.owner))
     }
 
-    /// Makes sure that `owner` may write here.
+    /// Checks that `owner` may write to the repository, and claims it if it is unclaimed.
     ///
     /// # Errors
-    /// [`BackupError::Claimed`] when somebody else does.
+    /// [`BackupError::Claimed`] if another cluster owns it.
     pub async fn claim(&self, system_id: &str, owner: &str) -> Result<(), BackupError> {
-        let mut present = self.claimed(system_id).await?;
-        if present.is_none() {
-            present = self.owner(system_id).await?;
-            if present.as_deref().is_none_or(|present| present == owner) {
-                // Of two that come at once, one is first.
-                self.put_new(&name(system_id), text(owner)?).await?;
-                present = self.claimed(system_id).await?;
+        let mut current = self.read_claim(system_id).await?;
+        if current.is_none() {
+            current = self.owner(system_id).await?;
+            if current.as_deref().is_none_or(|current| current == owner) {
+                // If two clusters claim concurrently, only one conditional write succeeds.
+                self.put_if_absent(&name(system_id), text(owner)?).await?;
+                current = self.read_claim(system_id).await?;
             }
         }
-        match present {
-            Some(present) if present != owner => Err(BackupError::Claimed {
-                place: self.place().to_owned(),
-                owner: present,
+        match current {
+            Some(current) if current != owner => Err(BackupError::Claimed {
+                place: self.location().to_owned(),
+                owner: current,
             }),
             _ => Ok(()),
         }
     }
 
-    /// Gives the archive to `owner`, whoever had it: that one only reads from its next segment on.
+    /// Makes `owner` the owner unconditionally. The previous owner loses write access from its next segment on.
     ///
     /// # Errors
-    /// When the place cannot be written.
+    /// Fails if the repository cannot be written.
     pub async fn take_over(&self, system_id: &str, owner: &str) -> Result<(), BackupError> {
-        self.put_over(&name(system_id), text(owner)?).await
+        self.put_overwrite(&name(system_id), text(owner)?).await
     }
 }

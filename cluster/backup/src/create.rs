@@ -1,104 +1,78 @@
-//! Making a backup: copied, verified by PostgreSQL's own program, sent, read back, and only then given its manifest.
+//! Creates a base backup: copies the database, checks the copy with `pg_verifybackup`, uploads it, reads it back, and
+//! writes the manifest last.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use conclave_catalog::database::Lsn;
+use conclave_cluster_state::database::Lsn;
 use conclave_runtime::clock;
 
 use crate::manifest::{Manifest, PostgresManifest, VERSION, Verified};
 use crate::programs::{Programs, control_value, run};
-use crate::{BackupError, Depot, pack};
+use crate::{BackupError, BackupRepository, ScratchDirectory, pack};
 
 const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-const LOOK_TIMEOUT: Duration = Duration::from_secs(10);
+const CONTROLDATA_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a backup is made of, and by whom.
+/// Options for creating a base backup.
 #[derive(Debug, Clone)]
 pub struct CreateOptions {
-    /// PostgreSQL's programs.
     pub programs: Programs,
-    /// Where the primary is reached.
+    /// Host of the primary.
     pub host: String,
-    /// Its port.
+    /// Port of the primary.
     pub port: u16,
-    /// Who may replicate.
+    /// User with the replication privilege.
     pub user: String,
-    /// That user's password.
+    /// Password of `user`.
     pub password: String,
-    /// A folder for the copy, as large as the data directory. It is made, and removed at the end.
+    /// Staging directory for the copy, which needs as much space as the data directory. It is emptied first and removed
+    /// at the end.
     pub spool: PathBuf,
-    /// The cluster's identity.
     pub cluster_id: String,
-    /// Which life of it this is: the archive belongs to one.
+    /// Owner name of this cluster incarnation. A repository belongs to one incarnation.
     pub owner: String,
-    /// This node's name.
     pub node_name: String,
-    /// Whether to read it back from where it is kept.
+    /// Whether to read the backup back from the repository after the upload.
     pub verify: bool,
 }
 
-/// Makes a backup.
+/// Creates a base backup.
 ///
 /// # Errors
-/// When copying, verifying or sending fails; what has been sent then is never taken for a backup.
-pub async fn create(depot: &Depot, options: &CreateOptions) -> Result<Manifest, BackupError> {
-    let spool = Spool::make(options)?;
-    let made = copy_and_send(depot, options, &spool).await;
+/// Fails if the copy, the verification or the upload fails. A partial upload is never treated as a backup.
+pub async fn create(repository: &BackupRepository, options: &CreateOptions) -> Result<Manifest, BackupError> {
+    let spool = ScratchDirectory::lock(&options.spool, &options.programs.account).await?;
+    let result = copy_and_upload(repository, options, &spool).await;
     spool.remove()?;
-    made
+    result
 }
 
-/// The folder of a copy that is being made.
-struct Spool {
-    folder: PathBuf,
-}
-
-impl Spool {
-    fn make(options: &CreateOptions) -> Result<Self, BackupError> {
-        use std::os::unix::fs::PermissionsExt;
-        let folder = options.spool.clone();
-        let spool = Self { folder };
-        spool.remove()?;
-        let folder = &spool.folder;
-        std::fs::create_dir_all(folder).map_err(BackupError::file("create", folder))?;
-        let private = std::fs::Permissions::from_mode(0o700);
-        std::fs::set_permissions(folder, private).map_err(BackupError::file("protect", folder))?;
-        options.programs.account.own(folder)?;
-        Ok(spool)
-    }
-
-    fn remove(&self) -> Result<(), BackupError> {
-        match std::fs::remove_dir_all(&self.folder) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                Err(BackupError::file("remove", &self.folder)(error))
-            }
-            _ => Ok(()),
-        }
-    }
-}
-
-async fn copy_and_send(depot: &Depot, options: &CreateOptions, spool: &Spool) -> Result<Manifest, BackupError> {
+async fn copy_and_upload(
+    repository: &BackupRepository,
+    options: &CreateOptions,
+    spool: &ScratchDirectory,
+) -> Result<Manifest, BackupError> {
     let began_at = clock::now();
-    let data = spool.folder.join("data");
-    copy(options, &spool.folder, &data).await?;
-    verify(&options.programs, &spool.folder, &data).await?;
-    let (timeline, start_lsn, end_lsn) = range(&data)?;
-    let mut controldata = options.programs.command("pg_controldata", &spool.folder);
+    let data = spool.path().join("data");
+    copy(options, spool.path(), &data).await?;
+    verify(&options.programs, spool.path(), &data).await?;
+    let (timeline, start_lsn, end_lsn) = wal_range(&data)?;
+    let mut controldata = options.programs.command("pg_controldata", spool.path());
     controldata.arg(&data);
-    let control = run("pg_controldata", controldata, LOOK_TIMEOUT).await?;
+    let control = run("pg_controldata", controldata, CONTROLDATA_TIMEOUT).await?;
     let system_id = control_value(&control, "Database system identifier").unwrap_or_default();
     let version_file = data.join("PG_VERSION");
     let version = std::fs::read_to_string(&version_file).map_err(BackupError::file("read", &version_file))?;
-    depot.claim(system_id, &options.owner).await?;
-    // Two that begin in the same second: the later one waits for its name.
-    let mut id = name(began_at);
+    repository.claim(system_id, &options.owner).await?;
+    // If two backups start in the same second, the later one gets a numeric suffix.
+    let mut id = backup_id(began_at);
     let mut number = 1;
-    while !depot.begin(system_id, &id).await? {
+    while !repository.reserve_backup_id(system_id, &id).await? {
         number += 1;
-        id = format!("{}-{number}", name(began_at));
+        id = format!("{}-{number}", backup_id(began_at));
     }
-    let parts = pack::send(depot, system_id, &id, &data).await?;
+    let parts = pack::upload(repository, system_id, &id, &data).await?;
     let manifest = Manifest {
         version: VERSION,
         id,
@@ -111,26 +85,28 @@ async fn copy_and_send(depot: &Depot, options: &CreateOptions, spool: &Spool) ->
         timeline,
         start_lsn,
         end_lsn,
-        bytes: size(&data)?,
+        bytes: disk_usage(&data)?,
         parts,
     };
     if options.verify {
-        pack::check(depot, &manifest).await?;
+        pack::verify_checksums(repository, &manifest).await?;
     }
-    depot.complete(&manifest).await?;
+    repository.put_manifest(&manifest).await?;
     if options.verify {
-        depot.set_verified(&manifest, &Verified { at: clock::now() }).await?;
+        repository
+            .set_verified(&manifest, &Verified { at: clock::now() })
+            .await?;
     }
     Ok(manifest)
 }
 
-/// Copies the primary, with the log that makes the copy usable by itself.
-async fn copy(options: &CreateOptions, folder: &Path, data: &Path) -> Result<(), BackupError> {
-    let passfile = folder.join("passfile");
+/// Copies the primary with `pg_basebackup`, including the WAL that makes the copy self-contained.
+async fn copy(options: &CreateOptions, dir: &Path, data: &Path) -> Result<(), BackupError> {
+    let passfile = dir.join("passfile");
     let line = format!("*:*:*:{}:{}\n", options.user, options.password);
     write_private(&passfile, &line)?;
-    options.programs.account.own(&passfile)?;
-    let mut command = options.programs.command("pg_basebackup", folder);
+    options.programs.account.chown(&passfile)?;
+    let mut command = options.programs.command("pg_basebackup", dir);
     command
         .env("PGPASSFILE", &passfile)
         .arg("--pgdata")
@@ -145,14 +121,14 @@ async fn copy(options: &CreateOptions, folder: &Path, data: &Path) -> Result<(),
     run("pg_basebackup", command, COPY_TIMEOUT).await.map(drop)
 }
 
-/// Has PostgreSQL compare a copy with its own manifest: every file, every checksum, and the log that it needs.
-pub(crate) async fn verify(programs: &Programs, folder: &Path, data: &Path) -> Result<(), BackupError> {
-    let mut command = programs.command("pg_verifybackup", folder);
+/// Runs `pg_verifybackup`, which checks every file, every checksum and the required WAL against PostgreSQL's manifest.
+pub(crate) async fn verify(programs: &Programs, dir: &Path, data: &Path) -> Result<(), BackupError> {
+    let mut command = programs.command("pg_verifybackup", dir);
     command.arg("--quiet").arg(data);
     run("pg_verifybackup", command, COPY_TIMEOUT).await.map(drop)
 }
 
-fn range(data: &Path) -> Result<(u32, Lsn, Lsn), BackupError> {
+fn wal_range(data: &Path) -> Result<(u32, Lsn, Lsn), BackupError> {
     let file = data.join("backup_manifest");
     let text = std::fs::read(&file).map_err(BackupError::file("read", &file))?;
     let malformed = |reason: String| BackupError::Damaged {
@@ -161,25 +137,25 @@ fn range(data: &Path) -> Result<(u32, Lsn, Lsn), BackupError> {
     };
     let manifest: PostgresManifest = serde_json::from_slice(&text).map_err(|error| malformed(error.to_string()))?;
     let lsn = |text: &str| text.parse::<Lsn>().map_err(|error| malformed(error.to_string()));
-    // More than one when the copy was made of a standby whose primary changed meanwhile.
+    // There are several ranges if the copy was taken from a standby whose primary changed during the copy.
     match (manifest.ranges.first(), manifest.ranges.last()) {
         (Some(first), Some(last)) => Ok((last.timeline, lsn(&first.start)?, lsn(&last.end)?)),
         _ => Err(malformed("it does not name a WAL position".into())),
     }
 }
 
-fn name(at: jiff::Timestamp) -> String {
+fn backup_id(at: jiff::Timestamp) -> String {
     at.strftime("%Y%m%dT%H%M%SZ").to_string()
 }
 
-fn size(path: &Path) -> Result<u64, BackupError> {
+fn disk_usage(path: &Path) -> Result<u64, BackupError> {
     let meta = path.symlink_metadata().map_err(BackupError::file("inspect", path))?;
     if !meta.is_dir() {
         return Ok(meta.len());
     }
     let mut sum = 0;
     for entry in std::fs::read_dir(path).map_err(BackupError::file("list", path))? {
-        sum += size(&entry.map_err(BackupError::file("list", path))?.path())?;
+        sum += disk_usage(&entry.map_err(BackupError::file("list", path))?.path())?;
     }
     Ok(sum)
 }

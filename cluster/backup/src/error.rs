@@ -1,109 +1,116 @@
-//! What can go wrong.
+//! The error type of this crate.
 
 use std::path::PathBuf;
 
-use conclave_catalog::database::Lsn;
+use conclave_cluster_state::database::Lsn;
 
-/// Why a backup was not made, or cannot be used.
+/// An error while creating, archiving or restoring a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The place where backups are kept refuses or cannot be reached.
+    /// The repository rejected a request or is unreachable.
     #[error("{what} in {place}: {source}")]
-    Depot {
-        /// What was tried.
+    Repository {
+        /// The action that failed.
         what: String,
-        /// Where.
+        /// Location of the repository.
         place: String,
-        /// The answer.
         source: Box<object_store::Error>,
     },
-    /// Something of that name and with other content is there: it is never overwritten.
+    /// An object with the same name but different content exists. Objects are never overwritten.
     #[error(
         "{name} already exists in {place} with different content: either two databases archive to the same target, \
          or the object is damaged. Give this cluster its own backup.target"
     )]
     Conflict {
-        /// Its name.
+        /// Name of the object.
         name: String,
-        /// Where.
+        /// Location of the repository.
         place: String,
     },
-    /// Another cluster archives there.
+    /// Another cluster owns the repository.
     #[error(
         "{place} is the backup target of cluster {owner}, so this cluster can only read it. Give this cluster its \
          own backup.target, or run `conclave backup claim` if the other cluster is permanently gone"
     )]
     Claimed {
-        /// Where.
+        /// Location of the repository.
         place: String,
-        /// Which cluster, and which of its lives.
+        /// The owning cluster and its incarnation.
         owner: String,
     },
-    /// The target cannot be used.
+    /// The `backup.target` setting is invalid.
     #[error("backup.target {target:?}: {reason}")]
     Target {
-        /// As configured.
+        /// The configured value.
         target: String,
-        /// What is wrong with it.
         reason: String,
     },
     /// A file operation on this node failed.
     #[error("failed to {what} {path}: {source}", path = path.display())]
     File {
-        /// What was tried.
+        /// The action that failed.
         what: &'static str,
-        /// On which path.
         path: PathBuf,
-        /// The system's answer.
         source: std::io::Error,
     },
     /// One of PostgreSQL's programs failed.
     #[error("{program} failed: {output}")]
     Program {
-        /// Which.
         program: &'static str,
-        /// What it said last.
+        /// The end of the program's output.
         output: String,
     },
     /// A query failed.
     #[error("{what}: {reason}")]
     Query {
-        /// What it was for.
+        /// Purpose of the query.
         what: &'static str,
-        /// What the server said.
+        /// The server's error message.
         reason: String,
     },
-    /// What was read is not what was written.
+    /// Stored data is missing or corrupt.
     #[error("{what} is damaged: {reason}. Restore from another backup: `conclave backup list` shows them")]
     Damaged {
-        /// Which object.
+        /// The damaged object.
         what: String,
-        /// How that is known.
         reason: String,
     },
-    /// Nothing fits what was asked for.
+    /// Any other failure, such as a request that no backup matches.
     #[error("{0}")]
-    Nothing(String),
-    /// Log that is needed is not in the archive.
+    Other(String),
+    /// Required WAL is missing from the archive.
     #[error(
         "the archive has no WAL from {from} on (segment {segment}), which is needed to reach {wanted}; this backup \
          can be restored up to {from} with `--to-lsn {from}`"
     )]
-    MissingLog {
-        /// The end of what is there.
+    MissingWal {
+        /// End of the available WAL.
         from: Lsn,
-        /// The first segment that is not.
+        /// The first missing segment.
         segment: String,
-        /// What for.
+        /// The requested recovery target.
         wanted: String,
     },
-    /// The recovery ended before the point that was asked for.
+    /// Recovery ended before the requested target.
     #[error("recovery did not reach the requested point: {0}")]
-    NotReached(String),
-    /// It took too long.
+    TargetNotReached(String),
+    /// An operation timed out.
     #[error("{0} timed out")]
     Timeout(&'static str),
-    /// The account of the server cannot be used.
+    /// The passphrase is unusable, or does not decrypt the archived keys.
+    #[error("backup.passphrase_file {}: {reason}", path.display())]
+    Passphrase {
+        /// The configured file.
+        path: PathBuf,
+        reason: String,
+    },
+    /// The cluster state cannot be read.
+    #[error("failed to read the cluster state: {0}")]
+    Consensus(#[from] conclave_consensus::ConsensusError),
+    /// The file store failed.
+    #[error(transparent)]
+    Files(#[from] conclave_filesync::FileSyncError),
+    /// The server's OS account cannot be used.
     #[error(transparent)]
     Account(#[from] conclave_runtime::account::AccountError),
 }

@@ -1,28 +1,39 @@
-//! Backups of the database: base backups, a continuous archive of the log, and the way back to any point in time.
+//! Backups of the database, the files and the cluster state, with point-in-time restore.
 //!
-//! Knows nothing of what the database holds. [`create`] makes a backup, [`start_archiver`] archives the primary's log, [`Depot`] is
-//! where both are kept, [`plan`] says what to restore from and [`restore`] does it, in a folder of its own: nothing here replaces
-//! a database that is in use. See docs/operations/backup.md for usage, and decision 20 for the design.
+//! [`create`] creates a base backup of the database. [`Archive`] runs on every node but is only active on the primary:
+//! it archives the WAL and the changes to the cluster state, and creates scheduled backups. [`BackupRepository`] is the
+//! directory or bucket that stores them. [`plan`] chooses what to restore from, [`restore`] recovers the database in a
+//! separate directory, and [`state`] provides the files and keys for the same point in time. This crate never replaces
+//! data that is in use.
+//!
+//! See docs/operations/backup.md for usage, and decisions 20 and 65 for the design.
 
-mod archiver;
+mod archive;
 mod claim;
 mod create;
-mod depot;
 mod error;
 mod manifest;
 mod pack;
 pub mod plan;
 mod programs;
+mod repository;
 mod restore;
 mod retention;
 mod s3;
+mod schedule;
+mod scratch;
+pub mod state;
 pub mod wal;
+mod wal_archiver;
 
-pub use archiver::{ArchiveStatus, Owner, start_archiver};
+pub use archive::{Archive, ArchiveOptions, ArchiveReport, OwnerNameFn};
 pub use create::{CreateOptions, create};
-pub use depot::{Contents, Depot};
 pub use error::BackupError;
-pub use manifest::{Manifest, Part, Unusable, Verified};
+pub use manifest::{BackupPart, Manifest, UnusableReason, Verified};
 pub use programs::Programs;
-pub use restore::{RestoreOptions, Restored, clear, restore};
+pub use repository::{BackupRepository, RepositoryContents};
+pub use restore::{RestoreOptions, RestoredDatabase, clear, restore};
 pub use retention::{Pruned, prune};
+pub use schedule::{BackupStatus, Schedule};
+pub use scratch::ScratchDirectory;
+pub use wal_archiver::ArchiveStatus;

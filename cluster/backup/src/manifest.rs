@@ -1,98 +1,97 @@
-//! What a backup says of itself. It is written last: without it there is no backup.
+//! The backup manifest. It is written last, so a backup without a manifest is incomplete.
 
-use conclave_catalog::database::Lsn;
+use conclave_cluster_state::database::Lsn;
 use serde::{Deserialize, Serialize};
 
-/// Of the manifest.
+/// Version of the manifest format.
 pub(crate) const VERSION: u32 = 1;
 
-/// A whole base backup.
+/// Description of a complete base backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     pub(crate) version: u32,
-    /// Its name: the time at which it was begun, in UTC.
+    /// Backup ID, which is the start time in UTC.
     pub id: String,
     /// PostgreSQL's system identifier.
     pub system_id: String,
-    /// The cluster that it was made in.
+    /// The cluster in which the backup was created.
     pub cluster_id: String,
-    /// The node that made it.
+    /// The node that created the backup.
     pub made_by: String,
-    /// PostgreSQL's version, as its server says it.
+    /// PostgreSQL version, from `PG_VERSION`.
     pub postgres_version: String,
-    /// When it was begun, by that node's clock.
+    /// Start time, by that node's clock.
     pub began_at: jiff::Timestamp,
-    /// When it was complete.
+    /// Completion time.
     pub ended_at: jiff::Timestamp,
-    /// The timeline of its log.
+    /// Timeline of the backup's WAL.
     pub timeline: u32,
-    /// Where recovery begins.
+    /// WAL position at which recovery starts.
     #[serde(with = "lsn")]
     pub start_lsn: Lsn,
-    /// Up to where recovery has to go at least. The log up to here is in the backup itself.
+    /// Minimum WAL position that recovery must reach. The backup itself contains the WAL up to here.
     #[serde(with = "lsn")]
     pub end_lsn: Lsn,
-    /// Bytes of the data directory.
+    /// Size of the data directory.
     pub bytes: u64,
-    /// A gzipped tar of the data directory, cut into pieces.
-    pub parts: Vec<Part>,
+    /// The parts of a gzipped tar archive of the data directory.
+    pub parts: Vec<BackupPart>,
 }
 
-/// A piece of a backup.
+/// One part of a backup's tar archive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Part {
-    /// Its name, next to the manifest.
+pub struct BackupPart {
+    /// Object name, relative to the manifest's directory.
     pub name: String,
-    /// Its bytes.
+    /// Size of the part.
     pub bytes: u64,
-    /// SHA-256 of them, in hexadecimal digits.
+    /// SHA-256 of the part, in hex.
     pub sha256: String,
 }
 
-/// Why a whole backup is of no use to this program.
+/// The reason why this version cannot use a complete backup.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unusable {
-    /// A newer program made it.
+pub enum UnusableReason {
+    /// A newer version of Conclave created the backup.
     #[error(
         "it was created by a newer conclave (manifest version {0}; this program reads version {VERSION}). Use the \
          newer program"
     )]
     Newer(u32),
-    /// Its manifest is not what was written.
+    /// The manifest is corrupt.
     #[error("its manifest is damaged: {0}")]
     Damaged(String),
 }
 
-/// What manifests of all versions have.
+/// The field that all manifest versions share.
 #[derive(Deserialize)]
 struct Versioned {
     version: u32,
 }
 
 impl Manifest {
-    pub(crate) fn parse(text: &[u8]) -> Result<Self, Unusable> {
-        let damaged = |error: serde_json::Error| Unusable::Damaged(error.to_string());
+    pub(crate) fn parse(text: &[u8]) -> Result<Self, UnusableReason> {
+        let damaged = |error: serde_json::Error| UnusableReason::Damaged(error.to_string());
         let Versioned { version } = serde_json::from_slice(text).map_err(damaged)?;
         if version > VERSION {
-            return Err(Unusable::Newer(version));
+            return Err(UnusableReason::Newer(version));
         }
         serde_json::from_slice(text).map_err(damaged)
     }
 
-    /// Bytes that it takes where it is kept.
+    /// Returns the size of the backup in the repository.
     pub fn stored_bytes(&self) -> u64 {
         self.parts.iter().map(|part| part.bytes).sum()
     }
 }
 
-/// That a backup was read back where it is kept, and was what had been written.
+/// Record that a backup was read back from the repository and found intact.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verified {
-    /// When.
     pub at: jiff::Timestamp,
 }
 
-/// The part of PostgreSQL's own `backup_manifest` that matters here.
+/// The fields of PostgreSQL's `backup_manifest` that this crate uses.
 #[derive(Debug, Deserialize)]
 pub(crate) struct PostgresManifest {
     #[serde(rename = "WAL-Ranges")]
@@ -109,9 +108,9 @@ pub(crate) struct WalRange {
     pub(crate) end: String,
 }
 
-/// Positions as PostgreSQL shows them: people read manifests.
+/// Serializes an LSN in PostgreSQL's text format, to keep manifests human-readable.
 pub(crate) mod lsn {
-    use conclave_catalog::database::Lsn;
+    use conclave_cluster_state::database::Lsn;
     use serde::{Deserialize, Deserializer, Serializer};
 
     pub(crate) fn serialize<S: Serializer>(lsn: &Lsn, serializer: S) -> Result<S::Ok, S::Error> {

@@ -1,4 +1,5 @@
-//! A data directory as pieces of a gzipped tar, and back. A piece is small enough to be held in memory and sent again.
+//! Packs a data directory into a gzipped tar archive that is split into parts, and unpacks it. A part is small enough
+//! to be held in memory, so its upload can be retried.
 
 use std::io::{self, Read, Write};
 use std::path::Path;
@@ -10,122 +11,135 @@ use flate2::write::GzEncoder;
 use sha2::{Digest, Sha256};
 use tokio::sync::mpsc;
 
-use crate::depot::offload;
-use crate::manifest::{Manifest, Part};
-use crate::{BackupError, Depot};
+use crate::manifest::{BackupPart, Manifest};
+use crate::repository::run_blocking;
+use crate::{BackupError, BackupRepository};
 
 const PART_BYTES: usize = 32 << 20;
-/// Pieces on their way. Each is held in memory.
-const PARTS_AHEAD: usize = 1;
+/// Number of parts queued between packing and transfer. Each is held in memory.
+const PART_QUEUE_CAPACITY: usize = 1;
 
 pub(crate) fn sha256(content: &[u8]) -> String {
     hex::encode(Sha256::digest(content))
 }
 
-/// Sends a folder to the depot; the pieces that it became.
-pub(crate) async fn send(depot: &Depot, system_id: &str, id: &str, folder: &Path) -> Result<Vec<Part>, BackupError> {
-    let (pieces, mut ready) = mpsc::channel::<Bytes>(PARTS_AHEAD);
-    let from = folder.to_owned();
-    let packing = offload(move || pack(&from, pieces));
-    // When sending fails the receiver goes with it, and packing ends.
+/// Packs a directory and uploads it to the repository. Returns the uploaded parts.
+pub(crate) async fn upload(
+    repository: &BackupRepository,
+    system_id: &str,
+    id: &str,
+    dir: &Path,
+) -> Result<Vec<BackupPart>, BackupError> {
+    let (sender, mut receiver) = mpsc::channel::<Bytes>(PART_QUEUE_CAPACITY);
+    let from = dir.to_owned();
+    let packing = run_blocking(move || pack(&from, sender));
+    // If the upload fails, the receiver is dropped, which stops the packing.
     let sending = async move {
         let mut parts = Vec::new();
-        while let Some(content) = ready.recv().await {
-            let part = Part {
+        while let Some(content) = receiver.recv().await {
+            let part = BackupPart {
                 name: format!("data.{:04}", parts.len()),
                 bytes: content.len() as u64,
                 sha256: sha256(&content),
             };
-            depot.put_part(system_id, id, &part.name, content).await?;
+            repository.put_part(system_id, id, &part.name, content).await?;
             parts.push(part);
         }
         Ok::<_, BackupError>(parts)
     };
     let (packed, sent) = tokio::join!(packing, sending);
     let parts = sent?;
-    packed.map_err(BackupError::file("pack", folder))?;
+    packed.map_err(BackupError::file("pack", dir))?;
     Ok(parts)
 }
 
-/// Fetches a backup's pieces one after the other; each is checked before it is given on.
-async fn fetch(depot: &Depot, manifest: &Manifest, pieces: Option<mpsc::Sender<Bytes>>) -> Result<(), BackupError> {
+/// Downloads a backup's parts in order, and verifies each checksum before passing the part on.
+async fn fetch(
+    repository: &BackupRepository,
+    manifest: &Manifest,
+    sender: Option<mpsc::Sender<Bytes>>,
+) -> Result<(), BackupError> {
     for part in &manifest.parts {
-        let content = depot.part(&manifest.system_id, &manifest.id, &part.name).await?;
+        let content = repository.part(&manifest.system_id, &manifest.id, &part.name).await?;
         if content.len() as u64 != part.bytes || sha256(&content) != part.sha256 {
             return Err(BackupError::Damaged {
                 what: format!("backup {}", manifest.id),
                 reason: format!("the checksum of {} does not match", part.name),
             });
         }
-        if let Some(pieces) = &pieces
-            && pieces.send(content).await.is_err()
+        if let Some(sender) = &sender
+            && sender.send(content).await.is_err()
         {
-            // Unpacking has failed, and says why.
+            // Unpacking has failed and reports its own error.
             return Ok(());
         }
     }
     Ok(())
 }
 
-/// Reads a backup back where it is kept.
-pub(crate) async fn check(depot: &Depot, manifest: &Manifest) -> Result<(), BackupError> {
-    fetch(depot, manifest, None).await
+/// Reads a backup back from the repository and verifies its checksums.
+pub(crate) async fn verify_checksums(repository: &BackupRepository, manifest: &Manifest) -> Result<(), BackupError> {
+    fetch(repository, manifest, None).await
 }
 
-/// Brings what is in a backup's data directory to `folder`.
-pub(crate) async fn receive(depot: &Depot, manifest: &Manifest, folder: &Path) -> Result<(), BackupError> {
-    let (pieces, ready) = mpsc::channel(PARTS_AHEAD);
-    let to = folder.to_owned();
-    let unpacking = offload(move || unpack(ready, &to));
-    let (unpacked, fetched) = tokio::join!(unpacking, fetch(depot, manifest, Some(pieces)));
+/// Downloads a backup and unpacks its data directory into `dir`.
+pub(crate) async fn download(
+    repository: &BackupRepository,
+    manifest: &Manifest,
+    dir: &Path,
+) -> Result<(), BackupError> {
+    let (sender, receiver) = mpsc::channel(PART_QUEUE_CAPACITY);
+    let to = dir.to_owned();
+    let unpacking = run_blocking(move || unpack(receiver, &to));
+    let (unpacked, fetched) = tokio::join!(unpacking, fetch(repository, manifest, Some(sender)));
     fetched?;
-    unpacked.map_err(BackupError::file("unpack", folder))
+    unpacked.map_err(BackupError::file("unpack", dir))
 }
 
-fn pack(folder: &Path, pieces: mpsc::Sender<Bytes>) -> io::Result<()> {
-    let cutter = Cutter {
-        pieces,
-        piece: Vec::new(),
+fn pack(dir: &Path, sender: mpsc::Sender<Bytes>) -> io::Result<()> {
+    let writer = PartWriter {
+        sender,
+        buffer: Vec::new(),
     };
-    let mut tar = tar::Builder::new(GzEncoder::new(cutter, Compression::fast()));
+    let mut tar = tar::Builder::new(GzEncoder::new(writer, Compression::fast()));
     tar.follow_symlinks(false);
-    tar.append_dir_all("", folder)?;
-    let mut cutter = tar.into_inner()?.finish()?;
-    cutter.cut()
+    tar.append_dir_all("", dir)?;
+    let mut writer = tar.into_inner()?.finish()?;
+    writer.send_part()
 }
 
-fn unpack(ready: mpsc::Receiver<Bytes>, folder: &Path) -> io::Result<()> {
-    let joiner = Joiner {
-        ready,
-        piece: Bytes::new(),
+fn unpack(receiver: mpsc::Receiver<Bytes>, dir: &Path) -> io::Result<()> {
+    let reader = PartReader {
+        receiver,
+        buffer: Bytes::new(),
     };
-    let mut archive = tar::Archive::new(GzDecoder::new(joiner));
+    let mut archive = tar::Archive::new(GzDecoder::new(reader));
     archive.set_preserve_permissions(true);
-    archive.unpack(folder)
+    archive.unpack(dir)
 }
 
-struct Cutter {
-    pieces: mpsc::Sender<Bytes>,
-    piece: Vec<u8>,
+struct PartWriter {
+    sender: mpsc::Sender<Bytes>,
+    buffer: Vec<u8>,
 }
 
-impl Cutter {
-    fn cut(&mut self) -> io::Result<()> {
-        let piece = std::mem::take(&mut self.piece);
-        if piece.is_empty() {
+impl PartWriter {
+    fn send_part(&mut self) -> io::Result<()> {
+        let buffer = std::mem::take(&mut self.buffer);
+        if buffer.is_empty() {
             return Ok(());
         }
-        let gone = |_| io::Error::from(io::ErrorKind::BrokenPipe);
-        self.pieces.blocking_send(piece.into()).map_err(gone)
+        let broken_pipe = |_| io::Error::from(io::ErrorKind::BrokenPipe);
+        self.sender.blocking_send(buffer.into()).map_err(broken_pipe)
     }
 }
 
-impl Write for Cutter {
+impl Write for PartWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = bytes.len().min(PART_BYTES - self.piece.len());
-        self.piece.extend_from_slice(&bytes[..taken]);
-        if self.piece.len() == PART_BYTES {
-            self.cut()?;
+        let taken = bytes.len().min(PART_BYTES - self.buffer.len());
+        self.buffer.extend_from_slice(&bytes[..taken]);
+        if self.buffer.len() == PART_BYTES {
+            self.send_part()?;
         }
         Ok(taken)
     }
@@ -135,17 +149,17 @@ impl Write for Cutter {
     }
 }
 
-struct Joiner {
-    ready: mpsc::Receiver<Bytes>,
-    piece: Bytes,
+struct PartReader {
+    receiver: mpsc::Receiver<Bytes>,
+    buffer: Bytes,
 }
 
-impl Read for Joiner {
+impl Read for PartReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        if self.piece.is_empty() {
-            self.piece = self.ready.blocking_recv().unwrap_or_default();
+        if self.buffer.is_empty() {
+            self.buffer = self.receiver.blocking_recv().unwrap_or_default();
         }
-        let taken = self.piece.split_to(self.piece.len().min(into.len()));
+        let taken = self.buffer.split_to(self.buffer.len().min(into.len()));
         into[..taken.len()].copy_from_slice(&taken);
         Ok(taken.len())
     }

@@ -1,17 +1,17 @@
-//! What to restore from, what to archive next, and what is needed no longer. Pure.
+//! Decides what to restore from, what to archive next and what to prune. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_catalog::database::Lsn;
+use conclave_cluster_state::database::Lsn;
 
 use crate::BackupError;
 use crate::manifest::Manifest;
 use crate::wal::{History, SEGMENT_BYTES, Segment};
 
-/// Up to where to restore.
+/// The recovery target of a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
-    /// All that the archive holds.
+    /// Everything in the archive.
     Latest,
     /// The commits up to this time, by the primary's clock.
     Time(jiff::Timestamp),
@@ -29,10 +29,10 @@ impl std::fmt::Display for Target {
     }
 }
 
-/// What is kept of one database.
+/// The usable backups and archived WAL of one database.
 #[derive(Debug, Clone, Default)]
 pub struct Inventory {
-    /// The whole backups, by id: oldest first.
+    /// Complete backups by ID, oldest first.
     pub backups: BTreeMap<String, Manifest>,
     /// The archived segments.
     pub segments: BTreeSet<Segment>,
@@ -40,23 +40,23 @@ pub struct Inventory {
     pub histories: BTreeMap<u32, History>,
 }
 
-/// How to restore.
+/// The backup, timeline and WAL segments to use for a restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestorePlan {
-    /// The backup to begin with.
+    /// ID of the base backup to start from.
     pub backup: String,
-    /// The timeline to end on.
+    /// The recovery target timeline.
     pub timeline: u32,
-    /// The archived segments that are needed on the way.
+    /// The archived segments that recovery needs.
     pub segments: Vec<Segment>,
-    /// The end of the log that is there.
+    /// End of the available WAL.
     pub until: Lsn,
-    /// The highest number of a timeline that was ever used.
+    /// The highest timeline ID ever used.
     pub last_timeline: u32,
 }
 
 impl Inventory {
-    /// The newest timeline: the numbers only grow.
+    /// Returns the newest timeline, which has the highest ID.
     pub fn last_timeline(&self) -> u32 {
         let histories = self.histories.keys().copied().max();
         let segments = self.segments.iter().map(|segment| segment.timeline).max();
@@ -64,7 +64,7 @@ impl Inventory {
         histories.max(segments).max(backups).unwrap_or(1)
     }
 
-    /// A timeline with its ancestors; the first one has no file.
+    /// Returns a timeline with its ancestors. The first timeline has no history file.
     pub fn history(&self, timeline: u32) -> History {
         self.histories
             .get(&timeline)
@@ -72,47 +72,51 @@ impl Inventory {
             .unwrap_or_else(|| History::parse(timeline, ""))
     }
 
-    /// Up to where the archive goes on from a backup without a break, on the newest timeline that the backup is part of.
-    pub fn covered(&self, backup: &Manifest) -> (u32, Lsn) {
-        let history = self.line_of(backup);
-        (history.timeline, self.reach(backup, &history))
+    /// Returns the newest timeline that contains a backup, and the position up to which its WAL is archived without a
+    /// gap.
+    pub fn wal_coverage(&self, backup: &Manifest) -> (u32, Lsn) {
+        let history = self.newest_timeline_for(backup);
+        (history.timeline, self.restorable_until(backup, &history))
     }
 
     /// Returns the position up to which a backup can be restored along a timeline.
-    fn reach(&self, backup: &Manifest, history: &History) -> Lsn {
-        let run = history.run(&self.segments, backup.start_lsn.0 / SEGMENT_BYTES);
+    fn restorable_until(&self, backup: &Manifest, history: &History) -> Lsn {
+        let run = history.last_contiguous(&self.segments, backup.start_lsn.0 / SEGMENT_BYTES);
         run.map_or(backup.end_lsn, |last| last.end().max(backup.end_lsn))
     }
 
-    /// Returns the timeline that a restore follows by default: the newest, or an ancestor with the same WAL up to the target.
+    /// Returns the timeline that a restore follows by default: the newest, or an ancestor with the same WAL up to the
+    /// target.
     ///
-    /// The ancestor is needed when the target lies just before a fork, and the new timeline's first segment is not archived.
-    fn line_to(&self, backup: &Manifest, target: Target) -> History {
-        let newest = self.line_of(backup);
+    /// The ancestor is needed when the target is just before a fork and the new timeline's first segment is not
+    /// archived.
+    fn timeline_for_target(&self, backup: &Manifest, target: Target) -> History {
+        let newest = self.newest_timeline_for(backup);
         let Target::Lsn(lsn) = target else { return newest };
         let sharing = newest.ancestors.iter().rev().filter(|(_, fork)| lsn < *fork);
         let mut candidates =
             std::iter::once(newest.clone()).chain(sharing.map(|(timeline, _)| self.history(*timeline)));
-        let found = candidates
-            .find(|history| history.holds(backup.timeline, backup.end_lsn) && lsn <= self.reach(backup, history));
+        let found = candidates.find(|history| {
+            history.contains(backup.timeline, backup.end_lsn) && lsn <= self.restorable_until(backup, history)
+        });
         found.unwrap_or_else(|| newest.clone())
     }
 
-    /// The newest timeline that goes on from a backup.
-    fn line_of(&self, backup: &Manifest) -> History {
+    /// Returns the newest timeline that descends from a backup.
+    fn newest_timeline_for(&self, backup: &Manifest) -> History {
         let newest = self
             .histories
             .values()
             .rev()
-            .find(|history| history.holds(backup.timeline, backup.end_lsn));
+            .find(|history| history.contains(backup.timeline, backup.end_lsn));
         newest.cloned().unwrap_or_else(|| self.history(backup.timeline))
     }
 
-    /// How to restore to `target`: from the latest backup that was complete before it, or the one that is named, along the newest
-    /// timeline, or the one that is named.
+    /// Plans a restore to `target`. By default it uses the latest backup that completed before the target, and the
+    /// newest timeline. `backup` and `timeline` override these choices.
     ///
     /// # Errors
-    /// When no backup fits, or log on the way is missing.
+    /// Fails if no backup is suitable or required WAL is missing.
     pub fn plan(
         &self,
         target: Target,
@@ -124,25 +128,25 @@ impl Inventory {
             Target::Time(time) => backup.ended_at <= time,
             Target::Lsn(lsn) => backup.end_lsn <= lsn,
         };
-        let on_line = |backup: &&Manifest| {
-            timeline.is_none_or(|timeline| self.history(timeline).holds(backup.timeline, backup.end_lsn))
+        let on_timeline = |backup: &&Manifest| {
+            timeline.is_none_or(|timeline| self.history(timeline).contains(backup.timeline, backup.end_lsn))
         };
-        let nothing = |why: String| Err(BackupError::Nothing(why));
+        let fail = |reason: String| Err(BackupError::Other(reason));
         let backup = match backup {
             Some(id) => {
                 let Some(backup) = self.backups.get(id) else {
-                    return nothing(format!(
+                    return fail(format!(
                         "there is no complete backup {id}: `conclave backup list` shows the available backups"
                     ));
                 };
                 if !before(&backup) {
-                    return nothing(format!(
+                    return fail(format!(
                         "backup {id} was complete at {} ({}), which is after {target}: choose an earlier one",
                         backup.ended_at, backup.end_lsn
                     ));
                 }
-                if !on_line(&backup) {
-                    return nothing(format!("backup {id} is not part of the requested timeline"));
+                if !on_timeline(&backup) {
+                    return fail(format!("backup {id} is not part of the requested timeline"));
                 }
                 backup
             }
@@ -150,24 +154,27 @@ impl Inventory {
                 .backups
                 .values()
                 .rev()
-                .find(|backup| before(backup) && on_line(backup))
+                .find(|backup| before(backup) && on_timeline(backup))
             {
                 Some(backup) => backup,
                 None if self.backups.is_empty() => {
-                    return nothing("there is no complete backup: create one with `conclave backup create`".to_owned());
+                    return fail("there is no complete backup: create one with `conclave backup create`".to_owned());
                 }
                 None => {
-                    return nothing(format!(
+                    return fail(format!(
                         "no backup was completed before {target}: `conclave backup list` shows the available backups"
                     ));
                 }
             },
         };
-        let history = timeline.map_or_else(|| self.line_to(backup, target), |timeline| self.history(timeline));
+        let history = timeline.map_or_else(
+            || self.timeline_for_target(backup, target),
+            |timeline| self.history(timeline),
+        );
         let first = backup.start_lsn.0 / SEGMENT_BYTES;
-        let run = history.run(&self.segments, first);
-        let until = self.reach(backup, &history);
-        // Log beyond a break is of no use. To restore up to the break must be asked for by name.
+        let run = history.last_contiguous(&self.segments, first);
+        let until = self.restorable_until(backup, &history);
+        // WAL after a gap is unusable. A restore that stops at the gap must be requested explicitly by LSN.
         let (missing, wanted) = match target {
             Target::Lsn(lsn) => (lsn > until, target.to_string()),
             _ => {
@@ -177,7 +184,7 @@ impl Inventory {
         };
         if missing {
             let segment = history.segment(until.0 / SEGMENT_BYTES);
-            return Err(BackupError::MissingLog {
+            return Err(BackupError::MissingWal {
                 from: until,
                 segment: segment.name(),
                 wanted,
@@ -198,12 +205,12 @@ impl Inventory {
         })
     }
 
-    /// What is needed no longer when the newest `keep` backups stay: the other backups' ids, and the segments that no backup that
-    /// stays begins at or goes on to. Recovery only goes forward, whatever the timeline.
-    pub fn surplus(&self, keep: usize) -> (Vec<String>, Vec<Segment>) {
-        let surplus = self.backups.len().saturating_sub(keep);
-        let old: Vec<String> = self.backups.keys().take(surplus).cloned().collect();
-        let kept = self.backups.values().skip(surplus);
+    /// Returns what can be removed if the newest `keep` backups are retained: the IDs of the other backups, and the
+    /// segments before the start of every retained backup. Recovery only moves forward, on any timeline.
+    pub fn expired(&self, keep: usize) -> (Vec<String>, Vec<Segment>) {
+        let expired = self.backups.len().saturating_sub(keep);
+        let old: Vec<String> = self.backups.keys().take(expired).cloned().collect();
+        let kept = self.backups.values().skip(expired);
         let Some(needed) = kept.map(|backup| backup.start_lsn.0 / SEGMENT_BYTES).min() else {
             return (old, Vec::new());
         };
@@ -212,33 +219,36 @@ impl Inventory {
     }
 }
 
-/// What the primary has to archive next.
+/// The next segment for the primary to archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Next {
-    /// The segment.
+pub(crate) struct NextSegment {
     pub(crate) segment: Segment,
-    /// The segments that are in neither place any more: the archive has a gap there.
+    /// First and last number of the segments that are neither archived nor in `pg_wal` any more. The archive has a gap
+    /// there.
     pub(crate) lost: Option<(u64, u64)>,
 }
 
-/// The next whole segment of a primary's log that is not archived. `present`: the segments in its folder; some of them are old
-/// ones under new names, of which the log has not reached the number. `flushed`: the end of its log.
-pub(crate) fn next(
+/// Returns the next complete segment of the primary's WAL that is not archived.
+///
+/// `present` lists the segments in `pg_wal`, including recycled files whose number the WAL has not reached yet.
+/// `flushed` is the end of the WAL.
+pub(crate) fn next_segment(
     history: &History,
     archived: Option<Segment>,
     present: &BTreeSet<Segment>,
     flushed: Lsn,
-) -> Option<Next> {
-    let is_ours = |segment: &&Segment| history.segment(segment.number) == **segment && segment.end() <= flushed;
-    let wanted = archived.map(|last| last.number + 1);
+) -> Option<NextSegment> {
+    let is_complete_in_history =
+        |segment: &&Segment| history.segment(segment.number) == **segment && segment.end() <= flushed;
+    let expected = archived.map(|last| last.number + 1);
     let segment = present
         .iter()
-        .filter(is_ours)
-        .find(|segment| wanted.is_none_or(|wanted| segment.number >= wanted))?;
-    let lost = wanted
-        .filter(|wanted| *wanted < segment.number)
-        .map(|wanted| (wanted, segment.number - 1));
-    Some(Next {
+        .filter(is_complete_in_history)
+        .find(|segment| expected.is_none_or(|expected| segment.number >= expected))?;
+    let lost = expected
+        .filter(|expected| *expected < segment.number)
+        .map(|expected| (expected, segment.number - 1));
+    Some(NextSegment {
         segment: *segment,
         lost,
     })
@@ -284,7 +294,7 @@ mod tests {
         runs.iter().flat_map(of).collect()
     }
 
-    /// Timeline 3 left timeline 1 in the middle of segment 6.
+    /// Timeline 3 forked from timeline 1 in the middle of segment 6.
     fn inventory() -> Inventory {
         let text = format!("1\t{}\tpromoted\n", lsn(6, 99));
         Inventory {
@@ -295,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_backup_before_the_point_is_taken() {
+    fn plan_uses_latest_backup_before_target() {
         let inventory = inventory();
         let plan = |target| inventory.plan(target, None, None).unwrap();
         let latest = plan(Target::Latest);
@@ -312,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn the_future_that_was_given_up_can_still_be_reached() {
+    fn abandoned_timeline_can_be_restored() {
         let plan = inventory().plan(Target::Latest, None, Some(1)).unwrap();
         assert_eq!((plan.backup.as_str(), plan.timeline, plan.until), ("b", 1, lsn(7, 0)));
         let error = inventory().plan(Target::Latest, Some("c"), Some(1)).unwrap_err();
@@ -331,11 +341,11 @@ mod tests {
         assert_eq!((plan.timeline, plan.last_timeline), (1, 3));
         assert_eq!(plan.segments, Vec::from_iter(segments(&[(1, 4..7)])));
         let abandoned = inventory.plan(Target::Lsn(lsn(6, 100)), None, None);
-        assert!(matches!(abandoned, Err(BackupError::MissingLog { .. })));
+        assert!(matches!(abandoned, Err(BackupError::MissingWal { .. })));
     }
 
     #[test]
-    fn what_cannot_be_restored_is_said_with_what_can() {
+    fn unreachable_target_error_names_an_alternative() {
         let mut inventory = inventory();
         let none = inventory.plan(Target::Time(at(50)), None, None).unwrap_err();
         assert!(none.to_string().contains("no backup was completed before"), "{none}");
@@ -344,40 +354,40 @@ mod tests {
         assert!(gap.to_string().contains("--to-lsn 0/9000000"), "{gap}");
         assert!(inventory.plan(Target::Lsn(lsn(9, 0)), None, None).is_ok());
         assert!(inventory.plan(Target::Lsn(lsn(9, 1)), None, None).is_err());
-        // A backup is whole without the archive.
+        // A backup can be restored without archived WAL.
         inventory.segments.clear();
         let alone = inventory.plan(Target::Latest, Some("a"), None).unwrap();
         assert_eq!((alone.segments.len(), alone.until), (0, lsn(2, 400)));
     }
 
     #[test]
-    fn retention_removes_only_what_no_kept_backup_needs() {
+    fn retention_keeps_wal_needed_by_retained_backups() {
         let inventory = inventory();
-        let (old, segments) = inventory.surplus(2);
+        let (old, segments) = inventory.expired(2);
         assert_eq!(old, ["a"]);
         assert_eq!(
             segments.iter().map(|segment| segment.number).collect::<Vec<_>>(),
             [1, 2, 3]
         );
-        assert_eq!(inventory.surplus(3).0.len(), 0);
-        assert_eq!(inventory.surplus(3).1.len(), 1, "segment 1 is before the first backup");
+        assert_eq!(inventory.expired(3).0.len(), 0);
+        assert_eq!(inventory.expired(3).1.len(), 1, "segment 1 is before the first backup");
         assert_eq!(
-            inventory.surplus(0).1.len(),
+            inventory.expired(0).1.len(),
             0,
-            "without a backup nothing says what is needed"
+            "no WAL is pruned if no backup is retained"
         );
     }
 
     #[test]
-    fn the_archive_goes_on_where_it_ended_and_notices_gaps() {
+    fn archiving_resumes_after_last_segment_and_detects_gaps() {
         let history = History::parse(3, &format!("1\t{}\tpromoted\n", lsn(6, 99)));
-        // 20 is an old file under a new name.
+        // Segment 20 is a recycled file.
         let present = segments(&[(1, 4..7), (3, 6..9), (3, 20..21)]);
         let after = |number| (number > 0).then(|| history.segment(number));
-        let take = |number| next(&history, after(number), &present, lsn(8, 5));
+        let take = |number| next_segment(&history, after(number), &present, lsn(8, 5));
         assert_eq!(take(0).unwrap().segment, Segment { number: 4, timeline: 1 });
         assert_eq!(take(5).unwrap().segment, Segment { number: 6, timeline: 3 });
-        assert_eq!(take(7), None, "segment 8 is not whole yet");
+        assert_eq!(take(7), None, "segment 8 is not complete yet");
         let gap = take(1).unwrap();
         assert_eq!((gap.segment.number, gap.lost), (4, Some((2, 3))));
     }

@@ -1,4 +1,4 @@
-//! PostgreSQL's own programs.
+//! Runs PostgreSQL's command-line programs.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -9,24 +9,24 @@ use tokio::process::Command;
 
 use crate::BackupError;
 
-/// What of a program's output is kept for the error.
+/// Length of the output tail that is included in an error.
 const OUTPUT_TAIL_BYTES: usize = 1500;
 
-/// Where the programs are and who runs them.
+/// Location of the PostgreSQL programs and the OS account that runs them.
 #[derive(Debug, Clone)]
 pub struct Programs {
-    /// The folder.
+    /// Directory that contains the programs.
     pub bin: PathBuf,
-    /// The server's account.
+    /// The server's OS account.
     pub account: Account,
 }
 
 impl Programs {
-    /// A program under the server's account, working in `folder`.
-    pub(crate) fn command(&self, program: &str, folder: &Path) -> Command {
+    /// Builds a command that runs a program under the server's account, with `dir` as its working directory.
+    pub(crate) fn command(&self, program: &str, dir: &Path) -> Command {
         let mut command = Command::new(self.bin.join(program));
         command
-            .current_dir(folder)
+            .current_dir(dir)
             .env("LC_ALL", "C.UTF-8")
             .stdin(Stdio::null())
             .kill_on_drop(true);
@@ -34,21 +34,21 @@ impl Programs {
         command
     }
 
-    /// Gives a folder with all that is in it to the server's account.
-    pub(crate) fn own_all(&self, path: &Path) -> Result<(), BackupError> {
-        self.account.own(path)?;
-        let is_folder = path.symlink_metadata().is_ok_and(|meta| meta.is_dir());
-        if !is_folder {
+    /// Recursively makes the server's account the owner of a path.
+    pub(crate) fn chown_recursive(&self, path: &Path) -> Result<(), BackupError> {
+        self.account.chown(path)?;
+        let is_dir = path.symlink_metadata().is_ok_and(|meta| meta.is_dir());
+        if !is_dir {
             return Ok(());
         }
         for entry in std::fs::read_dir(path).map_err(BackupError::file("list", path))? {
-            self.own_all(&entry.map_err(BackupError::file("list", path))?.path())?;
+            self.chown_recursive(&entry.map_err(BackupError::file("list", path))?.path())?;
         }
         Ok(())
     }
 }
 
-/// Runs a program to its end; what it wrote to standard output.
+/// Runs a program to completion and returns its standard output.
 pub(crate) async fn run(program: &'static str, mut command: Command, limit: Duration) -> Result<String, BackupError> {
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let failed = |output: String| BackupError::Program { program, output };
@@ -63,14 +63,14 @@ pub(crate) async fn run(program: &'static str, mut command: Command, limit: Dura
     Err(failed(format!("{}: {}", output.status, tail(&output.stderr))))
 }
 
-/// The end of what a program said.
+/// Returns the end of a program's output.
 pub(crate) fn tail(output: &[u8]) -> String {
     let text = String::from_utf8_lossy(output);
     let start = text.char_indices().rev().nth(OUTPUT_TAIL_BYTES);
     text[start.map_or(0, |(index, _)| index)..].trim().to_owned()
 }
 
-/// The value of a line of `pg_controldata`.
+/// Returns the value of a field in the output of `pg_controldata`.
 pub(crate) fn control_value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     let value = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':'));
     value.map(str::trim)

@@ -1,51 +1,59 @@
-//! Removing what is needed no longer.
+//! Retention: removes old backups and the WAL that only they need.
 
 use serde::Serialize;
 
 use crate::wal::Segment;
-use crate::{BackupError, Depot, Unusable};
+use crate::{BackupError, BackupRepository, UnusableReason};
 
-/// What was removed.
+/// Summary of what [`prune`] removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Pruned {
-    /// The backups.
+    /// IDs of the removed backups.
     pub backups: Vec<String>,
-    /// Backups that were begun before the newest whole one and never completed.
+    /// IDs of removed incomplete backups, which were started before the newest complete one.
     pub incomplete: Vec<String>,
-    /// How many segments of the log.
+    /// Number of removed WAL segments.
     pub segments: usize,
 }
 
-/// Keeps the newest `keep` backups with the log from the oldest of them on, and removes the rest. Backups that were begun later than
-/// the newest whole one stay: they may be on their way. `owner` is who asks.
+/// Keeps the newest `keep` backups and the WAL from the oldest of them on, and removes the rest. Incomplete backups
+/// that started after the newest complete one are kept, because they may be in progress. `owner` is the calling
+/// cluster's owner name.
 ///
 /// # Errors
-/// When nothing would be kept, another cluster's backups are kept there, a newer program's are among them, or the place refuses. What has been removed by then is whole: a backup goes before its log.
-pub async fn prune(depot: &Depot, system_id: &str, owner: &str, keep: usize) -> Result<Pruned, BackupError> {
+/// Fails if `keep` is zero, another cluster owns the repository, a backup was created by a newer version, or the object
+/// store returns an error. The remaining backups are usable after a failure, because a backup is removed before its
+/// WAL.
+pub async fn prune(
+    repository: &BackupRepository,
+    system_id: &str,
+    owner: &str,
+    keep: usize,
+) -> Result<Pruned, BackupError> {
     if keep == 0 {
-        return Err(BackupError::Nothing("at least one backup must be kept".into()));
+        return Err(BackupError::Other("at least one backup must be kept".into()));
     }
-    depot.claim(system_id, owner).await?;
-    let contents = depot.contents(system_id).await?;
-    let newer = |(_, unusable): &(&String, &Unusable)| matches!(unusable, Unusable::Newer(_));
+    repository.claim(system_id, owner).await?;
+    let contents = repository.contents(system_id).await?;
+    let newer = |(_, unusable): &(&String, &UnusableReason)| matches!(unusable, UnusableReason::Newer(_));
     if let Some((id, newer)) = contents.unusable.iter().find(newer) {
-        // It may need log that nothing else does.
-        return Err(BackupError::Nothing(format!(
+        // That backup may need WAL that no other backup needs.
+        return Err(BackupError::Other(format!(
             "nothing was removed because of backup {id}: {newer}"
         )));
     }
     let newest = contents.inventory.backups.keys().next_back();
-    let given_up = |id: &&String| newest.is_some_and(|newest| *id < newest);
-    let incomplete: Vec<String> = contents.incomplete.iter().filter(given_up).cloned().collect();
-    let (backups, segments) = contents.inventory.surplus(keep);
+    let is_abandoned = |id: &&String| newest.is_some_and(|newest| *id < newest);
+    let incomplete: Vec<String> = contents.incomplete.iter().filter(is_abandoned).cloned().collect();
+    let (backups, segments) = contents.inventory.expired(keep);
     for id in backups.iter().chain(&incomplete) {
-        depot.remove_backup(system_id, id).await?;
+        repository.remove_backup(system_id, id).await?;
     }
-    // The oldest first: what is left is one run at any time.
+    // Segments are removed oldest first, so the remaining WAL is always contiguous.
     let mut ordered: Vec<Segment> = segments;
     ordered.sort_unstable();
     for segment in &ordered {
-        depot.remove_segment(system_id, *segment).await?;
+        repository.remove_segment(system_id, *segment).await?;
     }
     Ok(Pruned {
         backups,

@@ -1,4 +1,4 @@
-//! Objects in an S3-compatible store, over this program's own HTTP client.
+//! Access to an S3-compatible object store through Conclave's HTTP client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,25 +17,25 @@ use object_store::client::{
 
 use crate::BackupError;
 
-/// For the answer to begin: a piece has been sent by then.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// For the next piece of an answer that has begun.
+/// Timeout for the response headers. It includes the time to upload a backup part.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for each frame of a response body.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
-const RETRIES: usize = 5;
+const MAX_RETRIES: usize = 5;
 
-/// The bucket. The secret key is read now.
+/// Creates the client for a bucket. The secret key file is read once, here.
 pub(crate) fn open(target: &str, bucket: &str, options: &S3Section) -> Result<AmazonS3, BackupError> {
-    let refused = |reason: String| BackupError::Target {
+    let invalid_target = |reason: String| BackupError::Target {
         target: target.to_owned(),
         reason,
     };
     let file = &options.secret_access_key_file;
     let secret = std::fs::read_to_string(file).map_err(BackupError::file("read", file))?;
-    let client = HttpsClient::for_outside(options.ca_file.as_deref(), options.allow_http)
-        .map_err(|error| refused(format!("backup.s3.ca_file: {error}")))?;
+    let client = HttpsClient::for_external(options.ca_file.as_deref(), options.allow_http)
+        .map_err(|error| invalid_target(format!("backup.s3.ca_file: {error}")))?;
     let retries = object_store::RetryConfig {
-        max_retries: RETRIES,
+        max_retries: MAX_RETRIES,
         retry_timeout: RETRY_TIMEOUT,
         ..object_store::RetryConfig::default()
     };
@@ -46,14 +46,14 @@ pub(crate) fn open(target: &str, bucket: &str, options: &S3Section) -> Result<Am
         .with_secret_access_key(secret.trim())
         .with_allow_http(options.allow_http)
         .with_conditional_put(S3ConditionalPut::ETagMatch)
-        // Buckets whose objects are locked take nothing without.
+        // Buckets with Object Lock reject uploads that have no checksum.
         .with_checksum_algorithm(Checksum::SHA256)
         .with_retry(retries)
         .with_http_connector(Connector(client));
     if let Some(endpoint) = &options.endpoint {
         builder = builder.with_endpoint(endpoint);
     }
-    builder.build().map_err(|error| refused(error.to_string()))
+    builder.build().map_err(|error| invalid_target(error.to_string()))
 }
 
 #[derive(Clone)]
@@ -75,38 +75,39 @@ impl HttpConnector for Connector {
 impl HttpService for Connector {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (parts, body) = request.into_parts();
-        // Pieces are in memory already.
+        // Request bodies are already in memory, so collecting them is cheap.
         let body = body.collect().await?.to_bytes();
         let request = http::Request::from_parts(parts, Full::new(body));
-        let answer = self.0.open(request, ANSWER_TIMEOUT).await;
-        let answer = answer.map_err(failure)?;
-        Ok(answer.map(|incoming| HttpResponseBody::new(StreamBody::new(Box::pin(pieces(incoming))))))
+        let response = self.0.send_streaming(request, RESPONSE_TIMEOUT).await;
+        let response = response.map_err(to_http_error)?;
+        Ok(response.map(|incoming| HttpResponseBody::new(StreamBody::new(Box::pin(frames_with_timeout(incoming))))))
     }
 }
 
-/// What was not sent is always repeated; what may have arrived, only where that does no harm.
-fn failure(error: NetError) -> HttpError {
+/// Classifies an error for the retry logic. A request that was not sent is always retried. A request that may have
+/// arrived is retried only if it is idempotent.
+fn to_http_error(error: NetError) -> HttpError {
     match error {
-        NetError::Unanswered { .. } => HttpError::new(HttpErrorKind::Timeout, error),
+        NetError::NoResponse { .. } => HttpError::new(HttpErrorKind::Timeout, error),
         _ => HttpError::new(HttpErrorKind::Connect, error),
     }
 }
 
-/// The pieces of an answer, each within its time.
-fn pieces<B>(body: B) -> impl Stream<Item = Result<Frame<B::Data>, HttpError>>
+/// Streams the frames of a response body, applying [`STALL_TIMEOUT`] to each.
+fn frames_with_timeout<B>(body: B) -> impl Stream<Item = Result<Frame<B::Data>, HttpError>>
 where
     B: Body<Error: std::error::Error + Send + Sync + 'static> + Unpin,
 {
     futures::stream::unfold(body, |mut body| async {
-        let piece = match tokio::time::timeout(STALL_TIMEOUT, body.frame()).await {
-            Ok(piece) => piece?.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error)),
+        let frame = match tokio::time::timeout(STALL_TIMEOUT, body.frame()).await {
+            Ok(frame) => frame?.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error)),
             Err(stalled) => Err(HttpError::new(HttpErrorKind::Timeout, stalled)),
         };
-        Some((piece, body))
+        Some((frame, body))
     })
 }
 
-/// Shared by all who keep backups.
+/// Shared handle to the object store.
 pub(crate) type Store = Arc<dyn object_store::ObjectStore>;
 
 #[cfg(test)]
@@ -114,17 +115,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_time_out_is_not_taken_for_not_sent() {
+    async fn timeout_is_not_classified_as_connect_error() {
         conclave_net::install_crypto_provider();
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/", silent.local_addr().unwrap());
         let kind = async |limit| {
             let request = http::Request::put(&url).body(Full::default()).unwrap();
-            let client = HttpsClient::for_outside(None, true).unwrap();
-            failure(client.open(request, limit).await.unwrap_err()).kind()
+            let client = HttpsClient::for_external(None, true).unwrap();
+            to_http_error(client.send_streaming(request, limit).await.unwrap_err()).kind()
         };
         assert_eq!(kind(Duration::from_millis(50)).await, HttpErrorKind::Timeout);
         drop(silent);
-        assert_eq!(kind(ANSWER_TIMEOUT).await, HttpErrorKind::Connect);
+        assert_eq!(kind(RESPONSE_TIMEOUT).await, HttpErrorKind::Connect);
     }
 }

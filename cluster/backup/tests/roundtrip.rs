@@ -1,6 +1,6 @@
-//! A real PostgreSQL is backed up to a directory and to an S3 server, and brought back to points in time.
+//! Backs up a real PostgreSQL server to a directory and to an S3 server, and restores it to several points in time.
 
-#![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
+#![allow(clippy::unwrap_used, reason = "tests may panic on unexpected errors")]
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
@@ -12,9 +12,10 @@ use bytes::Bytes;
 use conclave_backup::plan::Target;
 use conclave_backup::wal::{SEGMENT_BYTES, Segment};
 use conclave_backup::{
-    BackupError, CreateOptions, Depot, Manifest, Programs, RestoreOptions, Unusable, create, prune, restore,
+    BackupError, BackupRepository, CreateOptions, Manifest, Programs, RestoreOptions, UnusableReason, create, prune,
+    restore,
 };
-use conclave_catalog::database::Lsn;
+use conclave_cluster_state::database::Lsn;
 use conclave_config::S3Section;
 use conclave_net::{CertificateAuthority, HttpsClient, new_key_and_request};
 use conclave_runtime::account::Account;
@@ -24,12 +25,12 @@ use tokio_postgres::{Client, NoTls};
 const BUCKET: &str = "backups";
 const TARGET: &str = "s3://backups/conclave/one";
 
-/// moto's server: an S3 in one process, made by `deploy/test`. Ends with this value.
+/// A moto S3 server, which `deploy/test` installs. The process is killed on drop.
 struct TestS3 {
     child: std::process::Child,
     port: u16,
     dir: tempfile::TempDir,
-    /// The authority that its certificate is verified by, if it speaks TLS.
+    /// The CA that signed the server's certificate, if the server uses TLS.
     ca_file: Option<PathBuf>,
 }
 
@@ -38,14 +39,14 @@ impl TestS3 {
         Self::launch(tempfile::tempdir().unwrap(), None).await
     }
 
-    /// With a certificate of an authority of its own.
-    async fn start_encrypted() -> Self {
+    /// Starts the server with TLS and a certificate from a private CA.
+    async fn start_tls() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let authority = CertificateAuthority::create("elsewhere").unwrap();
+        let ca = CertificateAuthority::create("elsewhere").unwrap();
         let (key, request) = new_key_and_request("s3").unwrap();
-        let certificate = authority.sign(&request, "elsewhere", 1, "s3", "127.0.0.1").unwrap();
+        let certificate = ca.sign(&request, "elsewhere", 1, "s3", "127.0.0.1").unwrap();
         let ca_file = dir.path().join("ca.pem");
-        std::fs::write(&ca_file, authority.certificate_pem()).unwrap();
+        std::fs::write(&ca_file, ca.certificate_pem()).unwrap();
         std::fs::write(dir.path().join("key.pem"), key).unwrap();
         std::fs::write(dir.path().join("certificate.pem"), certificate).unwrap();
         Self::launch(dir, Some(ca_file)).await
@@ -59,7 +60,7 @@ impl TestS3 {
         let program = cache.join("conclave/moto-5.2.5/bin/moto_server");
         assert!(
             program.exists(),
-            "{} is not there: `deploy/test` makes it",
+            "{} is missing: `deploy/test` installs it",
             program.display()
         );
         let port = free_port();
@@ -84,7 +85,7 @@ impl TestS3 {
         wait_until("the S3 server", || {
             std::net::TcpStream::connect(("127.0.0.1", port)).is_ok()
         });
-        started.make_bucket().await;
+        started.create_bucket().await;
         started
     }
 
@@ -93,9 +94,9 @@ impl TestS3 {
         format!("{scheme}://127.0.0.1:{}", self.port)
     }
 
-    /// The server takes any signature.
-    async fn make_bucket(&self) {
-        let client = HttpsClient::for_outside(self.ca_file.as_deref(), self.ca_file.is_none()).unwrap();
+    /// Creates the bucket. The server accepts any signature.
+    async fn create_bucket(&self) {
+        let client = HttpsClient::for_external(self.ca_file.as_deref(), self.ca_file.is_none()).unwrap();
         let request = http::Request::put(format!("{}/{BUCKET}", self.endpoint()))
             .header(
                 "Authorization",
@@ -103,8 +104,8 @@ impl TestS3 {
             )
             .body(http_body_util::Full::default())
             .unwrap();
-        let answer = client.send(request, Duration::from_secs(20)).await.unwrap();
-        assert_eq!(answer.status, 200);
+        let response = client.send(request, Duration::from_secs(20)).await.unwrap();
+        assert_eq!(response.status, 200);
     }
 
     fn section(&self) -> S3Section {
@@ -120,20 +121,20 @@ impl TestS3 {
         }
     }
 
-    fn depot(&self) -> Depot {
-        Depot::open(TARGET, &self.section()).unwrap()
+    fn repository(&self) -> BackupRepository {
+        BackupRepository::open(TARGET, &self.section()).unwrap()
     }
 }
 
 impl Drop for TestS3 {
     fn drop(&mut self) {
-        // It may have ended by itself.
-        let _ended = self.child.kill();
-        let _ended = self.child.wait();
+        // The process may already have exited.
+        let _ignored = self.child.kill();
+        let _ignored = self.child.wait();
     }
 }
 
-fn folder() -> tempfile::TempDir {
+fn temp_dir() -> tempfile::TempDir {
     let dir = tempfile::Builder::new().prefix("cbk").tempdir().unwrap();
     std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
     dir
@@ -156,13 +157,13 @@ async fn client(port: u16) -> Client {
         .dbname(TestPostgres::DATABASE);
     let (client, connection) = config.connect(NoTls).await.unwrap();
     conclave_runtime::Tasks::new("test").spawn("connection", async move {
-        let _ended = connection.await;
+        let _ignored = connection.await;
     });
     client
 }
 
-/// Commits a row; the position after it, and a time at which it was there.
-async fn put(client: &Client, n: i32) -> (Lsn, jiff::Timestamp) {
+/// Inserts a row. Returns a WAL position and a time after its commit.
+async fn insert_row(client: &Client, n: i32) -> (Lsn, jiff::Timestamp) {
     client.execute("INSERT INTO t VALUES ($1)", &[&n]).await.unwrap();
     let sql = "SELECT pg_current_wal_insert_lsn()::text, (extract(epoch FROM clock_timestamp()) * 1000000)::bigint";
     let row = client.query_one(sql, &[]).await.unwrap();
@@ -170,8 +171,13 @@ async fn put(client: &Client, n: i32) -> (Lsn, jiff::Timestamp) {
     (lsn.parse().unwrap(), jiff::Timestamp::from_microsecond(micros).unwrap())
 }
 
-/// Does what the archiver does on a node: all whole segments.
-async fn archive(client: &Client, depot: &Depot, postgres: &TestPostgres, system_id: &str) -> BTreeSet<Segment> {
+/// Archives all complete segments, as the WAL archiver of a node does.
+async fn archive(
+    client: &Client,
+    repository: &BackupRepository,
+    postgres: &TestPostgres,
+    system_id: &str,
+) -> BTreeSet<Segment> {
     let sql = "SELECT pg_walfile_name(pg_switch_wal())";
     let row = client.query_one(sql, &[]).await.unwrap();
     let last = Segment::parse(row.get(0)).unwrap();
@@ -182,12 +188,12 @@ async fn archive(client: &Client, depot: &Depot, postgres: &TestPostgres, system
             continue;
         };
         if segment.number <= last.number {
-            // The server may have given an old one another name meanwhile.
+            // The server may have recycled an old segment in the meantime.
             let Ok(content) = std::fs::read(entry.path()) else {
                 continue;
             };
             let content = Bytes::from(content);
-            depot.put_segment(system_id, segment, content).await.unwrap();
+            repository.put_segment(system_id, segment, content).await.unwrap();
             archived.insert(segment);
         }
     }
@@ -209,14 +215,19 @@ fn create_options(postgres: &TestPostgres, dir: &Path) -> CreateOptions {
     }
 }
 
-/// Restores, starts what came out, and reads it.
-async fn rows_at(depot: &Depot, manifest: &Manifest, target: Target, dir: &Path) -> Result<Vec<i32>, BackupError> {
-    let contents = depot.contents(&manifest.system_id).await?;
+/// Restores to `target`, starts the restored database and returns its rows.
+async fn rows_at(
+    repository: &BackupRepository,
+    manifest: &Manifest,
+    target: Target,
+    dir: &Path,
+) -> Result<Vec<i32>, BackupError> {
+    let contents = repository.contents(&manifest.system_id).await?;
     let plan = contents.inventory.plan(target, None, None)?;
     let socket_dir = dir.join("socket");
     std::fs::create_dir_all(&socket_dir).unwrap();
     let programs = programs();
-    programs.account.own(&socket_dir).unwrap();
+    programs.account.chown(&socket_dir).unwrap();
     let options = RestoreOptions {
         programs: programs.clone(),
         work: dir.join("restore"),
@@ -225,8 +236,8 @@ async fn rows_at(depot: &Depot, manifest: &Manifest, target: Target, dir: &Path)
         passwords: vec![(TestPostgres::USER.into(), "another".into())],
         above_timeline: 6,
     };
-    let restored = restore(depot, &contents.inventory.backups[&plan.backup], &plan, &options).await?;
-    assert_eq!(restored.timeline, 7, "above all that were used");
+    let restored = restore(repository, &contents.inventory.backups[&plan.backup], &plan, &options).await?;
+    assert_eq!(restored.timeline, 7, "the new timeline is higher than all used ones");
     let mut server = tokio::process::Command::new(programs.bin.join("postgres"));
     programs.account.apply(&mut server);
     let mut server = server
@@ -251,7 +262,7 @@ async fn rows_at(depot: &Depot, manifest: &Manifest, target: Target, dir: &Path)
         .dbname("postgres");
     let (client, connection) = config.connect(NoTls).await.unwrap();
     conclave_runtime::Tasks::new("test").spawn("connection", async move {
-        let _ended = connection.await;
+        let _ignored = connection.await;
     });
     let found = client.query("SELECT n FROM t ORDER BY n", &[]).await.unwrap();
     let pid = nix::unistd::Pid::from_raw(i32::try_from(server.id().unwrap()).unwrap());
@@ -260,40 +271,42 @@ async fn rows_at(depot: &Depot, manifest: &Manifest, target: Target, dir: &Path)
     Ok(found.iter().map(|row| row.get(0)).collect())
 }
 
-fn depot_in(folder: &Path) -> Depot {
-    Depot::open(&folder.display().to_string(), &S3Section::default()).unwrap()
+fn repository_in(dir: &Path) -> BackupRepository {
+    BackupRepository::open(&dir.display().to_string(), &S3Section::default()).unwrap()
 }
 
-/// The whole story with one kind of depot.
-async fn round_trip(depot: Depot) {
-    let dir = folder();
-    assert_eq!(depot.databases().await.unwrap(), Vec::<String>::new());
+/// Tests backup, archiving, restore and retention against one repository.
+async fn round_trip(repository: BackupRepository) {
+    let dir = temp_dir();
+    assert_eq!(repository.databases().await.unwrap(), Vec::<String>::new());
     let postgres = TestPostgres::start().await;
     let client = client(postgres.port).await;
     client
         .batch_execute("CREATE TABLE t (n int PRIMARY KEY)")
         .await
         .unwrap();
-    put(&client, 1).await;
-    let manifest = create(&depot, &create_options(&postgres, dir.path())).await.unwrap();
-    let (second, at_second) = put(&client, 2).await;
-    put(&client, 3).await;
-    archive(&client, &depot, &postgres, &manifest.system_id).await;
-    let (fourth, at_fourth) = put(&client, 4).await;
-    // Only a later commit tells that all up to a time was there.
+    insert_row(&client, 1).await;
+    let manifest = create(&repository, &create_options(&postgres, dir.path()))
+        .await
+        .unwrap();
+    let (second, at_second) = insert_row(&client, 2).await;
+    insert_row(&client, 3).await;
+    archive(&client, &repository, &postgres, &manifest.system_id).await;
+    let (fourth, at_fourth) = insert_row(&client, 4).await;
+    // Recovery needs a later commit to confirm that it has reached a target time.
     client.batch_execute("CREATE TABLE later ()").await.unwrap();
-    archive(&client, &depot, &postgres, &manifest.system_id).await;
+    archive(&client, &repository, &postgres, &manifest.system_id).await;
 
     assert_eq!(
-        depot.databases().await.unwrap(),
+        repository.databases().await.unwrap(),
         std::slice::from_ref(&manifest.system_id)
     );
-    let contents = depot.contents(&manifest.system_id).await.unwrap();
+    let contents = repository.contents(&manifest.system_id).await.unwrap();
     assert!(contents.verified.contains_key(&manifest.id), "{contents:?}");
-    let (timeline, until) = contents.inventory.covered(&manifest);
+    let (timeline, until) = contents.inventory.wal_coverage(&manifest);
     assert!(timeline == 1 && until >= fourth, "{timeline} {until}");
 
-    let at = |target| rows_at(&depot, &manifest, target, dir.path());
+    let at = |target| rows_at(&repository, &manifest, target, dir.path());
     assert_eq!(at(Target::Lsn(second)).await.unwrap(), [1, 2]);
     assert_eq!(at(Target::Time(at_second)).await.unwrap(), [1, 2]);
     assert_eq!(at(Target::Time(at_fourth)).await.unwrap(), [1, 2, 3, 4]);
@@ -301,99 +314,109 @@ async fn round_trip(depot: Depot) {
     let late = at(Target::Time(at_fourth + jiff::SignedDuration::from_hours(1)))
         .await
         .unwrap_err();
-    assert!(matches!(late, BackupError::NotReached(_)), "{late}");
+    assert!(matches!(late, BackupError::TargetNotReached(_)), "{late}");
     let far = at(Target::Lsn(Lsn(until.0 + 10 * SEGMENT_BYTES))).await.unwrap_err();
-    assert!(matches!(far, BackupError::MissingLog { .. }), "{far}");
+    assert!(matches!(far, BackupError::MissingWal { .. }), "{far}");
 
-    // The same again is no harm, other content is refused, and what was there stays.
-    let archived = archive(&client, &depot, &postgres, &manifest.system_id).await;
+    // Archiving identical content again succeeds. Different content is rejected, and the stored object is unchanged.
+    let archived = archive(&client, &repository, &postgres, &manifest.system_id).await;
     let segment = *archived.first().unwrap();
     let other = Bytes::from(vec![7; usize::try_from(SEGMENT_BYTES).unwrap()]);
-    let conflict = depot
+    let conflict = repository
         .put_segment(&manifest.system_id, segment, other.clone())
         .await
         .unwrap_err();
     assert!(matches!(conflict, BackupError::Conflict { .. }), "{conflict}");
-    assert_ne!(depot.segment(&manifest.system_id, segment).await.unwrap(), other);
-    depot
+    assert_ne!(repository.segment(&manifest.system_id, segment).await.unwrap(), other);
+    repository
         .put_history("1", 2, Bytes::from_static(b"1\t0/1\tx\n"))
         .await
         .unwrap();
-    depot
+    repository
         .put_history("1", 2, Bytes::from_static(b"1\t0/1\tx\n"))
         .await
         .unwrap();
     assert!(
-        depot
+        repository
             .put_history("1", 2, Bytes::from_static(b"1\t0/2\tx\n"))
             .await
             .is_err()
     );
 
-    // Retention: the second backup stays, with the log that it needs.
-    let newer = create(&depot, &create_options(&postgres, dir.path())).await.unwrap();
-    put(&client, 5).await;
-    archive(&client, &depot, &postgres, &manifest.system_id).await;
-    let pruned = prune(&depot, &manifest.system_id, "test", 1).await.unwrap();
+    // Retention keeps the second backup and the WAL that it needs.
+    let newer = create(&repository, &create_options(&postgres, dir.path()))
+        .await
+        .unwrap();
+    insert_row(&client, 5).await;
+    archive(&client, &repository, &postgres, &manifest.system_id).await;
+    let pruned = prune(&repository, &manifest.system_id, "test", 1).await.unwrap();
     assert_eq!(pruned.backups, std::slice::from_ref(&manifest.id));
     assert!(pruned.segments > 0, "{pruned:?}");
     assert_eq!(
-        rows_at(&depot, &newer, Target::Latest, dir.path()).await.unwrap(),
+        rows_at(&repository, &newer, Target::Latest, dir.path()).await.unwrap(),
         [1, 2, 3, 4, 5]
     );
     assert!(!dir.path().join("spool").exists(), "the copy is removed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_database_comes_back_from_a_directory() {
-    let dir = folder();
+async fn database_is_restored_from_a_directory() {
+    let dir = temp_dir();
     let target = dir.path().join("backups");
-    round_trip(depot_in(&target)).await;
+    round_trip(repository_in(&target)).await;
     let mode = std::fs::metadata(&target).unwrap().permissions().mode();
-    assert_eq!(mode & 0o777, 0o700, "whoever reads it has the database");
+    assert_eq!(
+        mode & 0o777,
+        0o700,
+        "the repository must be private because it contains the database"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_database_comes_back_from_an_s3_server() {
+async fn database_is_restored_from_s3() {
     conclave_net::install_crypto_provider();
     let s3 = TestS3::start().await;
-    round_trip(s3.depot()).await;
+    round_trip(s3.repository()).await;
 }
 
-/// Every file in turn is cut short or changed; a backup whose manifest is missing is none.
+/// Corrupts and truncates a backup part, then removes the manifest. None of the results may be accepted as a backup.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_half_or_damaged_is_never_taken_for_a_backup() {
-    let dir = folder();
+async fn incomplete_or_damaged_backup_is_rejected() {
+    let dir = temp_dir();
     let target = dir.path().join("backups");
-    let depot = depot_in(&target);
+    let repository = repository_in(&target);
     let postgres = TestPostgres::start().await;
     let client = client(postgres.port).await;
     client
         .batch_execute("CREATE TABLE t (n int PRIMARY KEY)")
         .await
         .unwrap();
-    let manifest = create(&depot, &create_options(&postgres, dir.path())).await.unwrap();
+    let manifest = create(&repository, &create_options(&postgres, dir.path()))
+        .await
+        .unwrap();
     let base = target.join(&manifest.system_id).join("base").join(&manifest.id);
     let part = base.join("data.0000");
-    let whole = std::fs::read(&part).unwrap();
-    let mut changed = whole.clone();
+    let original = std::fs::read(&part).unwrap();
+    let mut changed = original.clone();
     let middle = changed.len() / 2;
     changed[middle] ^= 1;
-    for damaged in [&changed[..], &whole[..middle]] {
+    for damaged in [&changed[..], &original[..middle]] {
         std::fs::write(&part, damaged).unwrap();
-        let error = rows_at(&depot, &manifest, Target::Latest, dir.path())
+        let error = rows_at(&repository, &manifest, Target::Latest, dir.path())
             .await
             .unwrap_err();
         assert!(matches!(error, BackupError::Damaged { .. }), "{error}");
     }
-    std::fs::write(&part, &whole).unwrap();
+    std::fs::write(&part, &original).unwrap();
     assert_eq!(
-        rows_at(&depot, &manifest, Target::Latest, dir.path()).await.unwrap(),
+        rows_at(&repository, &manifest, Target::Latest, dir.path())
+            .await
+            .unwrap(),
         Vec::<i32>::new(),
-        "a backup is whole without the archive"
+        "a backup can be restored without archived WAL"
     );
     std::fs::remove_file(base.join("manifest.json")).unwrap();
-    let contents = depot.contents(&manifest.system_id).await.unwrap();
+    let contents = repository.contents(&manifest.system_id).await.unwrap();
     assert_eq!(contents.inventory.backups.len(), 0);
     assert_eq!(contents.incomplete, std::slice::from_ref(&manifest.id));
     let error = contents.inventory.plan(Target::Latest, None, None).unwrap_err();
@@ -401,82 +424,86 @@ async fn what_is_half_or_damaged_is_never_taken_for_a_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_s3_server_is_spoken_to_in_tls_and_must_be_who_it_says() {
+async fn s3_client_uses_tls_and_verifies_the_certificate() {
     conclave_net::install_crypto_provider();
-    let s3 = TestS3::start_encrypted().await;
-    let depot = s3.depot();
+    let s3 = TestS3::start_tls().await;
+    let repository = s3.repository();
     let text = Bytes::from_static(b"1\t0/3000000\tno recovery target specified\n");
-    depot.put_history("7", 2, text).await.unwrap();
-    assert_eq!(depot.databases().await.unwrap(), ["7"]);
+    repository.put_history("7", 2, text).await.unwrap();
+    assert_eq!(repository.databases().await.unwrap(), ["7"]);
 
-    // By another authority than that, or by the system's.
+    // Verification fails with a different CA and with the system's CAs.
     let other = s3.dir.path().join("other.pem");
-    let authority = CertificateAuthority::create("another").unwrap();
-    std::fs::write(&other, authority.certificate_pem()).unwrap();
-    let refused = async |ca_file: Option<PathBuf>| {
+    let ca = CertificateAuthority::create("another").unwrap();
+    std::fs::write(&other, ca.certificate_pem()).unwrap();
+    let assert_rejected = async |ca_file: Option<PathBuf>| {
         let section = S3Section {
             ca_file,
             ..s3.section()
         };
-        let depot = Depot::open(TARGET, &section).unwrap();
-        let error = depot.databases().await.unwrap_err().to_string();
+        let repository = BackupRepository::open(TARGET, &section).unwrap();
+        let error = repository.databases().await.unwrap_err().to_string();
         assert!(error.contains("certificate"), "{error}");
     };
-    tokio::join!(refused(Some(other)), refused(None));
+    tokio::join!(assert_rejected(Some(other)), assert_rejected(None));
     let section = S3Section {
         ca_file: Some(s3.dir.path().join("secret")),
         ..s3.section()
     };
-    let error = Depot::open(TARGET, &section).unwrap_err().to_string();
+    let error = BackupRepository::open(TARGET, &section).unwrap_err().to_string();
     assert!(error.contains("certificate"), "{error}");
 }
 
-/// Whoever comes second only reads, until the archive is given to it. A newer program's backup is listed, and in nobody's way.
+/// A second cluster has read-only access until it takes over the repository. A newer version's backup is listed as
+/// unusable and only blocks pruning.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_archive_belongs_to_one_cluster() {
-    let dir = folder();
+async fn repository_is_owned_by_one_cluster() {
+    let dir = temp_dir();
     let target = dir.path().join("backups");
-    let depot = depot_in(&target);
+    let repository = repository_in(&target);
     let postgres = TestPostgres::start().await;
     let options = create_options(&postgres, dir.path());
-    let manifest = create(&depot, &options).await.unwrap();
+    let manifest = create(&repository, &options).await.unwrap();
     let system_id = &manifest.system_id;
-    assert_eq!(depot.owner(system_id).await.unwrap().as_deref(), Some("test"));
+    assert_eq!(repository.owner(system_id).await.unwrap().as_deref(), Some("test"));
     let drill = CreateOptions {
         owner: "drill".into(),
         ..options
     };
-    for refused in [
-        create(&depot, &drill).await.map(drop),
-        prune(&depot, system_id, "drill", 1).await.map(drop),
-        depot.claim(system_id, "drill").await,
+    for rejected in [
+        create(&repository, &drill).await.map(drop),
+        prune(&repository, system_id, "drill", 1).await.map(drop),
+        repository.claim(system_id, "drill").await,
     ] {
-        let refused = refused.unwrap_err();
-        assert!(matches!(refused, BackupError::Claimed { .. }), "{refused}");
+        let rejected = rejected.unwrap_err();
+        assert!(matches!(rejected, BackupError::Claimed { .. }), "{rejected}");
     }
-    // So it is with backups that were made before there were claims.
+    // Backups that have no claim file, as written by older versions, are protected too.
     std::fs::remove_file(target.join(system_id).join("owner.json")).unwrap();
-    assert!(depot.claim(system_id, "drill").await.is_err());
-    depot.claim(system_id, "test").await.unwrap();
-    depot.take_over(system_id, "drill").await.unwrap();
-    depot.claim(system_id, "drill").await.unwrap();
-    assert!(depot.claim(system_id, "test").await.is_err());
+    assert!(repository.claim(system_id, "drill").await.is_err());
+    repository.claim(system_id, "test").await.unwrap();
+    repository.take_over(system_id, "drill").await.unwrap();
+    repository.claim(system_id, "drill").await.unwrap();
+    assert!(repository.claim(system_id, "test").await.is_err());
 
     let base = target.join(system_id).join("base");
     for (id, text) in [("20990101T000000Z", r#"{"version": 99}"#), ("20200101T000000Z", "{")] {
         std::fs::create_dir(base.join(id)).unwrap();
         std::fs::write(base.join(id).join("manifest.json"), text).unwrap();
     }
-    let contents = depot.contents(system_id).await.unwrap();
+    let contents = repository.contents(system_id).await.unwrap();
     assert!(contents.inventory.backups.contains_key(&manifest.id));
-    assert_eq!(contents.unusable["20990101T000000Z"], Unusable::Newer(99));
-    assert!(matches!(contents.unusable["20200101T000000Z"], Unusable::Damaged(_)));
+    assert_eq!(contents.unusable["20990101T000000Z"], UnusableReason::Newer(99));
+    assert!(matches!(
+        contents.unusable["20200101T000000Z"],
+        UnusableReason::Damaged(_)
+    ));
     assert_eq!(contents.incomplete, Vec::<String>::new());
-    let refused = prune(&depot, system_id, "drill", 1).await.unwrap_err().to_string();
+    let rejected = prune(&repository, system_id, "drill", 1).await.unwrap_err().to_string();
     assert!(
-        refused.contains("20990101T000000Z") && refused.contains("newer conclave"),
-        "{refused}"
+        rejected.contains("20990101T000000Z") && rejected.contains("newer conclave"),
+        "{rejected}"
     );
     std::fs::remove_dir_all(base.join("20990101T000000Z")).unwrap();
-    prune(&depot, system_id, "drill", 1).await.unwrap();
+    prune(&repository, system_id, "drill", 1).await.unwrap();
 }

@@ -1,0 +1,105 @@
+//! File contents in the backup repository. Each chunk is stored once, under its hash.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+
+use bytes::Bytes;
+use conclave_cluster_state::files::{ContentHash, FileEntry, FilePath, Layout};
+use conclave_filesync::{chunk_hash, listed_chunks};
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+
+use crate::repository::{gunzip, gzip, run_blocking};
+use crate::{BackupError, BackupRepository};
+
+/// Maximum number of concurrent requests to the repository.
+pub(super) const CONCURRENCY: usize = 16;
+const CHUNK_BYTES_MAX: u64 = 8 << 20;
+
+/// Callback for each chunk of a set of files.
+pub(super) trait Visitor: Sync {
+    /// Returns `None` if the chunk is missing. The content may be empty unless the chunk is a list.
+    fn visit(&self, hash: ContentHash, is_list: bool) -> BoxFuture<'_, Result<Option<Bytes>, BackupError>>;
+}
+
+/// Visits the chunks of the files. Returns the files that have a missing chunk.
+pub(super) async fn walk(
+    files: Vec<(FilePath, FileEntry)>,
+    visitor: &dyn Visitor,
+) -> Result<Vec<FilePath>, BackupError> {
+    let contents: HashMap<ContentHash, bool> = files
+        .iter()
+        .map(|(_, file)| (file.content, file.layout == Layout::Listed))
+        .collect();
+    // Each chunk is queued with the content that it belongs to.
+    let mut queue: Vec<_> = contents
+        .into_iter()
+        .map(|(content, is_list)| (content, is_list, content))
+        .collect();
+    let (mut running, mut incomplete) = (FuturesUnordered::new(), HashSet::new());
+    loop {
+        while running.len() < CONCURRENCY
+            && let Some((hash, is_list, content)) = queue.pop()
+        {
+            running.push(async move { (visitor.visit(hash, is_list).await, is_list, content) });
+        }
+        let Some((visited, is_list, content)) = running.next().await else {
+            break;
+        };
+        match visited?.map(|bytes| is_list.then(|| listed_chunks(&bytes))) {
+            Some(None) => {}
+            Some(Some(Some((hashes, are_lists)))) => {
+                queue.extend(hashes.into_iter().map(|hash| (hash, are_lists, content)))
+            }
+            None | Some(Some(None)) => drop(incomplete.insert(content)),
+        }
+    }
+    let missing = files.into_iter().filter(|(_, file)| incomplete.contains(&file.content));
+    Ok(missing
+        .map(|(path, _)| path)
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect())
+}
+
+fn object(system_id: &str, hash: ContentHash) -> String {
+    let name = hash.to_string();
+    format!("{system_id}/chunks/{}/{name}", &name[..2])
+}
+
+impl BackupRepository {
+    pub(super) async fn chunks(&self, system_id: &str) -> Result<HashSet<ContentHash>, BackupError> {
+        let objects = self.list(&format!("{system_id}/chunks")).await?;
+        Ok(objects
+            .iter()
+            .filter_map(|(name, ..)| ContentHash::from_text(name.split_once('/')?.1))
+            .collect())
+    }
+
+    pub(super) async fn put_chunk(
+        &self,
+        system_id: &str,
+        hash: ContentHash,
+        content: Bytes,
+    ) -> Result<(), BackupError> {
+        let name = object(system_id, hash);
+        let compressed = run_blocking(move || gzip(&content))
+            .await
+            .map_err(BackupError::file("compress", &name))?;
+        self.put_if_absent(&name, compressed.into()).await.map(drop)
+    }
+
+    /// Returns a chunk, or `None` if it is missing or damaged.
+    pub(super) async fn chunk(&self, system_id: &str, hash: ContentHash) -> Result<Option<Bytes>, BackupError> {
+        let Some(stored) = self.get(&object(system_id, hash)).await? else {
+            return Ok(None);
+        };
+        let verified =
+            run_blocking(move || Ok(Some(gunzip(&stored, CHUNK_BYTES_MAX)?).filter(|plain| chunk_hash(plain) == hash)));
+        Ok(verified.await.ok().flatten().map(Bytes::from))
+    }
+
+    pub(super) async fn remove_chunk(&self, system_id: &str, hash: ContentHash) -> Result<(), BackupError> {
+        self.remove(&object(system_id, hash)).await
+    }
+}

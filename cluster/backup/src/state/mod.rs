@@ -1,0 +1,21 @@
+//! The archive of the cluster state: files, Consul keys, settings and encryption keys.
+//!
+//! The primary's node samples the state and records, for each change, the WAL positions between which it happened. A
+//! restore recovers the database first, and then replays these changes up to the position that the database reached.
+
+mod archiver;
+mod chunks;
+mod keys;
+mod record;
+mod replay;
+mod restore;
+mod sampler;
+mod selection;
+mod writer;
+
+pub(crate) use archiver::StateArchiver;
+pub use archiver::StateStatus;
+pub use keys::{has_keys, read_keys};
+pub use replay::Snapshot;
+pub use restore::{ArchivedState, archived_until, fetch_files, state_at};
+pub use selection::RestorePoint;

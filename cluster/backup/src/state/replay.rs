@@ -1,0 +1,192 @@
+//! Rebuilds the files and Consul keys of a point in time from recorded changes. This module does no I/O.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use conclave_cluster_state::consul::{ConsulCommand, KvWrite};
+use conclave_cluster_state::files::{Entry, Expected, FileEntry, FilePath, FilesCommand, Step};
+use conclave_cluster_state::{ClusterState, Command};
+
+use super::record::{Change, to_kv_write};
+use super::selection::RestorePoint;
+
+/// The files and Consul keys of one instant.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Snapshot {
+    files: BTreeMap<FilePath, Entry>,
+    keys: BTreeMap<Arc<str>, KvWrite>,
+}
+
+impl Snapshot {
+    /// Applies a change if it may have started before the restore point.
+    ///
+    /// A file is written before the row that refers to it, and deleted after that row. If the restore point falls
+    /// within a change, the writes are therefore applied and the deletions are not, so that no row lacks its files.
+    pub(super) fn apply(&mut self, change: Change, is_full: bool, point: RestorePoint) {
+        let is_finished = point.includes(change.until);
+        if !is_full && !point.includes(change.after) {
+            return;
+        }
+        if is_full && is_finished {
+            *self = Self::default();
+        }
+        update(&mut self.files, change.files, is_finished);
+        update(&mut self.keys, change.keys, is_finished);
+        if !is_finished {
+            // The change may have replaced a directory by a file.
+            let is_directory = |path: &FilePath| self.files.get(path).is_none_or(Entry::is_directory);
+            let is_orphan = |path: &&FilePath| {
+                std::iter::successors(path.parent(), FilePath::parent).any(|above| !is_directory(&above))
+            };
+            let orphans: Vec<FilePath> = self.files.keys().filter(is_orphan).cloned().collect();
+            self.remove_files(&orphans);
+        }
+    }
+
+    /// Returns the regular files.
+    pub fn files(&self) -> impl Iterator<Item = (FilePath, FileEntry)> {
+        self.files
+            .iter()
+            .filter_map(|(path, entry)| Some((path.clone(), entry.file()?.clone())))
+    }
+
+    /// Returns the number of Consul keys.
+    pub fn key_count(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// Removes files from the snapshot, for example because their contents are lost.
+    pub fn remove_files(&mut self, paths: &[FilePath]) {
+        for path in paths {
+            self.files.remove(path);
+        }
+    }
+
+    /// Returns the commands that bring a cluster state to these files and keys. Replaced files are kept as previous
+    /// versions.
+    pub fn commands(&self, current: &ClusterState) -> Vec<Command> {
+        let (live, expected) = (current.files().live(), Expected::Anything);
+        let removed = live.keys().filter(|path| !self.files.contains_key(path));
+        let mut steps: Vec<Step> = removed
+            .map(|root| Step::Remove {
+                root: root.clone(),
+                expected,
+            })
+            .collect();
+        for (path, entry) in &self.files {
+            if live.get(path).is_none_or(|live| live.entry != *entry) {
+                let (path, entry) = (path.clone(), entry.clone());
+                steps.push(Step::Put { path, entry, expected });
+            }
+        }
+        let mut commands = vec![Command::Files(FilesCommand::Change { set: None, steps })];
+        let keys: Vec<KvWrite> = self.keys.values().cloned().collect();
+        if !current
+            .consul()
+            .kv()
+            .entries()
+            .values()
+            .map(|entry| to_kv_write(entry))
+            .eq(keys.iter().cloned())
+        {
+            commands.push(Command::Consul(ConsulCommand::Restore(keys)));
+        }
+        commands
+    }
+}
+
+fn update<K: Ord, V>(map: &mut BTreeMap<K, V>, changes: Vec<(K, Option<V>)>, delete: bool) {
+    for (key, value) in changes {
+        match value {
+            Some(value) => drop(map.insert(key, value)),
+            None if delete => drop(map.remove(&key)),
+            None => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_cluster_state::consul::KvOp;
+    use conclave_cluster_state::database::Lsn;
+    use conclave_cluster_state::files::LinkTarget;
+    use conclave_cluster_state::{Proposal, RequestId, Response};
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::state::record::Position;
+
+    fn at(lsn: u64) -> Position {
+        Position {
+            lsn: Lsn(lsn),
+            time: jiff::Timestamp::UNIX_EPOCH,
+        }
+    }
+
+    fn run(state: &mut ClusterState, index: u64, command: Command) -> Response {
+        let request = RequestId(uuid::Uuid::from_u128(index.into()));
+        state.apply(index, Proposal::new(request, jiff::Timestamp::UNIX_EPOCH, command))
+    }
+
+    fn any_command() -> impl Strategy<Value = Command> {
+        ("[ab](/[ab]){0,2}", 0..6_u8).prop_map(|(name, kind)| {
+            let (path, expected) = (FilePath::new(&name).unwrap(), Expected::Anything);
+            let put = |entry| Step::Put {
+                path: path.clone(),
+                entry,
+                expected,
+            };
+            let step = match kind {
+                0 => Step::Remove {
+                    root: path.clone(),
+                    expected,
+                },
+                1 => put(Entry::Directory { mode: 0o700 }),
+                2 | 3 => put(Entry::Symlink {
+                    target: LinkTarget::new(kind.to_string()),
+                }),
+                4 => return Command::Consul(ConsulCommand::Kv(KvOp::Delete { key: name.into() })),
+                _ => {
+                    let write = KvWrite {
+                        key: name.into(),
+                        value: vec![kind].into(),
+                        flags: 1,
+                    };
+                    return Command::Consul(ConsulCommand::Kv(KvOp::Set(write)));
+                }
+            };
+            Command::Files(FilesCommand::Change {
+                set: None,
+                steps: vec![step],
+            })
+        })
+    }
+
+    proptest! {
+        /// Change `n` happens between the positions `10n + 2` and `10n + 8`.
+        #[test]
+        fn replay_yields_the_state_at_the_restore_point(commands in prop::collection::vec(any_command(), 1..20), lsn in 0..200_u64) {
+            let (mut states, mut snapshot) = (vec![ClusterState::default()], Snapshot::default());
+            for (number, command) in (0..).zip(commands) {
+                let mut next = states[number as usize].clone();
+                run(&mut next, number + 1, command);
+                let change = Change::between(&states[number as usize], &next, at(10 * number + 2), at(10 * number + 8));
+                let stored = rmp_serde::to_vec_named(&change).unwrap();
+                snapshot.apply(rmp_serde::from_slice(&stored).unwrap(), false, RestorePoint { lsn: Lsn(lsn), time: None });
+                states.push(next);
+            }
+            let mut restored = states.last().unwrap().clone();
+            for (index, command) in (100..).zip(snapshot.commands(&restored)) {
+                prop_assert!(!matches!(run(&mut restored, index, command), Response::Refused(_)));
+            }
+            let newest = &states[((lsn + 8) / 10).min(states.len() as u64 - 1) as usize];
+            let rest = Change::between(&restored, newest, at(0), at(0));
+            prop_assert!(rest.files.iter().all(|(_, entry)| entry.is_none()), "nothing is missing: {rest:?}");
+            if !(2..8).contains(&(lsn % 10)) {
+                prop_assert_eq!(rest.files, []);
+                let keys = |state: &ClusterState| state.consul().kv().entries().values().map(|entry| to_kv_write(entry)).collect::<Vec<_>>();
+                prop_assert_eq!(keys(&restored), keys(newest));
+            }
+        }
+    }
+}

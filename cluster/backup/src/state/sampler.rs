@@ -1,0 +1,122 @@
+//! Samples the cluster state and records the WAL positions between which it changed.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use conclave_cluster_state::ClusterState;
+use conclave_cluster_state::database::Lsn;
+use conclave_consensus::Consensus;
+use conclave_runtime::clock;
+use tokio::sync::watch;
+use tokio_postgres::Client;
+
+use super::record::Position;
+use crate::BackupError;
+use crate::wal_archiver::{QUERY_TIMEOUT, parse_lsn};
+
+/// Maximum sampling interval. It is the precision with which files match the database after a restore.
+const INTERVAL_MAX: Duration = Duration::from_millis(500);
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// Maximum number of queued samples. While the repository is unreachable, excess samples are merged, which only costs
+/// precision.
+const SAMPLES_MAX: usize = 4096;
+
+/// A state that differs from the one before.
+#[derive(Clone)]
+pub(super) struct Sample {
+    pub(super) after: Position,
+    pub(super) until: Position,
+    pub(super) state: Arc<ClusterState>,
+}
+
+/// The samples that are not archived yet.
+#[derive(Default)]
+pub(super) struct Queue {
+    pub(super) samples: Vec<Sample>,
+    /// Every change before this position has been sampled.
+    pub(super) complete_until: Option<Position>,
+}
+
+impl Queue {
+    fn push(&mut self, sample: Sample) {
+        if self.samples.len() >= SAMPLES_MAX {
+            let merge = |pair: &[Sample]| {
+                Some(Sample {
+                    after: pair.first()?.after,
+                    ..pair.last()?.clone()
+                })
+            };
+            self.samples = self.samples.chunks(2).filter_map(merge).collect();
+        }
+        self.samples.push(sample);
+    }
+}
+
+/// Returns whether the part of the state that is archived under the passphrase differs.
+pub(super) fn keys_differ(old: &ClusterState, new: &ClusterState) -> bool {
+    let same_settings = old.settings().ptr_eq(new.settings()) || old.settings() == new.settings();
+    !same_settings
+        || old.certificate_generation() != new.certificate_generation()
+        || !old.nodes().keys().eq(new.nodes().keys())
+}
+
+fn differ(old: &ClusterState, new: &ClusterState) -> bool {
+    old.files().version() != new.files().version()
+        || old.consul().kv().index() != new.consul().kv().index()
+        || keys_differ(old, new)
+}
+
+async fn position(database: &Client) -> Result<Position, BackupError> {
+    const ACTION: &str = "read the current WAL position";
+    let query = database.query_typed("SELECT pg_current_wal_flush_lsn()::text", &[]);
+    let rows = tokio::time::timeout(QUERY_TIMEOUT, query)
+        .await
+        .map_err(|_| BackupError::Timeout(ACTION))?;
+    let rows = rows.map_err(BackupError::query(ACTION))?;
+    let lsn = parse_lsn(rows.first().map_or("", |row| row.get(0)))?;
+    Ok(Position {
+        lsn,
+        time: clock::now(),
+    })
+}
+
+/// Takes a sample after every change and whenever `flush_target` requests a position. Returns only when a database
+/// query fails.
+pub(super) async fn run(
+    database: &Client,
+    consensus: &Consensus,
+    queue: &watch::Sender<Queue>,
+    mut flush_target: watch::Receiver<Lsn>,
+) -> Result<Infallible, BackupError> {
+    let (mut local, mut last) = (consensus.state(), None::<(Position, Arc<ClusterState>)>);
+    loop {
+        let before = position(database).await?;
+        let state = match consensus.linearizable().await {
+            Ok(state) => state,
+            Err(error) => {
+                tracing::debug!(%error, "failed to read the cluster state for the archive; retrying");
+                tokio::time::sleep(INTERVAL_MAX).await;
+                continue;
+            }
+        };
+        let mut sample = None;
+        if last.as_ref().is_none_or(|(_, last)| differ(last, &state)) {
+            let after = last.as_ref().map_or(before, |(position, _)| *position);
+            let (until, state) = (position(database).await?, Arc::clone(&state));
+            sample = Some(Sample { after, until, state });
+        }
+        queue.send_modify(|queue| {
+            sample.into_iter().for_each(|sample| queue.push(sample));
+            queue.complete_until = Some(before);
+        });
+        tokio::time::sleep(INTERVAL_MIN).await;
+        let changed = async { local.wait_for(|local| differ(&state, local)).await.is_ok() };
+        tokio::select! {
+            true = changed => {}
+            Ok(()) = flush_target.changed() => {}
+            () = tokio::time::sleep(INTERVAL_MAX - INTERVAL_MIN) => {}
+        }
+        last = Some((before, state));
+    }
+}

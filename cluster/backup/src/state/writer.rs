@@ -1,0 +1,272 @@
+//! Writes samples of the state to the backup repository, and removes objects that no backup needs.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use conclave_cluster_state::ClusterState;
+use conclave_cluster_state::files::{ContentHash, FilePath};
+use conclave_consensus::Backup;
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt, stream};
+
+use super::chunks::{CONCURRENCY, Visitor, walk};
+use super::keys;
+use super::record::{Change, Position, RecordName};
+use super::sampler::{Sample, keys_differ};
+use super::selection::{RestorePoint, obsolete};
+use crate::{ArchiveOptions, BackupError, BackupRepository, Manifest};
+
+/// Number of incremental records between two full records. It bounds the number of requests that a restore needs.
+const RECORDS_PER_FULL: usize = 2000;
+
+/// The only writer of a timeline's records. After an error, a new one must be opened.
+pub(super) struct Writer<'a> {
+    options: &'a ArchiveOptions,
+    system_id: &'a str,
+    timeline: u32,
+    next_number: u64,
+    /// The chunks in the repository.
+    chunks: Mutex<HashSet<ContentHash>>,
+    /// The last archived sample.
+    last: Option<Sample>,
+    /// The position up to which that sample is known to have stayed current.
+    current_until: Option<Position>,
+    /// The state whose keys are archived.
+    keys: Option<Arc<ClusterState>>,
+    /// The number of records since the last full one.
+    since_full: usize,
+    /// The files whose contents no reachable node had.
+    pub(super) missing: Vec<FilePath>,
+    /// Reason why the keys are not archived. This error does not stop the archiving of files.
+    pub(super) keys_error: Option<String>,
+}
+
+fn lock(chunks: &Mutex<HashSet<ContentHash>>) -> MutexGuard<'_, HashSet<ContentHash>> {
+    chunks.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl<'a> Writer<'a> {
+    pub(super) async fn open(
+        options: &'a ArchiveOptions,
+        system_id: &'a str,
+        timeline: u32,
+    ) -> Result<Self, BackupError> {
+        options.repository.claim(system_id, &(options.owner)()).await?;
+        let records = options.repository.records(system_id).await?;
+        let last = records.iter().rfind(|name| name.timeline == timeline);
+        Ok(Self {
+            options,
+            system_id,
+            timeline,
+            next_number: last.map_or(0, |name| name.number + 1),
+            chunks: Mutex::new(options.repository.chunks(system_id).await?),
+            last: None,
+            current_until: None,
+            keys: None,
+            since_full: 0,
+            missing: Vec::new(),
+            keys_error: None,
+        })
+    }
+
+    pub(super) fn last(&self) -> Option<&Sample> {
+        self.last.as_ref()
+    }
+
+    pub(super) fn has_keys(&self) -> bool {
+        self.keys.is_some()
+    }
+
+    /// Archives samples, and records that nothing before `complete_until` is missing. File contents are uploaded before
+    /// the record that refers to them.
+    pub(super) async fn write(&mut self, samples: &[Sample], complete_until: Position) -> Result<(), BackupError> {
+        self.options
+            .repository
+            .claim(self.system_id, &(self.options.owner)())
+            .await?;
+        if let Some(newest) = samples.last() {
+            self.write_keys(&newest.state).await?;
+        }
+        let mut changes = Vec::new();
+        for sample in samples {
+            match self.last.replace(sample.clone()) {
+                None => self.write_full().await?,
+                Some(last) => changes.push(Change::between(&last.state, &sample.state, sample.after, sample.until)),
+            }
+        }
+        changes.retain(|change| change.len() > 0);
+        let contents = changes.iter().flat_map(Change::contents).collect();
+        let missing = walk(contents, self).await?;
+        self.missing.extend(missing);
+        self.put(false, complete_until, changes).await?;
+        self.current_until = Some(complete_until);
+        if self.since_full >= RECORDS_PER_FULL {
+            self.write_full().await?;
+        }
+        Ok(())
+    }
+
+    /// Archives the last sample as a full record, so that a restore needs no earlier record.
+    pub(super) async fn write_full(&mut self) -> Result<(), BackupError> {
+        let Some(change) = self.upload_all().await? else {
+            return Ok(());
+        };
+        // Like every record, a full one must not be positioned before the record that it follows.
+        let until = self
+            .current_until
+            .filter(|current| current.lsn > change.until.lsn || current.time > change.until.time);
+        let until = until.unwrap_or(change.until);
+        self.put(true, until, vec![Change { until, ..change }]).await
+    }
+
+    /// Retries the contents and keys that could not be archived.
+    pub(super) async fn retry(&mut self) -> Result<(), BackupError> {
+        if let Some(last) = self.last.clone() {
+            self.write_keys(&last.state).await?;
+        }
+        if !self.missing.is_empty() {
+            self.upload_all().await?;
+        }
+        Ok(())
+    }
+
+    async fn upload_all(&mut self) -> Result<Option<Change>, BackupError> {
+        let Some(Sample { after, until, state }) = self.last.clone() else {
+            return Ok(None);
+        };
+        let change =
+            conclave_runtime::compute(move || Change::between(&ClusterState::default(), &state, after, until)).await;
+        let change = change.map_err(|error| BackupError::Other(error.to_string()))?;
+        let contents = change.contents().collect();
+        self.missing = walk(contents, self).await?;
+        Ok(Some(change))
+    }
+
+    async fn put(&mut self, is_full: bool, position: Position, changes: Vec<Change>) -> Result<(), BackupError> {
+        let name = RecordName {
+            timeline: self.timeline,
+            number: self.next_number,
+            is_full,
+            position,
+        };
+        self.options
+            .repository
+            .put_record(self.system_id, &name, changes)
+            .await?;
+        self.next_number += 1;
+        self.since_full = if is_full { 0 } else { self.since_full + 1 };
+        Ok(())
+    }
+
+    async fn write_keys(&mut self, state: &Arc<ClusterState>) -> Result<(), BackupError> {
+        let options = self.options;
+        let is_changed = self.keys.as_ref().is_none_or(|archived| keys_differ(archived, state));
+        let Some(file) = options.passphrase_file.as_ref().filter(|_| is_changed) else {
+            return Ok(());
+        };
+        let backup = Backup::without_files(&options.identity, &options.consensus, state);
+        match keys::write(
+            &options.repository,
+            self.system_id,
+            (self.timeline, self.next_number),
+            backup,
+            file,
+        )
+        .await
+        {
+            Ok(()) => (self.keys, self.keys_error) = (Some(Arc::clone(state)), None),
+            Err(error @ BackupError::Passphrase { .. }) => {
+                self.keys_error = Some(format!("failed to archive the cluster's keys: {error}"))
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Removes the records, keys and chunks that only backups before `oldest` needed.
+    ///
+    /// Only the writer may do this, because it relies on its cached list of the chunks in the repository.
+    pub(super) async fn prune(&mut self, oldest: &Manifest) -> Result<(), BackupError> {
+        let (repository, system_id) = (&self.options.repository, self.system_id);
+        repository.claim(system_id, &(self.options.owner)()).await?;
+        let records = repository.records(system_id).await?;
+        let end = RestorePoint {
+            lsn: oldest.end_lsn,
+            time: Some(oldest.ended_at),
+        };
+        let (old, kept) = records.split_at(obsolete(&records, oldest.timeline, end));
+        let Some(first_kept) = kept.first().filter(|_| !old.is_empty()) else {
+            return Ok(());
+        };
+        let mut contents = Vec::new();
+        for name in kept {
+            contents.extend(
+                repository
+                    .record(system_id, name)
+                    .await?
+                    .iter()
+                    .flat_map(Change::contents),
+            );
+        }
+        let collector = UsedChunkCollector {
+            repository,
+            system_id,
+            used: Mutex::default(),
+        };
+        walk(contents, &collector).await?;
+        let unused: Vec<ContentHash> = lock(&self.chunks).difference(&lock(&collector.used)).copied().collect();
+        lock(&self.chunks).retain(|hash| lock(&collector.used).contains(hash));
+        let count = unused.len();
+        let removals = stream::iter(unused).map(|hash| repository.remove_chunk(system_id, hash));
+        removals.buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
+        keys::prune(repository, system_id, first_kept).await?;
+        // The records are removed last, so that the next attempt repeats an interrupted pass.
+        for name in old {
+            repository.remove(&name.object(system_id)).await?;
+        }
+        tracing::info!(
+            records = old.len(),
+            chunks = count,
+            "removed archived files that no backup needs"
+        );
+        Ok(())
+    }
+}
+
+/// Uploads the chunks that the repository does not have.
+impl Visitor for Writer<'_> {
+    fn visit(&self, hash: ContentHash, is_list: bool) -> BoxFuture<'_, Result<Option<Bytes>, BackupError>> {
+        Box::pin(async move {
+            let is_archived = lock(&self.chunks).contains(&hash);
+            if is_archived && !is_list {
+                return Ok(Some(Bytes::new()));
+            }
+            let content = self.options.files.read_chunk(hash).await?;
+            if let Some(content) = content.clone().filter(|_| !is_archived) {
+                self.options.repository.put_chunk(self.system_id, hash, content).await?;
+                lock(&self.chunks).insert(hash);
+            }
+            Ok(content)
+        })
+    }
+}
+
+/// Collects the chunks that files use.
+struct UsedChunkCollector<'a> {
+    repository: &'a BackupRepository,
+    system_id: &'a str,
+    used: Mutex<HashSet<ContentHash>>,
+}
+
+impl Visitor for UsedChunkCollector<'_> {
+    fn visit(&self, hash: ContentHash, is_list: bool) -> BoxFuture<'_, Result<Option<Bytes>, BackupError>> {
+        lock(&self.used).insert(hash);
+        Box::pin(async move {
+            match is_list {
+                true => self.repository.chunk(self.system_id, hash).await,
+                false => Ok(Some(Bytes::new())),
+            }
+        })
+    }
+}
