@@ -2,18 +2,17 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The public half of a join token.
+/// The public ID of a join token.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TokenId(pub String);
 
-/// A join token as the cluster remembers it: the secret itself is known to its bearer alone.
+/// A join token as stored in the cluster state. Only the token's bearer knows the secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinToken {
-    /// The public half.
     pub id: TokenId,
-    /// SHA-256 of the secret half, hex.
+    /// The hex-encoded SHA-256 hash of the secret.
     pub secret_hash: String,
-    /// From then on it is refused (compared with the proposer's clock).
+    /// The token is rejected from this time on, by the proposer's clock.
     pub expires_at: jiff::Timestamp,
 }

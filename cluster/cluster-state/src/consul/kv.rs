@@ -1,8 +1,8 @@
-//! Keys and values, with the sessions that hold them (docs/reference/consul.md#keys).
+//! The key-value store, with the sessions that lock its keys (docs/reference/consul.md#keys).
 //!
-//! Indexes are Raft log indexes. A write that changes nothing leaves them as they are. What was deleted leaves a
-//! tombstone, so that the index of a prefix grows when something below it goes; of very many tombstones the oldest are
-//! replaced by one index that holds for all keys.
+//! Indexes are Raft log indexes. A write that changes nothing does not update them. A deleted key leaves a tombstone,
+//! so that the index of a prefix increases when a key below it is deleted. When there are too many tombstones, the
+//! oldest are replaced by a single index that applies to all keys.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -13,65 +13,66 @@ use serde::{Deserialize, Serialize};
 use super::sessions::{Behavior, SessionId};
 use super::value::Value;
 
-/// More tombstones than this are thinned out. A watcher that was away for as many deletions is woken once for nothing.
-const TOMBSTONES_MAX: usize = 20_000;
+/// Above this number, the oldest tombstones are pruned. A watcher that missed this many deletions gets one spurious
+/// wakeup.
+const MAX_TOMBSTONES: usize = 20_000;
 
-/// A key and what it holds.
+/// A key with its value and metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KvEntry {
-    /// Its name: any text, compared byte by byte.
+    /// Any string. Keys are compared byte by byte.
     pub key: Arc<str>,
-    /// Its value.
     pub value: Value,
-    /// A number that is the client's own.
+    /// An opaque number that the client sets.
     pub flags: u64,
-    /// Who holds it.
+    /// The session that holds the lock.
     pub session: Option<SessionId>,
-    /// How often it was acquired: with key and session a fencing token.
+    /// The number of times that the lock was acquired. Together with the key and the session, it forms a fencing token.
     pub lock_index: u64,
-    /// When it was made.
+    /// The Raft index at which the key was created.
     pub create_index: u64,
-    /// When it was changed last.
+    /// The Raft index of the last change.
     pub modify_index: u64,
 }
 
-/// What a write does to the lock.
+/// The effect of a write on the key's lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Lock {
+pub(super) enum LockAction {
     Keep,
-    Hold(SessionId),
-    Free,
+    Acquire(SessionId),
+    Release,
 }
 
-/// All keys.
+/// The key-value store.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Kv {
     entries: OrdMap<Arc<str>, Arc<KvEntry>>,
     held: OrdMap<SessionId, OrdSet<Arc<str>>>,
     tombstones: OrdMap<Arc<str>, u64>,
-    /// In the order of their making; some are outdated, because the key was made anew.
+    /// The tombstones in creation order. Some are stale, because the key was recreated.
     buried: Vector<(u64, Arc<str>)>,
     floor: u64,
     index: u64,
 }
 
 impl Kv {
-    /// The keys in byte order. The map is persistent: two versions of it are compared at the cost of what differs.
+    /// Returns the entries in byte order. The map is persistent, so the cost of comparing two versions is proportional
+    /// to their difference.
     pub fn entries(&self) -> &OrdMap<Arc<str>, Arc<KvEntry>> {
         &self.entries
     }
 
-    /// One key.
     pub fn get(&self, key: &str) -> Option<&Arc<KvEntry>> {
         self.entries.get(key)
     }
 
-    /// The keys that begin with `prefix`, in byte order.
+    /// Returns the entries whose keys start with `prefix`, in byte order.
     pub fn list<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Arc<KvEntry>> {
-        from(&self.entries, prefix).map(|(_, entry)| entry)
+        prefix_range(&self.entries, prefix).map(|(_, entry)| entry)
     }
 
-    /// The names that begin with `prefix`, cut after the first `separator` behind it, each once.
+    /// Returns the distinct keys that start with `prefix`, each truncated after the first `separator` that follows the
+    /// prefix.
     pub fn names(&self, prefix: &str, separator: Option<&str>) -> Vec<String> {
         let separator = separator.filter(|separator| !separator.is_empty());
         let mut names = Vec::new();
@@ -87,43 +88,43 @@ impl Kv {
                     names.push(key.to_string());
                     continue;
                 };
-                let folder = &key[..prefix.len() + length];
-                names.push(folder.to_owned());
-                // A folder's other keys are jumped over, not walked through.
-                start = behind(folder);
+                let dir = &key[..prefix.len() + length];
+                names.push(dir.to_owned());
+                // The scan seeks past the other keys in this directory instead of visiting them.
+                start = prefix_upper_bound(dir);
                 break;
             }
         }
         names
     }
 
-    /// The keys that a session holds.
+    /// Returns the keys that `session` has locked.
     pub fn held_by(&self, session: &SessionId) -> impl Iterator<Item = &Arc<str>> {
         self.held.get(session).into_iter().flatten()
     }
 
-    /// How many there are.
+    /// Returns the number of keys.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// The last change of any key.
+    /// Returns the index of the last change to any key.
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// The index of a query of one key: its own, or the whole table's while there is no such key.
+    /// Returns the index for a query of one key: its modify index, or the index of the entire store if the key does not
+    /// exist.
     pub fn index_of_key(&self, key: &str) -> u64 {
         self.entries.get(key).map_or(self.index, |entry| entry.modify_index)
     }
 
-    /// The index of a query of all keys that begin with `prefix`: the last change or deletion below it; the whole
-    /// table's while there are none.
+    /// Returns the index for a prefix query: that of the last change or deletion below `prefix`, or the index of the
+    /// entire store if no key has the prefix.
     pub fn index_of_prefix(&self, prefix: &str) -> u64 {
         if prefix.is_empty() {
             return self.index;
@@ -131,21 +132,23 @@ impl Kv {
         match self.list(prefix).map(|entry| entry.modify_index).max() {
             None => self.index,
             Some(changed) => {
-                let deleted = from(&self.tombstones, prefix).map(|(_, index)| *index).max();
+                let deleted = prefix_range(&self.tombstones, prefix).map(|(_, index)| *index).max();
                 changed.max(deleted.unwrap_or(0)).max(self.floor)
             }
         }
     }
 
-    pub(super) fn store(&mut self, index: u64, key: &Arc<str>, value: Value, flags: u64, lock: Lock) {
+    pub(super) fn store(&mut self, index: u64, key: &Arc<str>, value: Value, flags: u64, lock: LockAction) {
         let old = self.entries.get(key);
         let (session, lock_index) = match (old, lock) {
-            (None, Lock::Keep | Lock::Free) => (None, 0),
-            (None, Lock::Hold(session)) => (Some(session), 1),
-            (Some(old), Lock::Keep) => (old.session, old.lock_index),
-            (Some(old), Lock::Free) => (None, old.lock_index),
-            (Some(old), Lock::Hold(session)) if old.session == Some(session) => (Some(session), old.lock_index),
-            (Some(old), Lock::Hold(session)) => (Some(session), old.lock_index + 1),
+            (None, LockAction::Keep | LockAction::Release) => (None, 0),
+            (None, LockAction::Acquire(session)) => (Some(session), 1),
+            (Some(old), LockAction::Keep) => (old.session, old.lock_index),
+            (Some(old), LockAction::Release) => (None, old.lock_index),
+            (Some(old), LockAction::Acquire(session)) if old.session == Some(session) => {
+                (Some(session), old.lock_index)
+            }
+            (Some(old), LockAction::Acquire(session)) => (Some(session), old.lock_index + 1),
         };
         if old.is_some_and(|old| old.value == value && old.flags == flags && old.session == session) {
             return;
@@ -153,7 +156,7 @@ impl Kv {
         let create_index = old.map_or(index, |old| old.create_index);
         let before = old.and_then(|old| old.session);
         if before != session {
-            self.unhold(before, key);
+            self.remove_from_held(before, key);
             if let Some(session) = session {
                 self.held.entry(session).or_default().insert(Arc::clone(key));
             }
@@ -174,12 +177,12 @@ impl Kv {
 
     pub(super) fn delete(&mut self, index: u64, key: &str) {
         let Some(entry) = self.entries.remove(key) else { return };
-        self.unhold(entry.session, key);
+        self.remove_from_held(entry.session, key);
         self.tombstones.insert(Arc::clone(&entry.key), index);
         self.buried.push_back((index, Arc::clone(&entry.key)));
         self.index = index;
-        if self.buried.len() > TOMBSTONES_MAX {
-            self.thin_out();
+        if self.buried.len() > MAX_TOMBSTONES {
+            self.prune_tombstones();
         }
     }
 
@@ -190,7 +193,7 @@ impl Kv {
         }
     }
 
-    /// Lets go of everything that a session holds, or deletes it; the keys that were held.
+    /// Releases or deletes every key that `session` has locked, and returns those keys.
     pub(super) fn release_all(&mut self, index: u64, session: SessionId, behavior: Behavior) -> Vec<Arc<str>> {
         let keys: Vec<Arc<str>> = self.held_by(&session).cloned().collect();
         for key in &keys {
@@ -198,7 +201,7 @@ impl Kv {
                 Behavior::Delete => self.delete(index, key),
                 Behavior::Release => {
                     if let Some(entry) = self.entries.get(key).cloned() {
-                        self.store(index, key, entry.value.clone(), entry.flags, Lock::Free);
+                        self.store(index, key, entry.value.clone(), entry.flags, LockAction::Release);
                     }
                 }
             }
@@ -206,7 +209,7 @@ impl Kv {
         keys
     }
 
-    fn unhold(&mut self, session: Option<SessionId>, key: &str) {
+    fn remove_from_held(&mut self, session: Option<SessionId>, key: &str) {
         let Some(session) = session else { return };
         let Some(keys) = self.held.get_mut(&session) else {
             return;
@@ -217,8 +220,8 @@ impl Kv {
         }
     }
 
-    fn thin_out(&mut self) {
-        while self.buried.len() > TOMBSTONES_MAX / 2
+    fn prune_tombstones(&mut self) {
+        while self.buried.len() > MAX_TOMBSTONES / 2
             && let Some((index, key)) = self.buried.pop_front()
         {
             self.floor = self.floor.max(index);
@@ -229,9 +232,9 @@ impl Kv {
     }
 }
 
-/// The first text behind all that begin with `prefix`; `None` when there is none. The order of bytes in UTF-8 is the order
-/// of characters.
-fn behind(prefix: &str) -> Option<String> {
+/// Returns the smallest string that sorts after all strings that start with `prefix`, or `None` if there is none. In
+/// UTF-8, byte order equals character order.
+fn prefix_upper_bound(prefix: &str) -> Option<String> {
     let mut text = prefix.to_owned();
     while let Some(last) = text.pop() {
         if let Some(next) = (last..=char::MAX).nth(1) {
@@ -242,7 +245,10 @@ fn behind(prefix: &str) -> Option<String> {
     None
 }
 
-fn from<'a, V: Clone>(map: &'a OrdMap<Arc<str>, V>, prefix: &'a str) -> impl Iterator<Item = (&'a Arc<str>, &'a V)> {
+fn prefix_range<'a, V: Clone>(
+    map: &'a OrdMap<Arc<str>, V>,
+    prefix: &'a str,
+) -> impl Iterator<Item = (&'a Arc<str>, &'a V)> {
     map.range::<_, str>((Bound::Included(prefix), Bound::Unbounded))
         .take_while(move |(key, _)| key.starts_with(prefix))
 }

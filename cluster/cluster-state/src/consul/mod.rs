@@ -1,10 +1,13 @@
-//! Keys, sessions and the service catalog: what Consul's clients see of the state (docs/reference/consul.md).
+//! The Consul state: keys, sessions and the service catalog (docs/reference/consul.md).
 //!
-//! The three belong together because they act on one another within one command: a check that turns critical ends
-//! sessions, a session that ends lets go of its keys, a node that leaves takes services, checks and sessions along.
+//! The three are kept together because one command can affect all of them. A check that becomes critical invalidates
+//! sessions, an invalidated session releases its keys, and removing a node removes its services, checks and sessions.
 //!
-//! Invariants: a key is held by one session at most, and by none that has ended; a key's lock index grows with each new
-//! holder; a transaction changes everything that it names under one index, or nothing; indexes never fall.
+//! Invariants:
+//! - A key is locked by at most one session, and never by an invalidated one.
+//! - A key's lock index increases with each new holder.
+//! - A transaction applies all its changes at one index, or none of them.
+//! - Indexes never decrease.
 
 mod apply;
 mod checks;
@@ -22,10 +25,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use checks::{
-    Check, CheckDefinition, CheckKind, CheckSpec, CheckStatus, OUTPUT_BYTES_MAX, SERF_HEALTH, cut_output,
+    Check, CheckDefinition, CheckKind, CheckSpec, CheckStatus, MAX_OUTPUT_BYTES, SERF_HEALTH, truncate_output,
 };
 pub use command::{
-    DirectoryAnswer, DirectoryCommand, DirectoryRefusal, KvOp, KvWrite, NewSession, Registration, TxnError, TxnRow,
+    ConsulCommand, ConsulRejection, ConsulResponse, KvOp, KvWrite, NewSession, Registration, TxnError, TxnRow,
 };
 pub use delays::{LockDelay, LockDelays};
 pub use kv::{Kv, KvEntry};
@@ -35,81 +38,80 @@ pub use value::Value;
 
 use crate::{NodeId, NodeRecord};
 
-/// The name, and id, of the service that every member has.
+/// The name and ID of the service that every member has.
 pub const CONSUL_SERVICE: &str = "consul";
 
-/// The directory.
+/// The part of the cluster state that the Consul API exposes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Directory {
+pub struct ConsulState {
     kv: Kv,
     sessions: Sessions,
     delays: LockDelays,
     services: Services,
 }
 
-impl Directory {
-    /// Keys and values.
+impl ConsulState {
+    /// Returns the key-value store.
     pub fn kv(&self) -> &Kv {
         &self.kv
     }
 
-    /// Sessions.
     pub fn sessions(&self) -> &Sessions {
         &self.sessions
     }
 
-    /// Keys that nobody may acquire yet.
+    /// Returns the active lock-delays, which prevent keys from being acquired.
     pub fn delays(&self) -> &LockDelays {
         &self.delays
     }
 
-    /// Nodes, services and checks.
+    /// Returns the catalog of nodes, services and checks.
     pub fn services(&self) -> &Services {
         &self.services
     }
 
-    /// Applies one command, which is the log's entry `index`.
+    /// Applies the command at Raft log index `index`.
     ///
     /// # Errors
-    /// When the command does not fit; nothing is changed then.
-    pub fn apply(&mut self, index: u64, command: DirectoryCommand) -> Result<DirectoryAnswer, DirectoryRefusal> {
+    /// [`ConsulRejection`] if the command is not valid in the current state. The state is then unchanged.
+    pub fn apply(&mut self, index: u64, command: ConsulCommand) -> Result<ConsulResponse, ConsulRejection> {
         match command {
-            DirectoryCommand::Kv(operation) => return self.apply_kv(index, &operation),
-            DirectoryCommand::Txn(operations) => return Ok(self.apply_txn(index, &operations)),
-            DirectoryCommand::CreateSession(new) => self.create_session(index, new)?,
-            DirectoryCommand::EndSessions(ids) => ids.into_iter().for_each(|id| self.end_session(index, id)),
-            DirectoryCommand::EndSessionsOfDead { node } => self.end_sessions_of_dead(index, &node),
-            DirectoryCommand::EndLockDelays(numbers) => numbers.into_iter().for_each(|number| self.delays.end(number)),
-            DirectoryCommand::Register(registration) => self.register(index, *registration)?,
-            DirectoryCommand::Deregister { node, service, check } => {
+            ConsulCommand::Kv(operation) => return self.apply_kv(index, &operation),
+            ConsulCommand::Txn(operations) => return Ok(self.apply_txn(index, &operations)),
+            ConsulCommand::CreateSession(new) => self.create_session(index, new)?,
+            ConsulCommand::EndSessions(ids) => ids.into_iter().for_each(|id| self.invalidate_session(index, id)),
+            ConsulCommand::EndSessionsOfDead { node } => self.invalidate_sessions_of_dead_node(index, &node),
+            ConsulCommand::EndLockDelays(numbers) => numbers.into_iter().for_each(|number| self.delays.end(number)),
+            ConsulCommand::Register(registration) => self.register(index, *registration)?,
+            ConsulCommand::Deregister { node, service, check } => {
                 self.deregister(index, &node, service.as_deref(), check.as_deref())?;
             }
-            DirectoryCommand::DeregisterCritical { node, check, since } => {
+            ConsulCommand::DeregisterCritical { node, check, since } => {
                 self.deregister_critical(index, &node, &check, since)?;
             }
-            DirectoryCommand::UpdateCheck {
+            ConsulCommand::UpdateCheck {
                 node,
                 check,
                 status,
                 output,
             } => {
-                let turned = self.services.update_check(index, &node, &check, status, output);
-                self.end_sessions_of(index, turned);
+                let became_critical = self.services.update_check(index, &node, &check, status, output);
+                self.invalidate_sessions_of_check(index, became_critical);
             }
-            DirectoryCommand::Restore(entries) => self.apply_restore(index, entries),
+            ConsulCommand::Restore(entries) => self.apply_restore(index, entries),
         }
-        Ok(DirectoryAnswer::Done)
+        Ok(ConsulResponse::Done)
     }
 
-    fn create_session(&mut self, index: u64, new: NewSession) -> Result<(), DirectoryRefusal> {
-        let node = self.services.node(&new.node).ok_or(DirectoryRefusal::UnknownNode)?;
+    fn create_session(&mut self, index: u64, new: NewSession) -> Result<(), ConsulRejection> {
+        let node = self.services.node(&new.node).ok_or(ConsulRejection::UnknownNode)?;
         for id in new.node_checks.iter().chain(&new.service_checks) {
             let check = node
                 .checks
                 .get(id.as_str())
-                .ok_or_else(|| DirectoryRefusal::UnknownCheck(id.clone()))?;
+                .ok_or_else(|| ConsulRejection::UnknownCheck(id.clone()))?;
             if check.status == CheckStatus::Critical {
-                return Err(DirectoryRefusal::CriticalCheck(id.clone()));
+                return Err(ConsulRejection::CriticalCheck(id.clone()));
             }
         }
         let session = Session {
@@ -128,7 +130,7 @@ impl Directory {
         Ok(())
     }
 
-    fn end_session(&mut self, index: u64, id: SessionId) {
+    fn invalidate_session(&mut self, index: u64, id: SessionId) {
         let Some(session) = self.sessions.remove(index, &id) else {
             return;
         };
@@ -136,78 +138,83 @@ impl Directory {
         self.delays.begin(session.lock_delay_ns, keys);
     }
 
-    /// Ends the sessions that depend on the check. That a member's manager is silent is no proof of its clients' death:
-    /// a restart of it ends no session, longer silence does, by a command of its own.
-    fn end_sessions_of(&mut self, index: u64, turned: Option<services::TurnedCritical>) {
-        let Some(turned) = turned.filter(|turned| &*turned.check != SERF_HEALTH) else {
+    /// Invalidates the sessions that depend on a check that became critical, except for `serfHealth`. An unresponsive
+    /// manager does not prove that its clients are dead, so a restart must not invalidate sessions. A longer outage
+    /// does, through a separate command.
+    fn invalidate_sessions_of_check(&mut self, index: u64, became_critical: Option<services::BecameCritical>) {
+        let Some(became_critical) = became_critical.filter(|became_critical| &*became_critical.check != SERF_HEALTH)
+        else {
             return;
         };
-        for id in self.sessions.ended_by(&turned.node, Some(&turned.check)) {
-            self.end_session(index, id);
+        for id in self
+            .sessions
+            .dependent_on(&became_critical.node, Some(&became_critical.check))
+        {
+            self.invalidate_session(index, id);
         }
     }
 
-    fn end_sessions_of_dead(&mut self, index: u64, node: &str) {
+    fn invalidate_sessions_of_dead_node(&mut self, index: u64, node: &str) {
         let health = self.services.node(node).and_then(|node| node.checks.get(SERF_HEALTH));
         if health.is_some_and(|check| check.status == CheckStatus::Critical) {
-            for id in self.sessions.ended_by(node, Some(SERF_HEALTH)) {
-                self.end_session(index, id);
+            for id in self.sessions.dependent_on(node, Some(SERF_HEALTH)) {
+                self.invalidate_session(index, id);
             }
         }
     }
 
-    fn register(&mut self, index: u64, registration: Registration) -> Result<(), DirectoryRefusal> {
+    fn register(&mut self, index: u64, registration: Registration) -> Result<(), ConsulRejection> {
         let Registration {
             node,
-            facts,
+            facts: node_spec,
             service,
             checks,
             replace_checks,
         } = registration;
-        let known = self.services.node(&node);
-        if known.is_none() && facts.is_none() {
-            return Err(DirectoryRefusal::UnknownNode);
+        let existing = self.services.node(&node);
+        if existing.is_none() && node_spec.is_none() {
+            return Err(ConsulRejection::UnknownNode);
         }
         let new_service = service.as_ref().map(|service| service.id.clone());
         for check in &checks {
             if let Some(id) = &check.service_id {
-                let there = known.is_some_and(|node| node.services.contains_key(id.as_str()));
-                if !there && new_service.as_ref() != Some(id) {
-                    return Err(DirectoryRefusal::UnknownService(id.clone()));
+                let exists = existing.is_some_and(|node| node.services.contains_key(id.as_str()));
+                if !exists && new_service.as_ref() != Some(id) {
+                    return Err(ConsulRejection::UnknownService(id.clone()));
                 }
             }
         }
-        let is_member = known.is_some_and(|node| node.member.is_some());
+        let is_member = existing.is_some_and(|node| node.member.is_some());
         if is_member && checks.iter().any(|check| check.id == SERF_HEALTH) {
-            return Err(DirectoryRefusal::OfMember(SERF_HEALTH.into()));
+            return Err(ConsulRejection::OfMember(SERF_HEALTH.into()));
         }
         if is_member && new_service.as_deref() == Some(CONSUL_SERVICE) {
-            return Err(DirectoryRefusal::OfMember(CONSUL_SERVICE.into()));
+            return Err(ConsulRejection::OfMember(CONSUL_SERVICE.into()));
         }
-        if let Some(facts) = facts.filter(|_| !is_member) {
-            self.services.put_node(index, &node, facts, None);
+        if let Some(node_spec) = node_spec.filter(|_| !is_member) {
+            self.services.put_node(index, &node, node_spec, None);
         }
         if let Some(service) = service {
             self.services.put_service(index, &node, service);
         }
         if let Some(id) = new_service.filter(|_| replace_checks) {
-            let kept = |own: &str| checks.iter().any(|check| check.id == own);
+            let is_kept = |check_id: &str| checks.iter().any(|check| check.id == check_id);
             let old = self
                 .services
                 .node(&node)
                 .into_iter()
                 .flat_map(|node| node.checks.values());
-            let others: Vec<_> = old
-                .filter(|check| check.service_id.as_deref() == Some(id.as_str()) && !kept(&check.id))
+            let obsolete: Vec<_> = old
+                .filter(|check| check.service_id.as_deref() == Some(id.as_str()) && !is_kept(&check.id))
                 .map(|check| Arc::clone(&check.id))
                 .collect();
-            for other in others {
-                self.remove_check(index, &node, &other);
+            for obsolete_id in obsolete {
+                self.remove_check(index, &node, &obsolete_id);
             }
         }
         for check in checks {
-            let turned = self.services.put_check(index, &node, check);
-            self.end_sessions_of(index, turned);
+            let became_critical = self.services.put_check(index, &node, check);
+            self.invalidate_sessions_of_check(index, became_critical);
         }
         Ok(())
     }
@@ -218,15 +225,15 @@ impl Directory {
         node: &str,
         service: Option<&str>,
         check: Option<&str>,
-    ) -> Result<(), DirectoryRefusal> {
+    ) -> Result<(), ConsulRejection> {
         let is_member = self.services.node(node).is_some_and(|node| node.member.is_some());
-        let own = [service, check, (service.is_none() && check.is_none()).then_some(node)];
-        let own = own.into_iter().flatten();
-        if let Some(own) = own
-            .filter(|own| [CONSUL_SERVICE, SERF_HEALTH, node].contains(own))
+        let target = [service, check, (service.is_none() && check.is_none()).then_some(node)];
+        let target = target.into_iter().flatten();
+        if let Some(target) = target
+            .filter(|target| [CONSUL_SERVICE, SERF_HEALTH, node].contains(target))
             .find(|_| is_member)
         {
-            return Err(DirectoryRefusal::OfMember(own.into()));
+            return Err(ConsulRejection::OfMember(target.into()));
         }
         match (service, check) {
             (None, None) => self.remove_node(index, node),
@@ -236,10 +243,10 @@ impl Directory {
         Ok(())
     }
 
-    fn deregister_critical(&mut self, index: u64, node: &str, id: &str, since: u64) -> Result<(), DirectoryRefusal> {
+    fn deregister_critical(&mut self, index: u64, node: &str, id: &str, since: u64) -> Result<(), ConsulRejection> {
         let check = self.services.node(node).and_then(|node| node.checks.get(id));
-        let still = check.filter(|check| check.status == CheckStatus::Critical && check.status_index == since);
-        match still.and_then(|check| check.service_id.clone()) {
+        let still_critical = check.filter(|check| check.status == CheckStatus::Critical && check.status_index == since);
+        match still_critical.and_then(|check| check.service_id.clone()) {
             Some(service) => self.deregister(index, node, Some(&service), None),
             None => Ok(()),
         }
@@ -247,16 +254,16 @@ impl Directory {
 
     fn remove_node(&mut self, index: u64, node: &str) {
         self.services.remove_node(index, node);
-        for id in self.sessions.ended_by(node, None) {
-            self.end_session(index, id);
+        for id in self.sessions.dependent_on(node, None) {
+            self.invalidate_session(index, id);
         }
     }
 
-    /// A check that is gone vouches for nobody.
+    /// Removes a check and invalidates the sessions that depend on it.
     fn remove_check(&mut self, index: u64, node: &str, check: &str) {
         if self.services.remove_check(index, node, check) {
-            for id in self.sessions.ended_by(node, Some(check)) {
-                self.end_session(index, id);
+            for id in self.sessions.dependent_on(node, Some(check)) {
+                self.invalidate_session(index, id);
             }
         }
     }
@@ -267,11 +274,11 @@ impl Directory {
             .node(node)
             .into_iter()
             .flat_map(|node| node.checks.values());
-        let own: Vec<Arc<str>> = checks
+        let check_ids: Vec<Arc<str>> = checks
             .filter(|check| check.service_id.as_deref() == Some(service))
             .map(|check| Arc::clone(&check.id))
             .collect();
-        for check in own {
+        for check in check_ids {
             self.remove_check(index, node, &check);
         }
         self.services.remove_service(index, node, service);
@@ -279,13 +286,13 @@ impl Directory {
 
     pub(crate) fn member_joined(&mut self, index: u64, record: &NodeRecord) {
         let addresses = ["lan", "lan_ipv4", "wan", "wan_ipv4"];
-        let facts = NodeSpec {
+        let node_spec = NodeSpec {
             id: member_uuid(record.id),
             address: record.address.clone(),
             tagged_addresses: addresses.map(|name| (name.to_owned(), record.address.clone())).into(),
             meta: [("consul-network-segment".to_owned(), String::new())].into(),
         };
-        self.services.put_node(index, &record.name, facts, Some(record.id));
+        self.services.put_node(index, &record.name, node_spec, Some(record.id));
         let service = ServiceSpec {
             id: CONSUL_SERVICE.into(),
             name: CONSUL_SERVICE.into(),
@@ -310,7 +317,7 @@ impl Directory {
         self.remove_node(index, name);
     }
 
-    pub(crate) fn member_declared(&mut self, index: u64, name: &str, alive: bool) {
+    pub(crate) fn set_member_liveness(&mut self, index: u64, name: &str, alive: bool) {
         let (status, output) = if alive {
             (CheckStatus::Passing, "Agent alive and reachable")
         } else {
@@ -321,7 +328,7 @@ impl Directory {
     }
 }
 
-/// A member's number in the form that Consul's clients expect of a node's id.
+/// Formats a member's node ID as the UUID that Consul clients expect.
 pub fn member_uuid(id: NodeId) -> String {
     uuid::Uuid::from_u64_pair(0x4000, 0x8000_0000_0000_0000 | id.0).to_string()
 }

@@ -1,4 +1,4 @@
-//! What the manifest must do, and what it must never do.
+//! Unit tests and property tests of the manifest.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ fn file(number: u8) -> Entry {
     })
 }
 
-fn folder() -> Entry {
+fn dir() -> Entry {
     Entry::Directory { mode: 0o755 }
 }
 
@@ -70,30 +70,30 @@ fn names(manifest: &Manifest) -> Vec<String> {
 }
 
 #[test]
-fn bad_paths_are_refused() {
+fn bad_paths_are_rejected() {
     let long = "x".repeat(256);
-    for (bytes, fault) in [
-        ("", PathFault::Empty),
-        ("/etc/passwd", PathFault::Empty),
-        ("a//b", PathFault::Empty),
-        ("a/", PathFault::Empty),
-        ("a/../b", PathFault::Dots),
-        ("./a", PathFault::Dots),
-        ("a\0b", PathFault::Zero),
-        (long.as_str(), PathFault::LongPart),
-        ("a/.conclave-new.1", PathFault::Reserved),
+    for (bytes, error) in [
+        ("", InvalidPath::Empty),
+        ("/etc/passwd", InvalidPath::Empty),
+        ("a//b", InvalidPath::Empty),
+        ("a/", InvalidPath::Empty),
+        ("a/../b", InvalidPath::Dots),
+        ("./a", InvalidPath::Dots),
+        ("a\0b", InvalidPath::ZeroByte),
+        (long.as_str(), InvalidPath::ComponentTooLong),
+        ("a/.conclave-new.1", InvalidPath::Reserved),
     ] {
-        assert_eq!(FilePath::new(bytes), Err(fault), "{bytes:?}");
+        assert_eq!(FilePath::new(bytes), Err(error), "{bytes:?}");
     }
     let deep = vec!["d"; 2000].join("/");
-    assert_eq!(FilePath::new(&deep), Err(PathFault::Long));
-    for odd in [" ", "\n", "-rf", "~", "dot.", ".syncthing.x.tmp", "...", "ä\u{308}"] {
-        FilePath::new(odd).unwrap();
+    assert_eq!(FilePath::new(&deep), Err(InvalidPath::TooLong));
+    for unusual in [" ", "\n", "-rf", "~", "dot.", ".syncthing.x.tmp", "...", "ä\u{308}"] {
+        FilePath::new(unusual).unwrap();
     }
 }
 
 #[test]
-fn links_stay_inside() {
+fn symlinks_must_stay_inside_tree() {
     for (at, target, inside) in [
         ("a", "b", true),
         ("a", "..", false),
@@ -112,17 +112,17 @@ fn links_stay_inside() {
         );
     }
     let mut manifest = Manifest::default();
-    let refused = manifest.apply(1, change(vec![put("ok", file(1)), put("a", link("../x"))]));
-    assert_eq!(refused, Err(FilesRefusal::LinkEscapes(path("a"))));
+    let rejected = manifest.apply(1, change(vec![put("ok", file(1)), put("a", link("../x"))]));
+    assert_eq!(rejected, Err(FilesRejection::LinkEscapes(path("a"))));
     assert_eq!(
         manifest,
         Manifest::default(),
-        "a refused change leaves nothing, not even its first step"
+        "a rejected change also rolls back its first step"
     );
 }
 
 #[test]
-fn a_path_has_its_previous_versions() {
+fn previous_versions_are_kept_within_limits() {
     let mut manifest = Manifest::default();
     for index in 1..=3u8 {
         let step = put("tenant-resources/t/a", file(index));
@@ -147,12 +147,12 @@ fn a_path_has_its_previous_versions() {
     assert_eq!(
         manifest.past(&path("tenant-resources/t/a")).count(),
         0,
-        "what is old by the log is forgotten"
+        "old versions are evicted by log index"
     );
 }
 
 #[test]
-fn an_expected_version_is_looked_at() {
+fn version_precondition_is_enforced() {
     let mut manifest = Manifest::default();
     let put_if = |number, expected| {
         change(vec![Step::Put {
@@ -162,12 +162,12 @@ fn an_expected_version_is_looked_at() {
         }])
     };
     manifest.apply(5, put_if(1, Expected::Nothing)).unwrap();
-    let refused = manifest.apply(6, put_if(2, Expected::Nothing)).unwrap_err();
+    let rejected = manifest.apply(6, put_if(2, Expected::Nothing)).unwrap_err();
     assert_eq!(
-        refused,
-        FilesRefusal::Unexpected {
+        rejected,
+        FilesRejection::Unexpected {
             path: path("a"),
-            found: Found::Version(5)
+            found: ActualPathState::Version(5)
         }
     );
     manifest.apply(7, put_if(2, Expected::Version(5))).unwrap();
@@ -176,9 +176,9 @@ fn an_expected_version_is_looked_at() {
 }
 
 #[test]
-fn kinds_change_and_trees_move() {
+fn entries_can_change_kind_and_trees_can_be_renamed() {
     let mut manifest = Manifest::default();
-    let steps = vec![tree("a", &[("a", folder()), ("a/x", file(1)), ("a/s/y", file(2))])];
+    let steps = vec![tree("a", &[("a", dir()), ("a/x", file(1)), ("a/s/y", file(2))])];
     manifest.apply(1, change(steps)).unwrap();
     manifest.apply(2, change(vec![put("a-b", file(3))])).unwrap();
     assert_eq!(names(&manifest), ["a", "a-b", "a/s", "a/s/y", "a/x"]);
@@ -192,29 +192,29 @@ fn kinds_change_and_trees_move() {
     manifest.apply(4, change(vec![put("c/d", file(9))])).unwrap();
     assert_eq!(names(&manifest), ["a-b", "c", "c/d"]);
     let below_a_file = manifest.apply(5, change(vec![put("c/d/e", file(1))]));
-    assert!(matches!(below_a_file, Err(FilesRefusal::NoDirectory { .. })));
+    assert!(matches!(below_a_file, Err(FilesRejection::NoDirectory { .. })));
     manifest
-        .apply(6, change(vec![put("c/d", folder()), put("c/d/e", file(1))]))
+        .apply(6, change(vec![put("c/d", dir()), put("c/d/e", file(1))]))
         .unwrap();
     manifest.apply(7, change(vec![rename("c/d", "c")])).unwrap();
     assert_eq!(
         names(&manifest),
         ["a-b", "c", "c/e"],
-        "a folder takes its parent's place"
+        "a directory can replace its parent"
     );
     assert!(manifest.apply(8, change(vec![rename("c", "c/f")])).is_err());
-    // Two names swapped in one change.
+    // One change swaps two names.
     let swap = vec![rename("a-b", "tmp"), rename("c", "a-b"), rename("tmp", "c")];
     manifest.apply(9, change(swap)).unwrap();
     assert_eq!(names(&manifest), ["a-b", "a-b/e", "c"]);
 }
 
 #[test]
-fn what_a_replaced_tree_keeps_keeps_its_version() {
+fn unchanged_entry_in_replaced_tree_keeps_version() {
     let mut manifest = Manifest::default();
-    let steps = vec![tree("b", &[("b", folder()), ("b/same", file(1)), ("b/other", file(2))])];
+    let steps = vec![tree("b", &[("b", dir()), ("b/same", file(1)), ("b/other", file(2))])];
     manifest.apply(1, change(steps)).unwrap();
-    let steps = vec![tree("b", &[("b", folder()), ("b/same", file(1)), ("b/other", file(3))])];
+    let steps = vec![tree("b", &[("b", dir()), ("b/same", file(1)), ("b/other", file(3))])];
     manifest.apply(2, change(steps)).unwrap();
     let version = |at: &str| manifest.get(&path(at)).unwrap().version;
     assert_eq!((version("b"), version("b/same"), version("b/other")), (2, 1, 2));
@@ -223,47 +223,50 @@ fn what_a_replaced_tree_keeps_keeps_its_version() {
 }
 
 #[test]
-fn what_a_rename_leaves_as_it_was_has_a_past() {
-    for put_again in [rename("c", "b/b"), tree("b/b", &[("b/b", link("a"))])] {
+fn entry_unchanged_by_rename_is_kept_as_previous_version() {
+    for rewrite in [rename("c", "b/b"), tree("b/b", &[("b/b", link("a"))])] {
         let mut manifest = Manifest::default();
         let steps = vec![put("c", link("a")), put("b/b", link("a"))];
         manifest.apply(1, change(steps)).unwrap();
-        let mut alone = manifest.clone();
-        alone.apply(2, change(vec![put_again.clone()])).unwrap();
-        assert_eq!(alone.get(&path("b/b")).unwrap().version, 1, "{put_again:?}");
-        let steps = vec![put_again, put("b", link("a"))];
+        let mut single_step = manifest.clone();
+        single_step.apply(2, change(vec![rewrite.clone()])).unwrap();
+        assert_eq!(single_step.get(&path("b/b")).unwrap().version, 1, "{rewrite:?}");
+        let steps = vec![rewrite, put("b", link("a"))];
         manifest.apply(2, change(steps)).unwrap();
         assert_eq!(
             manifest.past(&path("b/b")).count(),
             1,
-            "it was to be seen before this change"
+            "the entry was visible before this change"
         );
     }
 }
 
 #[test]
-fn a_tree_that_contradicts_itself_is_refused() {
+fn tree_with_conflicting_entries_is_rejected() {
     for entries in [
-        [("b", folder()), ("b/c/d", file(1)), ("b/c", file(2))],
-        [("b", folder()), ("b/c", file(2)), ("b/c/d", file(1))],
+        [("b", dir()), ("b/c/d", file(1)), ("b/c", file(2))],
+        [("b", dir()), ("b/c", file(2)), ("b/c/d", file(1))],
     ] {
         let mut manifest = Manifest::default();
-        let refused = manifest.apply(1, change(vec![tree("b", &entries)]));
-        assert!(matches!(refused, Err(FilesRefusal::NoDirectory { .. })), "{refused:?}");
+        let rejected = manifest.apply(1, change(vec![tree("b", &entries)]));
+        assert!(
+            matches!(rejected, Err(FilesRejection::NoDirectory { .. })),
+            "{rejected:?}"
+        );
         assert!(manifest.is_empty());
     }
 }
 
 #[test]
-fn a_large_set_is_brought_in_by_parts() {
-    let (mut manifest, set) = (Manifest::default(), SetId(uuid::Uuid::from_u128(7)));
+fn large_set_is_staged_in_parts() {
+    let (mut manifest, set) = (Manifest::default(), StagedSetId(uuid::Uuid::from_u128(7)));
     let stage = |part, steps| FilesCommand::Stage { set, part, steps };
     let extend = |at: &str| Step::ExtendTree {
         root: path("b"),
         entries: vec![(path(at), file(1))],
     };
     manifest
-        .apply(1, stage(0, vec![tree("b", &[("b", folder()), ("b/1", file(1))])]))
+        .apply(1, stage(0, vec![tree("b", &[("b", dir()), ("b/1", file(1))])]))
         .unwrap();
     manifest.apply(2, stage(1, vec![extend("b/2")])).unwrap();
     assert!(
@@ -277,21 +280,21 @@ fn a_large_set_is_brought_in_by_parts() {
     };
     assert_eq!(manifest.apply(4, commit.clone()), Ok(4));
     assert_eq!(names(&manifest), ["b", "b/1", "b/2", "b/3"]);
-    assert_eq!(manifest.apply(5, commit), Err(FilesRefusal::UnknownSet));
+    assert_eq!(manifest.apply(5, commit), Err(FilesRejection::UnknownSet));
     manifest.apply(6, stage(0, vec![extend("b/9")])).unwrap();
     manifest.apply(50_000, change(vec![put("a", file(1))])).unwrap();
-    assert_eq!(manifest.staged().count(), 0, "an abandoned set is forgotten");
+    assert_eq!(manifest.staged().count(), 0, "an abandoned set expires");
 }
 
 #[test]
-fn a_small_change_of_a_large_manifest_is_small() {
+fn small_change_to_large_manifest_has_small_diff() {
     let mut manifest = Manifest::default();
     for tree_number in 0..200u64 {
         let root = format!("blueprints/tenant/{tree_number:04}");
         let entries = (0..1000).map(|number| (path(&format!("{root}/f{number:04}")), file(1)));
         let step = Step::ReplaceTree {
             root: path(&root),
-            entries: std::iter::once((path(&root), folder())).chain(entries).collect(),
+            entries: std::iter::once((path(&root), dir())).chain(entries).collect(),
             expected: Expected::Anything,
         };
         manifest.apply(tree_number + 1, change(vec![step])).unwrap();
@@ -309,7 +312,7 @@ fn a_small_change_of_a_large_manifest_is_small() {
     assert_eq!(manifest.children(Some(&path("blueprints/tenant"))).len(), 200);
 }
 
-/// A model that is too simple to be wrong: paths in a map, everything below a path by comparing every path.
+/// A simple reference model. It keeps the paths in a map and finds descendants by comparing every path.
 #[derive(Clone, Default)]
 struct Model(BTreeMap<Vec<u8>, Entry>);
 
@@ -319,12 +322,12 @@ impl Model {
     }
 
     fn put(&mut self, at: &FilePath, entry: Entry) -> bool {
-        for above in at.ancestors() {
-            match self.0.get(above.as_bytes()) {
+        for ancestor in at.ancestors() {
+            match self.0.get(ancestor.as_bytes()) {
                 Some(entry) if entry.is_directory() => {}
                 Some(_) => return false,
                 None => {
-                    self.0.insert(above.as_bytes().to_vec(), folder());
+                    self.0.insert(ancestor.as_bytes().to_vec(), dir());
                 }
             }
         }
@@ -376,32 +379,32 @@ impl Model {
                     self.put(&FilePath::new(at).unwrap(), entry)
                 })
             }
-            Step::ExtendTree { .. } => unreachable!("not made here"),
+            Step::ExtendTree { .. } => unreachable!("the strategies do not generate this step"),
         }
     }
 }
 
-fn some_path() -> impl Strategy<Value = FilePath> {
+fn any_path() -> impl Strategy<Value = FilePath> {
     prop::collection::vec(prop::sample::select(vec!["a", "a-b", "b", "c"]), 1..4)
         .prop_map(|parts| FilePath::new(parts.join("/")).unwrap())
 }
 
-fn some_entry() -> impl Strategy<Value = Entry> {
-    prop_oneof![(0..4u8).prop_map(file), Just(folder()), Just(link("a"))]
+fn any_entry() -> impl Strategy<Value = Entry> {
+    prop_oneof![(0..4u8).prop_map(file), Just(dir()), Just(link("a"))]
 }
 
-fn some_step() -> impl Strategy<Value = Step> {
+fn any_step() -> impl Strategy<Value = Step> {
     let expected = Expected::Anything;
     prop_oneof![
-        (some_path(), some_entry()).prop_map(move |(path, entry)| Step::Put { path, entry, expected }),
-        some_path().prop_map(move |root| Step::Remove { root, expected }),
-        (some_path(), some_path()).prop_map(move |(from, to)| Step::Rename { from, to, expected }),
-        (some_path(), prop::collection::vec((some_path(), some_entry()), 0..4)).prop_map(move |(root, below)| {
+        (any_path(), any_entry()).prop_map(move |(path, entry)| Step::Put { path, entry, expected }),
+        any_path().prop_map(move |root| Step::Remove { root, expected }),
+        (any_path(), any_path()).prop_map(move |(from, to)| Step::Rename { from, to, expected }),
+        (any_path(), prop::collection::vec((any_path(), any_entry()), 0..4)).prop_map(move |(root, below)| {
             let entries = below
                 .into_iter()
                 .filter_map(|(at, entry)| Some((root.join(at.as_bytes()).ok()?, entry)));
             Step::ReplaceTree {
-                entries: std::iter::once((root.clone(), folder())).chain(entries).collect(),
+                entries: std::iter::once((root.clone(), dir())).chain(entries).collect(),
                 root,
                 expected,
             }
@@ -411,7 +414,7 @@ fn some_step() -> impl Strategy<Value = Step> {
 
 proptest! {
     #[test]
-    fn text_brings_the_bytes_back(bytes in prop::collection::vec(any::<u8>(), 1..40)) {
+    fn escaped_path_round_trips(bytes in prop::collection::vec(any::<u8>(), 1..40)) {
         if let Ok(path) = FilePath::new(&bytes) {
             prop_assert_eq!(FilePath::from_text(&path.to_string()), Ok(path.clone()));
             let json = serde_json::to_string(&path).unwrap();
@@ -420,19 +423,19 @@ proptest! {
     }
 
     #[test]
-    fn it_does_what_the_model_does(changes in prop::collection::vec(prop::collection::vec(some_step(), 1..4), 0..20)) {
+    fn manifest_matches_reference_model(changes in prop::collection::vec(prop::collection::vec(any_step(), 1..4), 0..20)) {
         let (mut manifest, mut model) = (Manifest::default(), Model::default());
-        let mut ever: BTreeMap<FilePath, Vec<Entry>> = BTreeMap::new();
+        let mut history: BTreeMap<FilePath, Vec<Entry>> = BTreeMap::new();
         for (index, steps) in (1u64..).zip(changes) {
             let before = manifest.clone();
             let mut next = model.clone();
-            let fits = steps.iter().all(|step| next.step(step));
+            let is_valid = steps.iter().all(|step| next.step(step));
             let outcome = manifest.apply(index, change(steps));
-            prop_assert_eq!(outcome.is_ok(), fits);
-            if fits {
+            prop_assert_eq!(outcome.is_ok(), is_valid);
+            if is_valid {
                 model = next;
             } else {
-                prop_assert_eq!(&manifest, &before, "a refused change changes nothing");
+                prop_assert_eq!(&manifest, &before, "a rejected change has no effect");
             }
             let live: BTreeMap<_, _> = manifest
                 .live()
@@ -440,14 +443,14 @@ proptest! {
                 .map(|(at, live)| (at.as_bytes().to_vec(), live.entry.clone()))
                 .collect();
             prop_assert_eq!(&live, &model.0);
-            // Whatever was to be seen after a change is kept: nobody's content is lost.
+            // Every entry that was visible after a change is kept, so no content is lost.
             for (at, live) in manifest.live() {
-                let seen = ever.entry(at.clone()).or_default();
+                let seen = history.entry(at.clone()).or_default();
                 if !live.entry.is_directory() && seen.last() != Some(&live.entry) {
                     seen.push(live.entry.clone());
                 }
             }
-            for (at, seen) in &ever {
+            for (at, seen) in &history {
                 let kept: Vec<Entry> = manifest
                     .past(at)
                     .map(|past| past.entry.clone())
@@ -457,13 +460,13 @@ proptest! {
                     prop_assert!(kept.contains(entry), "{at} has lost {entry:?}");
                 }
             }
-            // Children are what a look at every path finds.
-            let folders = std::iter::once(None).chain(manifest.live().keys().cloned().map(Some));
-            for folder in folders {
+            // `children` returns the same paths as a full scan.
+            let dirs = std::iter::once(None).chain(manifest.live().keys().cloned().map(Some));
+            for dir in dirs {
                 let expected: Vec<&FilePath> =
-                    manifest.live().keys().filter(|at| at.parent() == folder).collect();
+                    manifest.live().keys().filter(|at| at.parent() == dir).collect();
                 let found: Vec<&FilePath> =
-                    manifest.children(folder.as_ref()).into_iter().map(|(at, _)| at).collect();
+                    manifest.children(dir.as_ref()).into_iter().map(|(at, _)| at).collect();
                 prop_assert_eq!(found, expected);
             }
         }

@@ -1,32 +1,31 @@
-//! The state and how proposals change it.
+//! The cluster state and how proposals change it.
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
+use crate::consul::ConsulState;
 use crate::database::DatabaseState;
-use crate::directory::Directory;
 use crate::files::Manifest;
-use crate::{Command, JoinToken, NodeId, NodePorts, NodeRecord, Proposal, Refusal, RequestId, Response, TokenId};
+use crate::{Command, JoinToken, NodeId, NodePorts, NodeRecord, Proposal, Rejection, RequestId, Response, TokenId};
 
-/// How many answers are remembered for repeated requests: as many as are applied in about a second under the heaviest load.
-/// A repetition that comes later is refused ([`Refusal::TooLate`]), never carried out a second time.
-const REMEMBERED_REQUESTS: usize = 1 << 15;
+/// Number of responses that are cached to deduplicate retries. It is about one second of requests under the heaviest
+/// load. A later retry is rejected with [`Rejection::TooLate`] and is never applied a second time.
+const RESPONSE_CACHE_SIZE: usize = 1 << 15;
 
-/// What was settled when the cluster was founded.
+/// The cluster's identity, which is set at bootstrap.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClusterFacts {
-    /// Identity of the cluster.
+pub struct ClusterIdentity {
     pub cluster_id: String,
-    /// PEM.
+    /// The CA certificate in PEM format.
     pub ca_certificate: String,
-    /// The CA's private key, sealed with the cluster key.
+    /// The CA's private key, encrypted with the cluster key.
     pub sealed_ca_key: Vec<u8>,
 }
 
 /// Everything that the Raft group agrees on.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ClusterState {
-    facts: Option<ClusterFacts>,
+    facts: Option<ClusterIdentity>,
     nodes: OrdMap<NodeId, NodeRecord>,
     last_node_id: u64,
     tokens: OrdMap<TokenId, JoinToken>,
@@ -35,103 +34,105 @@ pub struct ClusterState {
     settings: OrdMap<String, serde_json::Value>,
     certificate_generation: u64,
     #[serde(default)]
-    directory: Directory,
+    #[serde(rename = "directory")]
+    consul: ConsulState,
     answered: OrdMap<RequestId, Response>,
     answered_order: imbl::Vector<RequestId>,
 }
 
 impl ClusterState {
-    /// What was settled at the founding; `None` before it.
-    pub fn facts(&self) -> Option<&ClusterFacts> {
+    /// Returns the cluster's identity, or `None` before bootstrap.
+    pub fn facts(&self) -> Option<&ClusterIdentity> {
         self.facts.as_ref()
     }
 
-    /// The nodes, by id.
+    /// Returns the nodes by ID.
     pub fn nodes(&self) -> &OrdMap<NodeId, NodeRecord> {
         &self.nodes
     }
 
-    /// Whether a node was in the cluster once and is no longer. A node of which this copy of the state has not heard yet has not
-    /// left: the copy may be catching up.
+    /// Returns whether the node was a member and has been removed. Returns `false` for a node that this replica has not
+    /// seen yet, because the replica may still be catching up.
     pub fn has_left(&self, id: NodeId) -> bool {
         id.0 <= self.last_node_id && !self.nodes.contains_key(&id)
     }
 
-    /// The number of the last node that joined.
+    /// Returns the ID of the last node that joined.
     pub(crate) fn last_node_id(&self) -> NodeId {
         NodeId(self.last_node_id)
     }
 
-    /// How many nodes have left.
+    /// Returns the number of nodes that have been removed.
     pub(crate) fn removals(&self) -> u64 {
         self.last_node_id.saturating_sub(self.nodes.len() as u64)
     }
 
-    /// The unused join tokens.
+    /// Returns the unused join tokens.
     pub fn tokens(&self) -> &OrdMap<TokenId, JoinToken> {
         &self.tokens
     }
 
-    /// The PostgreSQL rule and its history.
+    /// Returns the PostgreSQL replication configuration and its history.
     pub fn database(&self) -> &DatabaseState {
         &self.database
     }
 
-    /// The resource files.
+    /// Returns the manifest of the resource files.
     pub fn files(&self) -> &Manifest {
         &self.files
     }
 
-    /// The cluster's settings.
     pub fn settings(&self) -> &OrdMap<String, serde_json::Value> {
         &self.settings
     }
 
-    /// How often new certificates were ordered. A node whose own come from an earlier order makes itself new ones.
+    /// Returns the number of requested certificate rotations. A node whose certificates are from an earlier rotation
+    /// creates new ones.
     pub fn certificate_generation(&self) -> u64 {
         self.certificate_generation
     }
 
-    /// Keys, sessions and the service catalog.
-    pub fn directory(&self) -> &Directory {
-        &self.directory
+    /// Returns the Consul state: keys, sessions and the service catalog.
+    pub fn consul(&self) -> &ConsulState {
+        &self.consul
     }
 
-    /// Applies one proposal, which is the log's entry `index`. A repeated request gets its first answer and changes
+    /// Applies the proposal at Raft log index `index`. A duplicate request gets its cached response and changes
     /// nothing.
     pub fn apply(&mut self, index: u64, proposal: Proposal) -> Response {
-        if let Some(answer) = self.answered.get(&proposal.request) {
-            return answer.clone();
+        if let Some(cached) = self.answered.get(&proposal.request) {
+            return cached.clone();
         }
-        // An earlier attempt, if there was one, was applied after `after`; as many entries back everything is remembered.
+        // Any earlier attempt was applied after index `after`. The cache is only guaranteed to cover the last
+        // `RESPONSE_CACHE_SIZE` entries.
         if let Some(after) = proposal.after
-            && index.saturating_sub(after) > REMEMBERED_REQUESTS as u64
+            && index.saturating_sub(after) > RESPONSE_CACHE_SIZE as u64
         {
-            return Response::Refused(Refusal::TooLate);
+            return Response::Refused(Rejection::TooLate);
         }
         let request = proposal.request;
-        let response = match self.change(index, proposal) {
+        let response = match self.apply_command(index, proposal) {
             Ok(response) => response,
-            Err(refusal) => Response::Refused(refusal),
+            Err(rejection) => Response::Refused(rejection),
         };
-        self.remember(request, response.clone());
+        self.cache_response(request, response.clone());
         response
     }
 
-    fn remember(&mut self, request: RequestId, response: Response) {
+    fn cache_response(&mut self, request: RequestId, response: Response) {
         self.answered.insert(request, response);
         self.answered_order.push_back(request);
-        if self.answered_order.len() > REMEMBERED_REQUESTS
+        if self.answered_order.len() > RESPONSE_CACHE_SIZE
             && let Some(oldest) = self.answered_order.pop_front()
         {
             self.answered.remove(&oldest);
         }
     }
 
-    fn change(&mut self, index: u64, proposal: Proposal) -> Result<Response, Refusal> {
+    fn apply_command(&mut self, index: u64, proposal: Proposal) -> Result<Response, Rejection> {
         let at = proposal.at;
         match proposal.command {
-            Command::Found {
+            Command::Bootstrap {
                 cluster_id,
                 ca_certificate,
                 sealed_ca_key,
@@ -141,10 +142,10 @@ impl ClusterState {
                 settings,
             } => {
                 if let Some(facts) = &self.facts {
-                    return Err(Refusal::AlreadyFounded(facts.cluster_id.clone()));
+                    return Err(Rejection::AlreadyBootstrapped(facts.cluster_id.clone()));
                 }
                 self.settings.extend(settings);
-                self.facts = Some(ClusterFacts {
+                self.facts = Some(ClusterIdentity {
                     cluster_id,
                     ca_certificate,
                     sealed_ca_key,
@@ -165,7 +166,7 @@ impl ClusterState {
             }
             Command::RevokeToken(id) => match self.tokens.remove(&id) {
                 Some(_) => Ok(Response::Done),
-                None => Err(Refusal::UnknownToken(id.0)),
+                None => Err(Rejection::UnknownToken(id.0)),
             },
             Command::RegisterNode {
                 token,
@@ -176,7 +177,7 @@ impl ClusterState {
             } => {
                 self.check_token(&token, &secret_hash, at)?;
                 if self.nodes.values().any(|node| node.name == node_name) {
-                    return Err(Refusal::NameTaken(node_name));
+                    return Err(Rejection::NameTaken(node_name));
                 }
                 self.tokens.remove(&token);
                 Ok(Response::Registered(
@@ -189,25 +190,25 @@ impl ClusterState {
                 Ok(Response::Done)
             }
             Command::DeclareNode { node, alive } => {
-                let record = self.nodes.get_mut(&node).ok_or(Refusal::UnknownNode(node))?;
+                let record = self.nodes.get_mut(&node).ok_or(Rejection::UnknownNode(node))?;
                 if record.alive != alive {
                     record.alive = alive;
                     record.down_since = if alive { None } else { Some(at) };
-                    self.directory.member_declared(index, &record.name, alive);
+                    self.consul.set_member_liveness(index, &record.name, alive);
                 }
                 Ok(Response::Done)
             }
             Command::Database(command) => {
-                self.database.apply(command).map_err(Refusal::Database)?;
+                self.database.apply(command).map_err(Rejection::Database)?;
                 Ok(Response::Done)
             }
             Command::Files(command) => {
-                let version = self.files.apply(index, command).map_err(Refusal::Files)?;
+                let version = self.files.apply(index, command).map_err(Rejection::Files)?;
                 Ok(Response::FilesChanged(version))
             }
-            Command::Directory(command) => {
-                let answer = self.directory.apply(index, command).map_err(Refusal::Directory)?;
-                Ok(Response::Directory(answer))
+            Command::Consul(command) => {
+                let response = self.consul.apply(index, command).map_err(Rejection::Consul)?;
+                Ok(Response::Consul(response))
             }
             Command::PutSetting { key, value } => {
                 self.settings.insert(key, value);
@@ -216,52 +217,64 @@ impl ClusterState {
         }
     }
 
-    fn remove_node(&mut self, index: u64, id: NodeId) -> Result<Response, Refusal> {
+    fn remove_node(&mut self, index: u64, id: NodeId) -> Result<Response, Rejection> {
         if !self.nodes.contains_key(&id) {
-            return Err(Refusal::UnknownNode(id));
+            return Err(Rejection::UnknownNode(id));
         }
         if self.nodes.len() == 1 {
-            return Err(Refusal::LastNode(id));
+            return Err(Rejection::LastNode(id));
         }
-        if self.database.rule.as_ref().is_some_and(|rule| rule.primary == id) {
-            return Err(Refusal::HoldsPrimary(id));
+        if self
+            .database
+            .replication_config
+            .as_ref()
+            .is_some_and(|config| config.primary == id)
+        {
+            return Err(Rejection::HoldsPrimary(id));
         }
         if let Some(record) = self.nodes.remove(&id) {
-            self.directory.member_left(index, &record.name);
+            self.consul.member_left(index, &record.name);
         }
         Ok(Response::Done)
     }
 
-    /// What is left when the other nodes are lost for ever and `me` goes on alone: they are taken out, their tokens hold no more,
-    /// and the database's rule is that this node alone holds what was acknowledged. Whatever they alone had is given up. Not
-    /// a command: no majority is left to agree on one. `false` when this node is not in the state; nothing is changed then.
-    pub fn carry_on_alone(&mut self, me: NodeId, index: u64) -> bool {
+    /// Makes `me` the only node after all others were permanently lost. The other nodes are removed, all join tokens
+    /// are revoked, and `me` becomes the database's only quorum member. Data that only the lost nodes had is given up.
+    /// This is not a command, because no majority is left to commit one.
+    ///
+    /// Returns `false` and changes nothing if `me` is not in the state.
+    pub fn force_single_node(&mut self, me: NodeId, index: u64) -> bool {
         if !self.nodes.contains_key(&me) {
             return false;
         }
         let lost: Vec<NodeId> = self.nodes.keys().copied().filter(|id| *id != me).collect();
         for id in lost {
             if let Some(record) = self.nodes.remove(&id) {
-                self.directory.member_left(index, &record.name);
+                self.consul.member_left(index, &record.name);
             }
         }
         if let Some(record) = self.nodes.get_mut(&me) {
             (record.alive, record.down_since) = (true, None);
-            self.directory.member_declared(index, &record.name, true);
+            self.consul.set_member_liveness(index, &record.name, true);
         }
         self.tokens = OrdMap::new();
-        self.database.carry_on_alone(me);
+        self.database.force_single_node(me);
         true
     }
 
-    /// The database was brought back from a backup on `me`, which is the only node.
-    pub fn database_restored(&mut self, me: NodeId, system_id: String, timeline: u32) {
-        self.database.restored(me, system_id, timeline);
+    /// Removes all files and their previous versions, for a state that is used without their contents.
+    pub fn clear_files(&mut self) {
+        self.files = Manifest::default();
     }
 
-    /// What a state becomes that is brought back on a new node after all nodes were lost: that node is the only one, under a number
-    /// that was never used. The database begins anew, for its data were the lost nodes' own.
-    pub fn bring_back(
+    /// Records that the database was restored from a backup on `me`, which is the only node.
+    pub fn database_restored(&mut self, me: NodeId, system_id: String, timeline: u32) {
+        self.database.reset_after_restore(me, system_id, timeline);
+    }
+
+    /// Adapts a state that is restored on a new node after all nodes were lost. The new node becomes the only member,
+    /// with an ID that was never used. The database state is reset, because the database was stored on the lost nodes.
+    pub fn restore_on_new_node(
         &mut self,
         index: u64,
         name: String,
@@ -272,7 +285,7 @@ impl ClusterState {
         let lost: Vec<NodeId> = self.nodes.keys().copied().collect();
         for id in lost {
             if let Some(record) = self.nodes.remove(&id) {
-                self.directory.member_left(index, &record.name);
+                self.consul.member_left(index, &record.name);
             }
         }
         self.tokens = OrdMap::new();
@@ -280,17 +293,20 @@ impl ClusterState {
         self.add_node(index, name, address, ports, at)
     }
 
-    /// Whether a join token holds at this time.
+    /// Checks that a join token is valid at time `at`.
     ///
     /// # Errors
-    /// What is wrong with it.
-    pub fn check_token(&self, id: &TokenId, secret_hash: &str, at: jiff::Timestamp) -> Result<(), Refusal> {
-        let token = self.tokens.get(id).ok_or_else(|| Refusal::UnknownToken(id.0.clone()))?;
+    /// [`Rejection`] if the token is unknown, its secret does not match, or it has expired.
+    pub fn check_token(&self, id: &TokenId, secret_hash: &str, at: jiff::Timestamp) -> Result<(), Rejection> {
+        let token = self
+            .tokens
+            .get(id)
+            .ok_or_else(|| Rejection::UnknownToken(id.0.clone()))?;
         if token.secret_hash != secret_hash {
-            return Err(Refusal::WrongSecret(id.0.clone()));
+            return Err(Rejection::WrongSecret(id.0.clone()));
         }
         if token.expires_at <= at {
-            return Err(Refusal::ExpiredToken(id.0.clone(), token.expires_at));
+            return Err(Rejection::ExpiredToken(id.0.clone(), token.expires_at));
         }
         Ok(())
     }
@@ -307,7 +323,7 @@ impl ClusterState {
             alive: true,
             down_since: None,
         };
-        self.directory.member_joined(index, &record);
+        self.consul.member_joined(index, &record);
         self.nodes.insert(id, record);
         id
     }
@@ -337,39 +353,39 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_database_begins_a_rule_of_its_own() {
+    fn restored_database_gets_new_replication_config() {
         let mut state = ClusterState::default();
         state.database.last_epoch = 9;
         state.database.last_timeline = 6;
         state.database_restored(NodeId(4), "77".into(), 8);
-        let rule = state.database.rule.clone().unwrap();
-        assert_eq!((rule.epoch, rule.primary, rule.timeline), (10, NodeId(4), 8));
+        let config = state.database.replication_config.clone().unwrap();
+        assert_eq!((config.epoch, config.primary, config.timeline), (10, NodeId(4), 8));
         assert_eq!((state.database.last_epoch, state.database.last_timeline), (10, 8));
         assert_eq!(state.database.system_id.as_deref(), Some("77"));
     }
 
     #[test]
-    fn a_repetition_changes_nothing_however_late_it_comes() {
+    fn duplicate_request_is_never_applied_twice() {
         let mut state = ClusterState::default();
-        let window = REMEMBERED_REQUESTS as u64;
+        let window = RESPONSE_CACHE_SIZE as u64;
         assert_eq!(state.apply(1, put(1, 0, 100)), Response::Done);
         assert_eq!(state.apply(2, put(2, 0, 200)), Response::Done);
         assert_eq!(state.apply(3, put(1, 0, 100)), Response::Done);
         assert_eq!(
             state.settings()["key"],
             200,
-            "a remembered request is answered, not repeated"
+            "a duplicate gets the cached response and is not applied again"
         );
         for index in 4..=window + 10 {
             state.apply(index, put(u128::from(index), index - 1, 300));
         }
         let late = state.apply(window + 11, put(1, 0, 100));
-        assert_eq!(late, Response::Refused(Refusal::TooLate));
+        assert_eq!(late, Response::Refused(Rejection::TooLate));
         assert_eq!(state.settings()["key"], 300);
         assert_eq!(
             state.apply(window + 12, put(9, 12, 400)),
             Response::Done,
-            "the window is whole"
+            "a request at the edge of the window is accepted"
         );
     }
 }

@@ -5,53 +5,52 @@ use std::ops::Bound;
 use imbl::{OrdMap, Vector};
 use serde::{Deserialize, Serialize};
 
-use super::aging::Aging;
-use super::command::{Expected, FilesCommand, FilesRefusal, Found, STAGED_ENTRIES_MAX, STAGED_SETS_MAX, SetId, Step};
+use super::command::{
+    ActualPathState, Expected, FilesCommand, FilesRejection, MAX_STAGED_SETS, STAGED_SET_TTL_ENTRIES, StagedSetId, Step,
+};
 use super::entry::Entry;
+use super::eviction::EvictionQueue;
 use super::path::FilePath;
 
-/// Previous versions that a path keeps.
-pub const PAST_PER_PATH: usize = 10;
-/// A previous version is forgotten this many log entries after it was replaced.
-const PAST_ENTRIES_MAX: u64 = 200_000;
-/// What all previous versions together may take in the memory of each node; the oldest go first.
-const PAST_BYTES_MAX: usize = 32 << 20;
-/// Folders that nobody gave a mode.
-const FOLDER_MODE: u32 = 0o755;
-const PERMISSIONS: u32 = 0o777;
+/// Maximum number of previous versions to keep for each path.
+pub const MAX_PREVIOUS_VERSIONS: usize = 10;
+/// A previous version is evicted this many log entries after it was replaced.
+const PREVIOUS_VERSION_TTL_ENTRIES: u64 = 200_000;
+/// Memory limit for all previous versions on each node. The oldest are evicted first.
+const MAX_PREVIOUS_VERSIONS_BYTES: usize = 32 << 20;
+/// The mode of implicitly created directories.
+const DEFAULT_DIR_MODE: u32 = 0o755;
+const PERMISSION_BITS: u32 = 0o777;
 
-/// What a path is, and since which version.
+/// The current entry at a path, with its version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Live {
-    /// What it is.
+pub struct LiveEntry {
     pub entry: Entry,
-    /// The version that put it there.
+    /// The manifest version that wrote the entry.
     pub version: u64,
-    /// How it came there.
     #[serde(default)]
     pub origin: Origin,
 }
 
-/// How an entry came to its path: what it tells is how to show it, not what it is.
+/// The operation that put an entry at its path. It affects how the entry is materialized on disk, not its content.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
-    /// By itself.
+    /// The entry was written individually.
     #[default]
     Put,
-    /// It is the root of a tree that was replaced as a whole, and has to appear as a whole.
+    /// The entry is the root of a tree that was replaced atomically and must appear atomically.
     Replaced,
-    /// It is the root of what had this name before.
+    /// The entry is the root of a tree or file that was renamed from this path.
     Moved(FilePath),
 }
 
-/// What a path was.
+/// A previous version of a path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Past {
-    /// What it was.
+pub struct PreviousVersion {
     pub entry: Entry,
-    /// The version that had put it there.
+    /// The manifest version that wrote the entry.
     pub version: u64,
-    /// The version that replaced or removed it.
+    /// The manifest version that replaced or removed the entry.
     pub until: u64,
 }
 
@@ -62,56 +61,56 @@ struct Staged {
     steps: Vector<Step>,
 }
 
-/// All paths of the resource tree, and what they were. Cloning it is cheap, and clones share what they have in common.
+/// All paths of the resource tree, with their previous versions. Cloning is cheap, because clones share unchanged data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     version: u64,
-    live: OrdMap<FilePath, Live>,
-    /// Few for each path: an [`imbl::Vector`] takes kilobytes for the first.
-    past: OrdMap<FilePath, Vec<Past>>,
-    aging: Aging,
-    staged: OrdMap<SetId, Staged>,
+    live: OrdMap<FilePath, LiveEntry>,
+    /// Each path has few versions. They are stored in a `Vec` because an [`imbl::Vector`] allocates kilobytes for its
+    /// first element.
+    past: OrdMap<FilePath, Vec<PreviousVersion>>,
+    aging: EvictionQueue,
+    staged: OrdMap<StagedSetId, Staged>,
 }
 
 impl Manifest {
-    /// The log index of the last change.
+    /// Returns the log index of the last change.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// Every path, in the order of bytes.
-    pub fn live(&self) -> &OrdMap<FilePath, Live> {
+    /// Returns the current entry of every path, in byte order.
+    pub fn live(&self) -> &OrdMap<FilePath, LiveEntry> {
         &self.live
     }
 
-    /// How many paths there are.
+    /// Returns the number of paths.
     pub fn len(&self) -> usize {
         self.live.len()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.live.is_empty()
     }
 
-    /// What a path is.
-    pub fn get(&self, path: &FilePath) -> Option<&Live> {
+    /// Returns the current entry at `path`.
+    pub fn get(&self, path: &FilePath) -> Option<&LiveEntry> {
         self.live.get(path)
     }
 
-    /// What a path was, oldest first, as far as it is kept.
-    pub fn past(&self, path: &FilePath) -> impl DoubleEndedIterator<Item = &Past> {
+    /// Returns the retained previous versions of `path`, oldest first.
+    pub fn past(&self, path: &FilePath) -> impl DoubleEndedIterator<Item = &PreviousVersion> {
         self.past.get(path).into_iter().flatten()
     }
 
-    /// Every path with what it was.
-    pub fn all_past(&self) -> impl Iterator<Item = (&FilePath, &Past)> {
+    /// Returns the retained previous versions of all paths.
+    pub fn all_previous_versions(&self) -> impl Iterator<Item = (&FilePath, &PreviousVersion)> {
         self.past
             .iter()
             .flat_map(|(path, versions)| versions.iter().map(move |past| (path, past)))
     }
 
-    /// Entries of sets that have been brought in and are not committed yet: their contents are needed, too.
+    /// Returns the entries of sets that are staged but not committed yet. Their contents must be kept too.
     pub fn staged(&self) -> impl Iterator<Item = &Entry> {
         self.staged
             .values()
@@ -119,22 +118,22 @@ impl Manifest {
             .flat_map(entries_of)
     }
 
-    /// Everything at and below `root`.
-    pub fn tree(&self, root: &FilePath) -> impl Iterator<Item = (&FilePath, &Live)> {
+    /// Returns the entries at and below `root`.
+    pub fn tree(&self, root: &FilePath) -> impl Iterator<Item = (&FilePath, &LiveEntry)> {
         self.live.get_key_value(root).into_iter().chain(self.below(root))
     }
 
-    fn below(&self, root: &FilePath) -> impl Iterator<Item = (&FilePath, &Live)> {
-        let (from, to) = root.below();
+    fn below(&self, root: &FilePath) -> impl Iterator<Item = (&FilePath, &LiveEntry)> {
+        let (from, to) = root.descendant_range();
         self.live.range(from..to)
     }
 
-    /// What is directly in a folder, in the order of bytes; `None` for the root of the tree. Costs as much as it answers,
-    /// however much is below.
-    pub fn children<'a>(&'a self, folder: Option<&FilePath>) -> Vec<(&'a FilePath, &'a Live)> {
-        let start = folder.map(FilePath::below);
-        let prefix = folder.map_or(0, |folder| folder.as_bytes().len() + 1);
-        let mut children: Vec<(&FilePath, &Live)> = Vec::new();
+    /// Returns the direct children of a directory in byte order; `None` means the root of the tree. The cost is
+    /// proportional to the number of children, not to the size of their subtrees.
+    pub fn children<'a>(&'a self, dir: Option<&FilePath>) -> Vec<(&'a FilePath, &'a LiveEntry)> {
+        let start = dir.map(FilePath::descendant_range);
+        let prefix = dir.map_or(0, |dir| dir.as_bytes().len() + 1);
+        let mut children: Vec<(&FilePath, &LiveEntry)> = Vec::new();
         let mut from: Bound<FilePath> = start
             .as_ref()
             .map_or(Bound::Unbounded, |(from, _)| Bound::Included(from.clone()));
@@ -144,7 +143,7 @@ impl Manifest {
             for (path, live) in self.live.range((from.clone(), to.clone())) {
                 match path.as_bytes()[prefix..].iter().position(|byte| *byte == b'/') {
                     None => children.push((path, live)),
-                    // Something in a child that has been passed: on behind all of that child.
+                    // This path is inside a child that was already listed, so the scan skips the rest of that child.
                     Some(slash) => {
                         next = FilePath::new(&path.as_bytes()[..prefix + slash]).ok();
                         break;
@@ -152,28 +151,28 @@ impl Manifest {
                 }
             }
             match next {
-                Some(child) => from = Bound::Included(child.below().1),
+                Some(child) => from = Bound::Included(child.descendant_range().1),
                 None => return children,
             }
         }
     }
 
-    /// Applies one change, which is the log's entry `index`. The version that it made.
+    /// Applies the command at Raft log index `index` and returns the resulting version.
     ///
     /// # Errors
-    /// [`FilesRefusal`] when the change does not fit; nothing is changed then.
-    pub fn apply(&mut self, index: u64, command: FilesCommand) -> Result<u64, FilesRefusal> {
-        self.forget_staged(index);
+    /// [`FilesRejection`] if the change is not valid in the current state. The change then has no effect.
+    pub fn apply(&mut self, index: u64, command: FilesCommand) -> Result<u64, FilesRejection> {
+        self.expire_staged(index);
         match command {
             FilesCommand::Stage { set, part, steps } => {
                 self.stage(index, set, part, steps)?;
                 Ok(self.version)
             }
             FilesCommand::Change { set, steps } => {
-                // A clone costs nothing, and a refused step leaves no trace of the ones before it.
+                // Cloning is cheap, and working on a clone lets a rejected step discard the steps before it.
                 let mut next = self.clone();
                 if let Some(set) = set {
-                    let staged = next.staged.remove(&set).ok_or(FilesRefusal::UnknownSet)?;
+                    let staged = next.staged.remove(&set).ok_or(FilesRejection::UnknownSet)?;
                     for step in staged.steps {
                         next.step(index, step)?;
                     }
@@ -182,17 +181,17 @@ impl Manifest {
                     next.step(index, step)?;
                 }
                 next.version = index;
-                next.forget_past(index);
+                next.evict_previous_versions(index);
                 *self = next;
                 Ok(index)
             }
         }
     }
 
-    fn stage(&mut self, index: u64, set: SetId, part: u32, steps: Vec<Step>) -> Result<(), FilesRefusal> {
+    fn stage(&mut self, index: u64, set: StagedSetId, part: u32, steps: Vec<Step>) -> Result<(), FilesRejection> {
         if part == 0 {
-            if self.staged.len() >= STAGED_SETS_MAX {
-                return Err(FilesRefusal::TooManySets);
+            if self.staged.len() >= MAX_STAGED_SETS {
+                return Err(FilesRejection::TooManySets);
             }
             let staged = Staged {
                 since: index,
@@ -203,17 +202,17 @@ impl Manifest {
             return Ok(());
         }
         let staged = self.staged.get_mut(&set).filter(|staged| staged.parts == part);
-        let staged = staged.ok_or(FilesRefusal::UnknownSet)?;
+        let staged = staged.ok_or(FilesRejection::UnknownSet)?;
         staged.parts += 1;
         staged.steps.extend(steps);
         Ok(())
     }
 
-    fn forget_staged(&mut self, index: u64) {
-        let old: Vec<SetId> = self
+    fn expire_staged(&mut self, index: u64) {
+        let old: Vec<StagedSetId> = self
             .staged
             .iter()
-            .filter(|(_, staged)| index.saturating_sub(staged.since) > STAGED_ENTRIES_MAX)
+            .filter(|(_, staged)| index.saturating_sub(staged.since) > STAGED_SET_TTL_ENTRIES)
             .map(|(set, _)| *set)
             .collect();
         for set in old {
@@ -221,30 +220,30 @@ impl Manifest {
         }
     }
 
-    fn step(&mut self, index: u64, step: Step) -> Result<(), FilesRefusal> {
+    fn step(&mut self, index: u64, step: Step) -> Result<(), FilesRejection> {
         match step {
             Step::ReplaceTree {
                 root,
                 entries,
                 expected,
             } => {
-                self.check(&root, expected)?;
-                let begins = entries.iter().any(|(path, _)| *path == root);
+                self.check_precondition(&root, expected)?;
+                let includes_root = entries.iter().any(|(path, _)| *path == root);
                 self.remove_tree(index, &root);
                 self.insert_all(index, &root, entries)?;
-                if begins {
-                    self.mark(index, &root, Origin::Replaced);
+                if includes_root {
+                    self.set_origin(index, &root, Origin::Replaced);
                 }
                 Ok(())
             }
             Step::ExtendTree { root, entries } => {
                 if self.live.get(&root).is_none_or(|live| live.version != index) {
-                    return Err(FilesRefusal::Missing(root));
+                    return Err(FilesRejection::Missing(root));
                 }
                 self.insert_all(index, &root, entries)
             }
             Step::Put { path, entry, expected } => {
-                self.check(&path, expected)?;
+                self.check_precondition(&path, expected)?;
                 if !entry.is_directory() {
                     let below: Vec<FilePath> = self.below(&path).map(|(path, _)| path.clone()).collect();
                     self.retire_all(index, &below);
@@ -252,7 +251,7 @@ impl Manifest {
                 self.insert(index, path, entry)
             }
             Step::Remove { root, expected } => {
-                self.check(&root, expected)?;
+                self.check_precondition(&root, expected)?;
                 self.remove_tree(index, &root);
                 Ok(())
             }
@@ -260,93 +259,99 @@ impl Manifest {
         }
     }
 
-    fn check(&self, path: &FilePath, expected: Expected) -> Result<(), FilesRefusal> {
+    fn check_precondition(&self, path: &FilePath, expected: Expected) -> Result<(), FilesRejection> {
         let version = self.live.get(path).map(|live| live.version);
-        let fits = match expected {
+        let matches = match expected {
             Expected::Anything => true,
             Expected::Nothing => version.is_none(),
-            Expected::Version(wanted) => version == Some(wanted),
+            Expected::Version(required) => version == Some(required),
             Expected::Childless if self.below(path).next().is_some() => {
-                return Err(FilesRefusal::Unexpected {
+                return Err(FilesRejection::Unexpected {
                     path: path.clone(),
-                    found: Found::Children,
+                    found: ActualPathState::Children,
                 });
             }
             Expected::Childless => true,
         };
-        if fits {
+        if matches {
             return Ok(());
         }
-        Err(FilesRefusal::Unexpected {
+        Err(FilesRejection::Unexpected {
             path: path.clone(),
-            found: version.map_or(Found::Nothing, Found::Version),
+            found: version.map_or(ActualPathState::Nothing, ActualPathState::Version),
         })
     }
 
-    fn insert_all(&mut self, index: u64, root: &FilePath, entries: Vec<(FilePath, Entry)>) -> Result<(), FilesRefusal> {
+    fn insert_all(
+        &mut self,
+        index: u64,
+        root: &FilePath,
+        entries: Vec<(FilePath, Entry)>,
+    ) -> Result<(), FilesRejection> {
         for (path, entry) in entries {
             if !path.is_within(root) {
                 let root = root.clone();
-                return Err(FilesRefusal::Outside { path, root });
+                return Err(FilesRejection::Outside { path, root });
             }
             self.insert(index, path, entry)?;
         }
         Ok(())
     }
 
-    /// Puts one entry, and the folders that it lacks.
-    fn insert(&mut self, index: u64, path: FilePath, entry: Entry) -> Result<(), FilesRefusal> {
+    /// Inserts one entry and creates its missing parent directories.
+    fn insert(&mut self, index: u64, path: FilePath, entry: Entry) -> Result<(), FilesRejection> {
         match &entry {
             Entry::Symlink { target } if !target.stays_inside(&path) => {
-                return Err(FilesRefusal::LinkEscapes(path));
+                return Err(FilesRejection::LinkEscapes(path));
             }
-            Entry::File(file) if file.mode & !PERMISSIONS != 0 => return Err(FilesRefusal::Mode(path)),
-            Entry::Directory { mode } if mode & !PERMISSIONS != 0 => return Err(FilesRefusal::Mode(path)),
+            Entry::File(file) if file.mode & !PERMISSION_BITS != 0 => return Err(FilesRejection::Mode(path)),
+            Entry::Directory { mode } if mode & !PERMISSION_BITS != 0 => return Err(FilesRejection::Mode(path)),
             _ => {}
         }
-        // Of a tree whose entries contradict each other; a single entry that is put takes the place of all that was below it before.
+        // This happens only if the entries of a tree conflict. A `Put` step has already removed everything below the
+        // path.
         let below = self.below(&path).next().map(|(below, _)| below.clone());
         if let Some(below) = below.filter(|_| !entry.is_directory()) {
-            return Err(FilesRefusal::NoDirectory {
+            return Err(FilesRejection::NoDirectory {
                 path: below,
                 parent: path,
             });
         }
         let mut missing = Vec::new();
-        let mut above = path.parent();
-        // From the inside out: as a rule the next folder is there, and with it all others.
-        while let Some(folder) = above {
-            match self.live.get(&folder) {
+        let mut ancestor = path.parent();
+        // The loop starts at the innermost parent, which usually exists. If it does, so do all its ancestors.
+        while let Some(dir) = ancestor {
+            match self.live.get(&dir) {
                 Some(live) if live.entry.is_directory() => break,
-                Some(_) => return Err(FilesRefusal::NoDirectory { path, parent: folder }),
+                Some(_) => return Err(FilesRejection::NoDirectory { path, parent: dir }),
                 None => {
-                    above = folder.parent();
-                    missing.push(folder);
+                    ancestor = dir.parent();
+                    missing.push(dir);
                 }
             }
         }
-        let folder = Live {
-            entry: Entry::Directory { mode: FOLDER_MODE },
+        let dir = LiveEntry {
+            entry: Entry::Directory { mode: DEFAULT_DIR_MODE },
             version: index,
             origin: Origin::Put,
         };
         for path in missing {
-            self.live.insert(path, folder.clone());
+            self.live.insert(path, dir.clone());
         }
         let old = self.live.get(&path);
-        // What is as it was keeps its version: nothing has to be done about it anywhere.
+        // An unchanged entry keeps its version, so no node has to update it on disk.
         if old.is_some_and(|old| old.entry == entry) {
             return Ok(());
         }
         self.retire(index, &path);
-        // The same for what an earlier step of this change took out.
+        // An entry that an earlier step of this change removed also keeps its version if it is put back unchanged.
         if let Some(versions) = self.past.get_mut(&path)
             && versions
                 .last()
                 .is_some_and(|past| past.until == index && past.entry == entry)
             && let Some(same) = versions.pop()
         {
-            let live = Live {
+            let live = LiveEntry {
                 entry,
                 version: same.version,
                 origin: Origin::Put,
@@ -354,7 +359,7 @@ impl Manifest {
             self.live.insert(path, live);
             return Ok(());
         }
-        let live = Live {
+        let live = LiveEntry {
             entry,
             version: index,
             origin: Origin::Put,
@@ -374,30 +379,32 @@ impl Manifest {
         }
     }
 
-    /// Takes a path out and remembers what it was. Folders have no past: there is nothing in it that could be lost.
+    /// Removes a path and keeps its entry as a previous version. Directories have no previous versions, because they
+    /// have no content to lose.
     fn retire(&mut self, index: u64, path: &FilePath) {
         let Some(old) = self.live.remove(path) else { return };
-        // What came and went within one change was never to be seen.
+        // An entry that was created and removed within one change was never visible.
         if old.entry.is_directory() || old.version == index {
             return;
         }
-        let past = Past {
+        let past = PreviousVersion {
             entry: old.entry,
             version: old.version,
             until: index,
         };
-        // Most paths have one, and a vector that grows by itself begins with room for four.
+        // Most paths have one previous version, but the first `push` to an empty vector would allocate capacity for
+        // four.
         let versions = self.past.entry(path.clone()).or_insert_with(|| Vec::with_capacity(1));
         versions.push(past);
-        if versions.len() > PAST_PER_PATH {
+        if versions.len() > MAX_PREVIOUS_VERSIONS {
             versions.remove(0);
         }
         self.aging.push(index, path.clone());
     }
 
-    fn forget_past(&mut self, index: u64) {
-        let oldest = index.saturating_sub(PAST_ENTRIES_MAX);
-        while let Some((since, path)) = self.aging.pop(oldest, PAST_BYTES_MAX) {
+    fn evict_previous_versions(&mut self, index: u64) {
+        let oldest = index.saturating_sub(PREVIOUS_VERSION_TTL_ENTRIES);
+        while let Some((since, path)) = self.aging.pop(oldest, MAX_PREVIOUS_VERSIONS_BYTES) {
             let Some(versions) = self.past.get_mut(&path) else {
                 continue;
             };
@@ -408,15 +415,15 @@ impl Manifest {
         }
     }
 
-    fn rename(&mut self, index: u64, from: &FilePath, to: &FilePath, expected: Expected) -> Result<(), FilesRefusal> {
-        self.check(from, expected)?;
+    fn rename(&mut self, index: u64, from: &FilePath, to: &FilePath, expected: Expected) -> Result<(), FilesRejection> {
+        self.check_precondition(from, expected)?;
         if !self.live.contains_key(from) {
-            return Err(FilesRefusal::Missing(from.clone()));
+            return Err(FilesRejection::Missing(from.clone()));
         }
         if from == to {
             return Ok(());
         }
-        let into_itself = || FilesRefusal::IntoItself {
+        let into_itself = || FilesRejection::IntoItself {
             from: from.clone(),
             to: to.clone(),
         };
@@ -426,25 +433,25 @@ impl Manifest {
         let moved: Vec<(FilePath, FilePath, Entry)> = self
             .tree(from)
             .map(|(path, live)| {
-                let place = path.moved(from, to).ok_or_else(into_itself)?;
-                Ok((path.clone(), place, live.entry.clone()))
+                let new_path = path.replace_prefix(from, to).ok_or_else(into_itself)?;
+                Ok((path.clone(), new_path, live.entry.clone()))
             })
-            .collect::<Result<_, FilesRefusal>>()?;
-        // All of it is taken out before any of it is put: its old and its new place may overlap.
+            .collect::<Result<_, FilesRejection>>()?;
+        // All entries are removed before any is inserted, because the source and the destination may overlap.
         for (path, ..) in &moved {
             self.retire(index, path);
         }
         self.remove_tree(index, to);
-        for (_, place, entry) in moved {
-            self.insert(index, place, entry)?;
+        for (_, new_path, entry) in moved {
+            self.insert(index, new_path, entry)?;
         }
-        self.mark(index, to, Origin::Moved(from.clone()));
+        self.set_origin(index, to, Origin::Moved(from.clone()));
         Ok(())
     }
 
-    /// Tells how what is now at `root` came there. What is no folder and stayed as it was keeps its version: with this change's, a later step
-    /// would take it for something that was never to be seen, and forget it.
-    fn mark(&mut self, index: u64, root: &FilePath, origin: Origin) {
+    /// Sets the origin of the entry at `root`. An unchanged entry that is not a directory keeps its version. If it got
+    /// this change's version, a later step would treat it as never visible and would not keep it as a previous version.
+    fn set_origin(&mut self, index: u64, root: &FilePath, origin: Origin) {
         if let Some(live) = self.live.get_mut(root)
             && (live.version == index || live.entry.is_directory())
         {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A node's number. Allocated once and never used again: a wiped node that joins anew gets another one.
+/// A node ID. IDs are never reused: a wiped node that rejoins gets a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct NodeId(pub u64);
@@ -13,7 +13,7 @@ impl std::fmt::Display for NodeId {
     }
 }
 
-/// The ports of a node, all on its one address.
+/// The ports of a node, which all use the node's single address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodePorts {
@@ -50,21 +50,19 @@ impl Default for NodePorts {
     }
 }
 
-/// What the cluster knows of a node.
+/// The replicated information about a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
-    /// Its number.
     pub id: NodeId,
-    /// Its name: unique among the nodes that have not been removed.
+    /// Unique among the nodes that have not been removed.
     pub name: String,
-    /// The IP address or host name that peers and clients reach it at.
+    /// The IP address or host name that peers and clients connect to.
     pub address: String,
-    /// Its ports.
     pub ports: NodePorts,
-    /// When it joined (proposer's clock, for people).
+    /// The time at which the node joined, by the proposer's clock. For information only.
     pub joined_at: jiff::Timestamp,
-    /// Whether the leader holds it for alive. Work of a node that is not alive is re-homed.
+    /// Whether the leader considers the node alive. The work of a dead node is reassigned.
     pub alive: bool,
-    /// Why and since when it is not alive.
+    /// The time at which the node was declared dead, or `None` if it is alive.
     pub down_since: Option<jiff::Timestamp>,
 }

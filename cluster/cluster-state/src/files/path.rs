@@ -1,146 +1,148 @@
-//! Paths in the resource tree: bytes, as the disk has them.
+//! Paths in the resource tree. They are raw bytes, as in the file system.
 
 use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Longest part of a path between two slashes, in bytes: what Linux's file systems take.
-pub const COMPONENT_BYTES_MAX: usize = 255;
-/// Longest path, in bytes. Linux takes 4,096 for a whole path; the rest is for where the tree lies.
-pub const PATH_BYTES_MAX: usize = 3584;
-/// Names that begin like this are the manager's own, in every folder of the tree.
+/// Maximum length of a path component, which is the limit of Linux file systems.
+pub const MAX_COMPONENT_BYTES: usize = 255;
+/// Maximum length of a path. Linux allows 4,096 bytes for a full path; the remainder is reserved for the location of
+/// the tree.
+pub const MAX_PATH_BYTES: usize = 3584;
+/// Names with this prefix are reserved for the manager, in every directory of the tree.
 pub const RESERVED_PREFIX: &[u8] = b".conclave-";
 
-/// A path of the resource tree, relative to its root: parts of legal bytes between single slashes.
+/// A path relative to the root of the resource tree: valid components separated by single slashes.
 ///
-/// Cheap to clone. It sorts by bytes, so everything below a folder is one range ([`FilePath::below`]).
+/// It is cheap to clone. Paths sort by bytes, so everything below a directory forms one range
+/// ([`FilePath::descendant_range`]).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FilePath(Arc<[u8]>);
 
-/// Why bytes are no path of the tree.
+/// The reason why a path is not valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum PathFault {
-    /// Nothing, `//`, or a slash at an end.
+pub enum InvalidPath {
+    /// The path is empty, contains `//`, or starts or ends with a slash.
     #[error(
         "it has an empty component: use a path relative to the resource directory, without a leading or trailing \
          slash"
     )]
     Empty,
-    /// `.` or `..`.
+    /// A component is `.` or `..`.
     #[error("it contains a `.` or `..` component")]
     Dots,
-    /// A zero byte.
     #[error("it contains a zero byte")]
-    Zero,
-    /// A part that no file system takes.
-    #[error("a component is longer than {COMPONENT_BYTES_MAX} bytes")]
-    LongPart,
-    /// The whole is too long.
-    #[error("it is longer than {PATH_BYTES_MAX} bytes")]
-    Long,
-    /// One of the manager's own names.
+    ZeroByte,
+    /// A component is too long for the file system.
+    #[error("a component is longer than {MAX_COMPONENT_BYTES} bytes")]
+    ComponentTooLong,
+    /// The full path is too long.
+    #[error("it is longer than {MAX_PATH_BYTES} bytes")]
+    TooLong,
+    /// A component is reserved for the manager.
     #[error("names that begin with `.conclave-` are reserved")]
     Reserved,
-    /// An escape that is none.
+    /// An escape sequence is not valid.
     #[error("write a backslash as `\\\\` and any other byte as `\\xNN`")]
     Escape,
 }
 
 impl FilePath {
-    /// A path of these bytes.
+    /// Validates `bytes` and creates a path.
     ///
     /// # Errors
-    /// [`PathFault`] when no node could have it in its tree.
-    pub fn new(bytes: impl AsRef<[u8]>) -> Result<Self, PathFault> {
+    /// [`InvalidPath`] if the path cannot exist in the resource tree.
+    pub fn new(bytes: impl AsRef<[u8]>) -> Result<Self, InvalidPath> {
         let bytes = bytes.as_ref();
-        if bytes.len() > PATH_BYTES_MAX {
-            return Err(PathFault::Long);
+        if bytes.len() > MAX_PATH_BYTES {
+            return Err(InvalidPath::TooLong);
         }
-        for part in bytes.split(|byte| *byte == b'/') {
-            match part {
-                b"" => return Err(PathFault::Empty),
-                b"." | b".." => return Err(PathFault::Dots),
-                part if part.contains(&0) => return Err(PathFault::Zero),
-                part if part.len() > COMPONENT_BYTES_MAX => return Err(PathFault::LongPart),
-                part if part.starts_with(RESERVED_PREFIX) => return Err(PathFault::Reserved),
+        for component in bytes.split(|byte| *byte == b'/') {
+            match component {
+                b"" => return Err(InvalidPath::Empty),
+                b"." | b".." => return Err(InvalidPath::Dots),
+                component if component.contains(&0) => return Err(InvalidPath::ZeroByte),
+                component if component.len() > MAX_COMPONENT_BYTES => return Err(InvalidPath::ComponentTooLong),
+                component if component.starts_with(RESERVED_PREFIX) => return Err(InvalidPath::Reserved),
                 _ => {}
             }
         }
         Ok(Self(bytes.into()))
     }
 
-    /// A path from what [`fmt::Display`] shows: UTF-8, with `\\` for a backslash and `\xNN` for other bytes.
+    /// Parses the format that [`fmt::Display`] produces: UTF-8, with `\\` for a backslash and `\xNN` for other bytes.
     ///
     /// # Errors
-    /// [`PathFault`], also for an escape that is none.
-    pub fn from_text(text: &str) -> Result<Self, PathFault> {
+    /// [`InvalidPath`] if the path or an escape sequence is not valid.
+    pub fn from_text(text: &str) -> Result<Self, InvalidPath> {
         Self::new(unescape(text)?)
     }
 
-    /// The bytes.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// The folder that it is in; `None` for what is directly in the root.
+    /// Returns the parent directory, or `None` if the path is directly in the root.
     pub fn parent(&self) -> Option<Self> {
         let slash = self.0.iter().rposition(|byte| *byte == b'/')?;
         Some(Self(self.0[..slash].into()))
     }
 
-    /// The folders that it is in, outermost first.
+    /// Returns the ancestor directories, outermost first.
     pub fn ancestors(&self) -> impl Iterator<Item = Self> + '_ {
         let slashes = self.0.iter().enumerate().filter(|(_, byte)| **byte == b'/');
         slashes.map(|(slash, _)| Self(self.0[..slash].into()))
     }
 
-    /// Its last part.
+    /// Returns the last component.
     pub fn name(&self) -> &[u8] {
         self.0.rsplit(|byte| *byte == b'/').next().unwrap_or_default()
     }
 
-    /// Its first part.
-    pub fn area(&self) -> &[u8] {
+    /// Returns the first component.
+    pub fn first_component(&self) -> &[u8] {
         self.0.split(|byte| *byte == b'/').next().unwrap_or_default()
     }
 
-    /// The path of `name` in this folder.
+    /// Returns the path of `name` in this directory.
     ///
     /// # Errors
-    /// [`PathFault`] when the name, or the whole, is none.
-    pub fn join(&self, name: impl AsRef<[u8]>) -> Result<Self, PathFault> {
-        let mut whole = self.0.to_vec();
-        whole.push(b'/');
-        whole.extend_from_slice(name.as_ref());
-        Self::new(whole)
+    /// [`InvalidPath`] if the name or the resulting path is not valid.
+    pub fn join(&self, name: impl AsRef<[u8]>) -> Result<Self, InvalidPath> {
+        let mut full_path = self.0.to_vec();
+        full_path.push(b'/');
+        full_path.extend_from_slice(name.as_ref());
+        Self::new(full_path)
     }
 
-    /// Whether it is `root`, or in it.
+    /// Returns whether the path is `root` or below it.
     pub fn is_within(&self, root: &Self) -> bool {
         self.0
             .strip_prefix(&*root.0)
             .is_some_and(|rest| rest.is_empty() || rest[0] == b'/')
     }
 
-    /// The same place below `to` as this has below `from`; `None` when it is not within `from`, or would be too long.
-    pub fn moved(&self, from: &Self, to: &Self) -> Option<Self> {
+    /// Replaces the prefix `from` with `to`. Returns `None` if the path is not within `from` or the result would be too
+    /// long.
+    pub fn replace_prefix(&self, from: &Self, to: &Self) -> Option<Self> {
         if !self.is_within(from) {
             return None;
         }
-        let mut whole = to.0.to_vec();
-        whole.extend_from_slice(&self.0[from.0.len()..]);
-        Self::new(whole).ok()
+        let mut full_path = to.0.to_vec();
+        full_path.extend_from_slice(&self.0[from.0.len()..]);
+        Self::new(full_path).ok()
     }
 
-    /// The bounds of everything below it, without itself: all that begins with it and a slash, and nothing else.
-    pub fn below(&self) -> (Self, Self) {
+    /// Returns the bounds of the range of paths that start with this path and a slash. The range excludes the path
+    /// itself.
+    pub fn descendant_range(&self) -> (Self, Self) {
         let with = |last: u8| {
             let mut bytes = self.0.to_vec();
             bytes.push(last);
             Self(bytes.into())
         };
-        // The byte after the slash.
+        // The exclusive upper bound ends with the byte that follows the slash in byte order.
         (with(b'/'), with(b'/' + 1))
     }
 }
@@ -163,7 +165,7 @@ impl fmt::Debug for FilePath {
     }
 }
 
-/// Bytes as text that [`unescape`] turns back: what is printable UTF-8 stays as it is.
+/// Escapes bytes as a string that [`unescape`] can decode. Printable UTF-8 is left unchanged.
 pub(super) fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -172,25 +174,25 @@ pub(super) fn escape(bytes: &[u8]) -> String {
                 '\\' => text.push_str("\\\\"),
                 control if control.is_control() => {
                     let mut buffer = [0; 4];
-                    hex(&mut text, control.encode_utf8(&mut buffer).as_bytes());
+                    push_hex_escapes(&mut text, control.encode_utf8(&mut buffer).as_bytes());
                 }
                 other => text.push(other),
             }
         }
-        hex(&mut text, chunk.invalid());
+        push_hex_escapes(&mut text, chunk.invalid());
     }
     text
 }
 
-fn hex(text: &mut String, bytes: &[u8]) {
+fn push_hex_escapes(text: &mut String, bytes: &[u8]) {
     use fmt::Write;
     for byte in bytes {
-        // Writing to a string does not fail.
+        // Writing to a string cannot fail.
         let _written = write!(text, "\\x{byte:02x}");
     }
 }
 
-pub(super) fn unescape(text: &str) -> Result<Vec<u8>, PathFault> {
+pub(super) fn unescape(text: &str) -> Result<Vec<u8>, InvalidPath> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((first, after)) = rest.split_first() {
@@ -205,18 +207,18 @@ pub(super) fn unescape(text: &str) -> Result<Vec<u8>, PathFault> {
                 rest = after;
             }
             [b'x', high, low, after @ ..] => {
-                let digit = |byte: u8| char::from(byte).to_digit(16).ok_or(PathFault::Escape);
+                let digit = |byte: u8| char::from(byte).to_digit(16).ok_or(InvalidPath::Escape);
                 let value = digit(*high)? * 16 + digit(*low)?;
-                bytes.push(u8::try_from(value).map_err(|_| PathFault::Escape)?);
+                bytes.push(u8::try_from(value).map_err(|_| InvalidPath::Escape)?);
                 rest = after;
             }
-            _ => return Err(PathFault::Escape),
+            _ => return Err(InvalidPath::Escape),
         }
     }
     Ok(bytes)
 }
 
-/// Bytes in MessagePack; escaped text where people read it.
+/// Serializes raw bytes in MessagePack, and an escaped string in human-readable formats.
 pub(super) fn serialize_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
     if serializer.is_human_readable() {
         serializer.serialize_str(&escape(bytes))

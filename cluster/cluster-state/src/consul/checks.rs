@@ -1,31 +1,31 @@
-//! Health checks: what is checked, and what came of it (docs/reference/consul.md#services-and-checks).
+//! Health check definitions and results (docs/reference/consul.md#services-and-checks).
 //!
-//! Results come in as commands; who carries checks out, and when, is not known here.
+//! Results arrive as commands. This module does not run or schedule checks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// The check that every member of the cluster has: whether the leader holds it for alive.
+/// The check that every cluster member has. It shows whether the leader considers the member alive.
 pub const SERF_HEALTH: &str = "serfHealth";
-/// Longer output is cut.
-pub const OUTPUT_BYTES_MAX: usize = 4096;
+/// Maximum size of a check's output. Longer output is truncated.
+pub const MAX_OUTPUT_BYTES: usize = 4096;
 
-/// What a check found.
+/// The result of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CheckStatus {
-    /// All is well.
+    /// Healthy.
     Passing,
-    /// It works, but.
+    /// Working, but degraded.
     Warning,
-    /// It does not work.
+    /// Not working.
     Critical,
 }
 
 impl CheckStatus {
-    /// As Consul writes it.
+    /// Returns Consul's name for the status.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Passing => "passing",
@@ -48,101 +48,97 @@ impl std::str::FromStr for CheckStatus {
     }
 }
 
-/// How a check is carried out.
+/// The way in which a check runs.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum CheckKind {
-    /// By nobody: its status is set from outside.
+    /// The check does not run. Its status is set externally.
     #[default]
     Passive,
-    /// Its owner reports within a time, or it turns critical.
+    /// The check becomes critical unless its owner reports within the TTL.
     Ttl {
-        /// In milliseconds.
+        /// The TTL in milliseconds.
         millis: u64,
     },
-    /// A request: 2xx passes, 429 warns, anything else is critical.
+    /// An HTTP request. Status 2xx is passing, 429 is a warning, and anything else is critical.
     Http {
         /// `http://…` or `https://…`.
         url: String,
-        /// GET when absent.
+        /// The request method; GET if empty.
         method: String,
-        /// Sent along.
+        /// The request headers.
         headers: BTreeMap<String, Vec<String>>,
-        /// Sent along.
+        /// The request body.
         body: String,
-        /// Whether any certificate will do.
+        /// Whether to skip certificate verification.
         tls_skip_verify: bool,
-        /// The name that the certificate must carry, if not the URL's.
+        /// The name that the certificate must contain, if it differs from the URL's host.
         tls_server_name: String,
     },
-    /// A connection.
+    /// A TCP connection attempt.
     Tcp {
         /// `host:port`.
         address: String,
     },
 }
 
-/// A check as it is registered.
+/// The registered configuration of a check.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CheckDefinition {
-    /// How.
     pub kind: CheckKind,
-    /// How often, in milliseconds.
+    /// The interval between runs.
     pub interval_ms: u64,
-    /// How long it may take, in milliseconds.
+    /// The timeout for one run.
     pub timeout_ms: u64,
-    /// Its service is deregistered when it has been critical for so long, in milliseconds.
+    /// The check's service is deregistered after the check has been critical for this long.
     pub deregister_after_ms: Option<u64>,
 }
 
-/// A check and what it found last.
+/// A check with its latest result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
     /// Unique on its node.
     pub id: Arc<str>,
-    /// For people.
+    /// Display name.
     pub name: String,
-    /// For people.
+    /// Free-form description.
     pub notes: String,
-    /// What it found.
     pub status: CheckStatus,
-    /// What it said.
+    /// The output of the latest run or report.
     pub output: String,
-    /// The service that it belongs to; the node as a whole when absent.
+    /// The service that the check belongs to, or `None` for a node check.
     pub service_id: Option<Arc<str>>,
-    /// How it is carried out.
     pub definition: CheckDefinition,
-    /// When it was made.
+    /// The Raft index at which the check was created.
     pub create_index: u64,
-    /// When it was changed last.
+    /// The Raft index of the last change.
     pub modify_index: u64,
-    /// Since when it has the status that it has: a status that comes back is another one.
+    /// The Raft index at which the check entered its current status. Returning to an earlier status sets a new index.
     #[serde(default)]
     pub status_index: u64,
 }
 
-/// A check on its way into the catalog.
+/// A check as given in a registration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckSpec {
     /// Unique on its node.
     pub id: String,
-    /// For people.
+    /// Display name.
     pub name: String,
-    /// For people.
+    /// Free-form description.
     pub notes: String,
-    /// The status it starts with; what is known of it already, or critical, when absent.
+    /// The initial status. If `None`, an existing check keeps its status and a new check is critical.
     pub status: Option<CheckStatus>,
-    /// What it said.
+    /// The initial output.
     pub output: String,
-    /// The service that it belongs to.
+    /// The service that the check belongs to, or `None` for a node check.
     pub service_id: Option<String>,
-    /// How it is carried out.
     pub definition: CheckDefinition,
 }
 
-/// Cuts an output to what is kept, at a character's boundary.
-pub fn cut_output(mut output: String) -> String {
-    if output.len() > OUTPUT_BYTES_MAX {
-        let end = (0..=OUTPUT_BYTES_MAX).rev().find(|end| output.is_char_boundary(*end));
+/// Truncates `output` to at most [`MAX_OUTPUT_BYTES`], at a character boundary.
+pub fn truncate_output(mut output: String) -> String {
+    if output.len() > MAX_OUTPUT_BYTES {
+        let end = (0..=MAX_OUTPUT_BYTES).rev().find(|end| output.is_char_boundary(*end));
         output.truncate(end.unwrap_or(0));
     }
     output

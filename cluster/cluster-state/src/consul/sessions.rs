@@ -1,14 +1,14 @@
-//! Sessions: who may hold keys, and what ends that (docs/reference/consul.md#sessions).
+//! Sessions, which can lock keys, and the conditions that invalidate them (docs/reference/consul.md#sessions).
 //!
-//! No clock is asked here. That a session's time is over is a command ([`super::DirectoryCommand::EndSessions`]), which
-//! the leader proposes.
+//! This module does not read a clock. TTL expiry is a command ([`super::ConsulCommand::EndSessions`]) that the leader
+//! proposes.
 
 use std::sync::Arc;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-/// A session's id. Chosen at random by the node that proposes it.
+/// A session ID. The node that proposes the session chooses it at random.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SessionId(pub uuid::Uuid);
@@ -27,56 +27,54 @@ impl std::str::FromStr for SessionId {
     }
 }
 
-/// What the end of a session does to the keys that it holds.
+/// The effect that invalidating a session has on the keys that it has locked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Behavior {
-    /// They stay, held by nobody.
+    /// The keys are unlocked.
     Release,
-    /// They go.
+    /// The keys are deleted.
     Delete,
 }
 
-/// A session.
+/// A Consul session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// Its id.
     pub id: SessionId,
-    /// For people.
+    /// Display name.
     pub name: String,
-    /// The node that it belongs to: it ends when the node is removed.
+    /// The node that the session belongs to. Removing the node invalidates the session.
     pub node: Arc<str>,
-    /// For how long nobody may acquire its keys after it has been ended, in nanoseconds.
+    /// The time for which the session's keys cannot be acquired after it is invalidated, in nanoseconds.
     pub lock_delay_ns: u64,
-    /// What its end does to its keys.
     pub behavior: Behavior,
-    /// How long it lives without a renewal; for ever when absent.
+    /// The time to live without a renewal. If `None`, the session does not expire.
     pub ttl: Option<Ttl>,
-    /// Checks of the node; it ends when one turns critical.
+    /// Node checks that invalidate the session when they become critical.
     pub node_checks: Vec<String>,
-    /// Checks of services on the node, likewise.
+    /// Service checks on the node that invalidate the session when they become critical.
     pub service_checks: Vec<String>,
-    /// When it was made.
+    /// The Raft index at which the session was created.
     pub create_index: u64,
-    /// The same: sessions do not change.
+    /// Equal to `create_index`, because sessions never change.
     pub modify_index: u64,
 }
 
 impl Session {
-    /// Whether it ends when this check turns critical.
+    /// Returns whether the session is invalidated when `check` becomes critical.
     pub fn depends_on(&self, check: &str) -> bool {
         self.node_checks
             .iter()
             .chain(&self.service_checks)
-            .any(|own| own == check)
+            .any(|id| id == check)
     }
 }
 
-/// A time to live, as it was asked for.
+/// A time to live, as the client requested it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ttl {
-    /// `15s`.
+    /// The original string, such as `15s`.
     pub text: String,
-    /// In milliseconds.
+    /// The duration in milliseconds.
     pub millis: u64,
 }
 
@@ -88,22 +86,21 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    /// By id.
+    /// Returns the sessions by ID.
     pub fn entries(&self) -> &OrdMap<SessionId, Arc<Session>> {
         &self.entries
     }
 
-    /// One of them.
     pub fn get(&self, id: &SessionId) -> Option<&Arc<Session>> {
         self.entries.get(id)
     }
 
-    /// The last beginning or end of a session.
+    /// Returns the index at which a session was last created or invalidated.
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// The index of a query of one session.
+    /// Returns the index for a query of one session.
     pub fn index_of(&self, id: &SessionId) -> u64 {
         self.entries.get(id).map_or(self.index, |session| session.modify_index)
     }
@@ -119,10 +116,10 @@ impl Sessions {
         Some(session)
     }
 
-    /// The sessions of `node` that a critical check ends; all of the node's when no check is named.
-    pub(super) fn ended_by(&self, node: &str, check: Option<&str>) -> Vec<SessionId> {
+    /// Returns the sessions of `node` that depend on `check`, or all sessions of the node if `check` is `None`.
+    pub(super) fn dependent_on(&self, node: &str, check: Option<&str>) -> Vec<SessionId> {
         let of_node = self.entries.values().filter(|session| &*session.node == node);
-        let ended = of_node.filter(|session| check.is_none_or(|check| session.depends_on(check)));
-        ended.map(|session| session.id).collect()
+        let dependent = of_node.filter(|session| check.is_none_or(|check| session.depends_on(check)));
+        dependent.map(|session| session.id).collect()
     }
 }

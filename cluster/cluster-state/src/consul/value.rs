@@ -1,4 +1,4 @@
-//! The bytes that a key holds.
+//! The value of a key.
 
 use std::sync::Arc;
 
@@ -7,22 +7,21 @@ use base64::engine::general_purpose::STANDARD;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A value: bytes that are shared, never copied, between the versions of the state. Text formats carry it in base64.
+/// The bytes of a value. Versions of the state share them without copying. Text formats encode them as base64.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Value(Arc<[u8]>);
 
 impl Value {
-    /// The bytes.
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// In base64 as Consul shows it; `None` when there are none (docs/reference/consul.md#keys).
+    /// Returns the value as base64, or `None` if it is empty, as Consul does (docs/reference/consul.md#keys).
     pub fn to_base64(&self) -> Option<String> {
         (!self.0.is_empty()).then(|| STANDARD.encode(&self.0))
     }
 
-    /// Reads base64; `None` when it is malformed.
+    /// Decodes base64. Returns `None` if it is malformed.
     pub fn from_base64(text: &str) -> Option<Self> {
         STANDARD.decode(text).ok().map(Self::from)
     }
@@ -40,7 +39,7 @@ impl From<Vec<u8>> for Value {
     }
 }
 
-/// Values can be large or secret: a log shows their length.
+/// Shows only the length, because values can be large or secret.
 impl std::fmt::Debug for Value {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Value({} bytes)", self.0.len())

@@ -1,4 +1,4 @@
-//! What a path is.
+//! Manifest entries: files, directories and symbolic links.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::path::{FilePath, deserialize_bytes, escape, serialize_bytes};
 
-/// BLAKE3 hash, of a chunk or of a list of chunks.
+/// The BLAKE3 hash of a chunk or of a chunk list.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ContentHash(pub [u8; 32]);
 
@@ -24,7 +24,7 @@ impl fmt::Debug for ContentHash {
 }
 
 impl ContentHash {
-    /// A hash from what [`fmt::Display`] shows.
+    /// Parses the hexadecimal format that [`fmt::Display`] produces.
     pub fn from_text(text: &str) -> Option<Self> {
         let digits = text.as_bytes();
         let mut hash = [0; 32];
@@ -32,7 +32,7 @@ impl ContentHash {
             return None;
         }
         for (byte, pair) in hash.iter_mut().zip(digits.chunks_exact(2)) {
-            let digit = |place: usize| char::from(pair[place]).to_digit(16);
+            let digit = |position: usize| char::from(pair[position]).to_digit(16);
             *byte = u8::try_from(digit(0)? * 16 + digit(1)?).ok()?;
         }
         Some(Self(hash))
@@ -64,65 +64,65 @@ impl<'de> Deserialize<'de> for ContentHash {
     }
 }
 
-/// What the hash of a file's content names.
+/// The kind of data that a file's content hash refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Layout {
-    /// The file's bytes are one chunk.
+    /// The file is a single chunk.
     Whole,
-    /// The file's bytes are several chunks, which are listed in a chunk of its own: the hash is that of the list. A file has one
-    /// list only, so this, too, names a content.
+    /// The file consists of several chunks, which are listed in a separate chunk. The hash is that of the list. Each
+    /// file content has exactly one list, so the hash still identifies the content.
     Listed,
 }
 
-/// When a file was last modified, as its disk said. Nothing is decided by it.
+/// A file's modification time, as the file system reported it. No decision depends on it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Modified {
     /// Seconds since 1970, UTC.
     pub seconds: i64,
-    /// And nanoseconds.
+    /// The fractional part, in nanoseconds.
     pub nanoseconds: u32,
 }
 
 /// A regular file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileEntry {
-    /// Names its content.
+    /// The hash that identifies the content.
     pub content: ContentHash,
-    /// What the hash names.
+    /// Whether the hash refers to a single chunk or to a chunk list.
     pub layout: Layout,
-    /// In bytes.
+    /// The size in bytes.
     pub size: u64,
     /// Permission bits.
     pub mode: u32,
-    /// Its time of modification.
+    /// The modification time.
     #[serde(default)]
     pub modified: Modified,
 }
 
-/// Where a symbolic link points: bytes as written, relative, and never out of the tree.
+/// The target of a symbolic link, as raw bytes. It is relative and must stay inside the tree.
 #[derive(Clone, PartialEq, Eq)]
 pub struct LinkTarget(Arc<[u8]>);
 
 impl LinkTarget {
-    /// A target as it was written. Whether it stays in the tree depends on where the link is: [`Self::stays_inside`].
+    /// Creates a target without validating it. Whether it stays inside the tree depends on the link's location; see
+    /// [`Self::stays_inside`].
     pub fn new(bytes: impl AsRef<[u8]>) -> Self {
         Self(bytes.as_ref().into())
     }
 
-    /// The bytes.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Whether it, read from the link at `link`, names a place in the tree. Decided by its words alone: that a folder on the way
-    /// is itself a link changes nothing, for each of these stays inside, too.
+    /// Returns whether the target, resolved from the link at `link`, is inside the tree. The check is purely lexical:
+    /// it does not follow components that are themselves links, each of which is checked separately.
     pub fn stays_inside(&self, link: &FilePath) -> bool {
-        if self.0.is_empty() || self.0[0] == b'/' || self.0.contains(&0) || self.0.len() > super::PATH_BYTES_MAX {
+        if self.0.is_empty() || self.0[0] == b'/' || self.0.contains(&0) || self.0.len() > super::MAX_PATH_BYTES {
             return false;
         }
         let mut depth = link.ancestors().count();
-        for part in self.0.split(|byte| *byte == b'/') {
-            match part {
+        for component in self.0.split(|byte| *byte == b'/') {
+            match component {
                 b"" | b"." => {}
                 b".." if depth == 0 => return false,
                 b".." => depth -= 1,
@@ -157,25 +157,22 @@ impl<'de> Deserialize<'de> for LinkTarget {
     }
 }
 
-/// What a path is.
+/// The file, directory or symbolic link at a path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Entry {
     /// A regular file.
     File(FileEntry),
-    /// A directory, also an empty one.
+    /// A directory, which may be empty.
     Directory {
         /// Permission bits.
         mode: u32,
     },
-    /// A symbolic link; its target stays inside the tree.
-    Symlink {
-        /// As written.
-        target: LinkTarget,
-    },
+    /// A symbolic link whose target is inside the tree.
+    Symlink { target: LinkTarget },
 }
 
 impl Entry {
-    /// The file, if it is one.
+    /// Returns the file entry if this is a regular file.
     pub fn file(&self) -> Option<&FileEntry> {
         match self {
             Self::File(file) => Some(file),
@@ -183,7 +180,6 @@ impl Entry {
         }
     }
 
-    /// Whether it is a directory.
     pub fn is_directory(&self) -> bool {
         matches!(self, Self::Directory { .. })
     }

@@ -1,16 +1,18 @@
-//! How operations on keys change the directory.
+//! Applies key-value operations and transactions to the Consul state.
 
 use std::sync::Arc;
 
-use super::command::{DirectoryAnswer, DirectoryRefusal, KvOp, KvWrite, TxnError, TxnRow};
-use super::kv::{KvEntry, Lock};
+use super::command::{ConsulRejection, ConsulResponse, KvOp, KvWrite, TxnError, TxnRow};
+use super::kv::{KvEntry, LockAction};
 use super::sessions::SessionId;
-use super::{Directory, Value};
+use super::{ConsulState, Value};
 
-/// What the values in a transaction's answer may come to, in bytes: answers are remembered for repeated requests.
-const TXN_ANSWER_BYTES_MAX: usize = 1 << 20;
+/// Maximum total size of the values in a transaction's response. It is limited because responses are cached to
+/// deduplicate retries.
+const MAX_TXN_RESPONSE_BYTES: usize = 1 << 20;
 
-/// Why an operation does not do what it is for. The texts are a transaction's answer (docs/reference/consul.md#transactions).
+/// The reason why an operation failed. The messages are returned in a transaction's response
+/// (docs/reference/consul.md#transactions).
 #[derive(Debug, thiserror::Error)]
 pub(super) enum OpFailure {
     #[error("invalid session \"{0}\"")]
@@ -30,72 +32,72 @@ pub(super) enum OpFailure {
     #[error("key {0:?} exists")]
     Exists(Arc<str>),
     #[error("failed index check for key {key:?}, current modify index {found} != {expected}")]
-    OtherIndex { key: Arc<str>, found: u64, expected: u64 },
+    IndexMismatch { key: Arc<str>, found: u64, expected: u64 },
     #[error("failed session check for key {key:?}, current session \"{found}\" != \"{expected}\"")]
-    OtherSession {
+    SessionMismatch {
         key: Arc<str>,
         found: String,
         expected: SessionId,
     },
-    #[error("the transaction reads more than {TXN_ANSWER_BYTES_MAX} bytes")]
+    #[error("the transaction reads more than {MAX_TXN_RESPONSE_BYTES} bytes")]
     TooLarge,
 }
 
-/// What an operation gives.
-enum Given {
+/// The result of a successful operation.
+enum OpOutput {
     Nothing,
     Written(Arc<KvEntry>),
     Read(Vec<Arc<KvEntry>>),
 }
 
-impl Directory {
-    pub(super) fn apply_kv(&mut self, index: u64, operation: &KvOp) -> Result<DirectoryAnswer, DirectoryRefusal> {
-        match self.operate(index, operation) {
-            Ok(_) => Ok(DirectoryAnswer::Written(true)),
-            Err(OpFailure::InvalidSession(session)) => Err(DirectoryRefusal::InvalidSession(session.to_string())),
-            Err(_) => Ok(DirectoryAnswer::Written(false)),
+impl ConsulState {
+    pub(super) fn apply_kv(&mut self, index: u64, operation: &KvOp) -> Result<ConsulResponse, ConsulRejection> {
+        match self.apply_op(index, operation) {
+            Ok(_) => Ok(ConsulResponse::Written(true)),
+            Err(OpFailure::InvalidSession(session)) => Err(ConsulRejection::InvalidSession(session.to_string())),
+            Err(_) => Ok(ConsulResponse::Written(false)),
         }
     }
 
-    /// A transaction that changes nothing, on this state.
+    /// Runs a read-only transaction on this state.
     ///
     /// # Errors
-    /// What did not hold.
+    /// One [`TxnError`] for each operation that failed.
     pub fn read_txn(&self, operations: &[KvOp]) -> Result<Vec<TxnRow>, Vec<TxnError>> {
         debug_assert!(operations.iter().all(KvOp::is_read), "only reads come here");
         self.clone().run_txn(0, operations)
     }
 
-    pub(super) fn apply_txn(&mut self, index: u64, operations: &[KvOp]) -> DirectoryAnswer {
+    pub(super) fn apply_txn(&mut self, index: u64, operations: &[KvOp]) -> ConsulResponse {
         let mut changed = self.clone();
         let outcome = changed.run_txn(index, operations);
         if outcome.is_ok() {
             *self = changed;
         }
-        DirectoryAnswer::Txn(outcome)
+        ConsulResponse::Txn(outcome)
     }
 
     fn run_txn(&mut self, index: u64, operations: &[KvOp]) -> Result<Vec<TxnRow>, Vec<TxnError>> {
         let (mut rows, mut errors, mut bytes) = (Vec::new(), Vec::new(), 0);
         for (operation, op) in operations.iter().enumerate() {
-            let given = self.operate(index, op).and_then(|given| {
-                if let Given::Read(entries) = &given {
+            let output = self.apply_op(index, op).and_then(|output| {
+                if let OpOutput::Read(entries) = &output {
                     bytes += entries.iter().map(|entry| entry.value.bytes().len()).sum::<usize>();
                 }
-                // A transaction of reads alone is answered by the reading node, and remembered by nobody.
-                let remembered = index > 0;
-                if remembered && bytes > TXN_ANSWER_BYTES_MAX {
+                // A read-only transaction runs locally with index 0, and its response is not cached.
+                let is_cached = index > 0;
+                if is_cached && bytes > MAX_TXN_RESPONSE_BYTES {
                     return Err(OpFailure::TooLarge);
                 }
-                Ok(given)
+                Ok(output)
             });
-            match given {
-                Ok(Given::Nothing) => {}
-                Ok(Given::Written(entry)) => rows.push(TxnRow {
+            match output {
+                Ok(OpOutput::Nothing) => {}
+                Ok(OpOutput::Written(entry)) => rows.push(TxnRow {
                     entry,
                     with_value: false,
                 }),
-                Ok(Given::Read(entries)) => rows.extend(entries.into_iter().map(|entry| TxnRow {
+                Ok(OpOutput::Read(entries)) => rows.extend(entries.into_iter().map(|entry| TxnRow {
                     entry,
                     with_value: true,
                 })),
@@ -111,30 +113,30 @@ impl Directory {
     pub(super) fn apply_restore(&mut self, index: u64, entries: Vec<KvWrite>) {
         self.kv.delete_tree(index, "");
         for KvWrite { key, value, flags } in entries {
-            self.kv.store(index, &key, value, flags, Lock::Keep);
+            self.kv.store(index, &key, value, flags, LockAction::Keep);
         }
     }
 
-    fn operate(&mut self, index: u64, operation: &KvOp) -> Result<Given, OpFailure> {
+    fn apply_op(&mut self, index: u64, operation: &KvOp) -> Result<OpOutput, OpFailure> {
         match operation {
-            KvOp::Set(write) => Ok(self.write(index, write, Lock::Keep)),
+            KvOp::Set(write) => Ok(self.write(index, write, LockAction::Keep)),
             KvOp::Cas { write, index: expected } => {
-                // An absent key was last changed at 0; no key that is there was.
+                // A missing key has modify index 0, which no existing key has.
                 if self.kv.get(&write.key).map_or(0, |entry| entry.modify_index) != *expected {
                     return Err(OpFailure::StaleSet(Arc::clone(&write.key)));
                 }
-                Ok(self.write(index, write, Lock::Keep))
+                Ok(self.write(index, write, LockAction::Keep))
             }
             KvOp::Lock { write, session } => self.lock(index, write, *session),
             KvOp::Unlock { write, session } => {
                 if self.holder(&write.key) != Some(*session) {
                     return Err(OpFailure::NotHeld(Arc::clone(&write.key)));
                 }
-                Ok(self.write(index, write, Lock::Free))
+                Ok(self.write(index, write, LockAction::Release))
             }
             KvOp::Delete { key } => {
                 self.kv.delete(index, key);
-                Ok(Given::Nothing)
+                Ok(OpOutput::Nothing)
             }
             KvOp::DeleteCas { key, index: expected } => {
                 if let Some(entry) = self.kv.get(key) {
@@ -143,44 +145,44 @@ impl Directory {
                     }
                     self.kv.delete(index, key);
                 }
-                Ok(Given::Nothing)
+                Ok(OpOutput::Nothing)
             }
             KvOp::DeleteTree { prefix } => {
                 self.kv.delete_tree(index, prefix);
-                Ok(Given::Nothing)
+                Ok(OpOutput::Nothing)
             }
-            KvOp::Get { key } => Ok(Given::Read(vec![self.present(key)?])),
-            KvOp::GetTree { prefix } => Ok(Given::Read(self.kv.list(prefix).cloned().collect())),
+            KvOp::Get { key } => Ok(OpOutput::Read(vec![self.require_entry(key)?])),
+            KvOp::GetTree { prefix } => Ok(OpOutput::Read(self.kv.list(prefix).cloned().collect())),
             KvOp::CheckIndex { key, index: expected } => {
-                let entry = self.present(key)?;
+                let entry = self.require_entry(key)?;
                 if entry.modify_index != *expected {
-                    return Err(OpFailure::OtherIndex {
+                    return Err(OpFailure::IndexMismatch {
                         key: Arc::clone(key),
                         found: entry.modify_index,
                         expected: *expected,
                     });
                 }
-                Ok(Given::Written(entry))
+                Ok(OpOutput::Written(entry))
             }
             KvOp::CheckSession { key, session } => {
-                let entry = self.present(key)?;
+                let entry = self.require_entry(key)?;
                 if entry.session != Some(*session) {
-                    return Err(OpFailure::OtherSession {
+                    return Err(OpFailure::SessionMismatch {
                         key: Arc::clone(key),
                         found: entry.session.map(|session| session.to_string()).unwrap_or_default(),
                         expected: *session,
                     });
                 }
-                Ok(Given::Written(entry))
+                Ok(OpOutput::Written(entry))
             }
             KvOp::CheckNotExists { key } => match self.kv.get(key) {
-                None => Ok(Given::Nothing),
+                None => Ok(OpOutput::Nothing),
                 Some(_) => Err(OpFailure::Exists(Arc::clone(key))),
             },
         }
     }
 
-    fn lock(&mut self, index: u64, write: &KvWrite, session: SessionId) -> Result<Given, OpFailure> {
+    fn lock(&mut self, index: u64, write: &KvWrite, session: SessionId) -> Result<OpOutput, OpFailure> {
         if self.sessions.get(&session).is_none() {
             return Err(OpFailure::InvalidSession(session));
         }
@@ -188,28 +190,28 @@ impl Directory {
         if holder.is_some_and(|holder| holder != session) {
             return Err(OpFailure::Held(Arc::clone(&write.key)));
         }
-        if holder.is_none() && self.delays.holds_for(&write.key) {
+        if holder.is_none() && self.delays.is_delayed(&write.key) {
             return Err(OpFailure::Delayed(Arc::clone(&write.key)));
         }
-        Ok(self.write(index, write, Lock::Hold(session)))
+        Ok(self.write(index, write, LockAction::Acquire(session)))
     }
 
     fn holder(&self, key: &str) -> Option<SessionId> {
         self.kv.get(key).and_then(|entry| entry.session)
     }
 
-    fn present(&self, key: &Arc<str>) -> Result<Arc<KvEntry>, OpFailure> {
+    fn require_entry(&self, key: &Arc<str>) -> Result<Arc<KvEntry>, OpFailure> {
         self.kv
             .get(key)
             .cloned()
             .ok_or_else(|| OpFailure::Missing(Arc::clone(key)))
     }
 
-    fn write(&mut self, index: u64, write: &KvWrite, lock: Lock) -> Given {
+    fn write(&mut self, index: u64, write: &KvWrite, lock: LockAction) -> OpOutput {
         let value: Value = write.value.clone();
         self.kv.store(index, &write.key, value, write.flags, lock);
         self.kv
             .get(&write.key)
-            .map_or(Given::Nothing, |entry| Given::Written(Arc::clone(entry)))
+            .map_or(OpOutput::Nothing, |entry| OpOutput::Written(Arc::clone(entry)))
     }
 }

@@ -1,8 +1,8 @@
-//! The catalog: nodes, the services on them and their checks (docs/reference/consul.md#catalog-and-health).
+//! The service catalog: nodes, their services and their checks (docs/reference/consul.md#catalog-and-health).
 //!
-//! Members of the cluster are in it by themselves, each with the service `consul` and the check `serfHealth`; other
-//! nodes are registered from outside. Each query has an index of its own, so that a change wakes those alone who look
-//! at what it changed: per node, per service, and one for each kind of list.
+//! Cluster members are added automatically, each with the service `consul` and the check `serfHealth`. Clients register
+//! other nodes. There is a separate index for each node, each service and each kind of list, so that a change wakes
+//! only the blocking queries that it affects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,114 +10,109 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use super::checks::{Check, CheckSpec, CheckStatus, cut_output};
+use super::checks::{Check, CheckSpec, CheckStatus, truncate_output};
 use crate::NodeId;
 
-/// An address and a port under another name.
+/// An additional, tagged address of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ServiceAddress {
-    /// Host.
     pub address: String,
-    /// Port.
     pub port: u16,
 }
 
-/// What a client registers as a service.
+/// A service as given in a registration.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ServiceSpec {
     /// Unique on its node.
     pub id: String,
-    /// What it is.
     pub name: String,
-    /// For finding it.
+    /// Tags by which queries can filter.
     pub tags: Vec<String>,
-    /// Where it is; the node's address when empty.
+    /// The service's address. If it is empty, the node's address applies.
     pub address: String,
-    /// Where it is.
     pub port: u16,
-    /// The client's own.
+    /// Metadata that the client sets.
     pub meta: BTreeMap<String, String>,
-    /// Other addresses.
+    /// Additional addresses, by tag.
     pub tagged_addresses: BTreeMap<String, ServiceAddress>,
-    /// Share of requests while it passes, and while it warns.
+    /// The load-balancing weights for the passing and the warning status.
     pub weights: (u32, u32),
-    /// Whether others may change its tags.
+    /// Whether other clients may change the tags.
     pub enable_tag_override: bool,
 }
 
 /// A service on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
-    /// As registered.
+    /// The registered properties.
     pub spec: ServiceSpec,
-    /// When it was made.
+    /// The Raft index at which the service was created.
     pub create_index: u64,
-    /// When it was changed last.
+    /// The Raft index of the last change.
     pub modify_index: u64,
 }
 
-/// What a client registers as a node.
+/// A node as given in a registration.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeSpec {
-    /// A UUID, or nothing.
+    /// A UUID, or empty.
     pub id: String,
-    /// Where it is.
     pub address: String,
-    /// Other addresses.
+    /// Additional addresses, by tag.
     pub tagged_addresses: BTreeMap<String, String>,
-    /// The client's own.
+    /// Metadata that the client sets.
     pub meta: BTreeMap<String, String>,
 }
 
-/// A node with everything on it.
+/// A node with its services and checks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CatalogNode {
-    /// Its name, unique.
+    /// Unique in the catalog.
     pub name: Arc<str>,
-    /// As registered.
+    /// The registered properties.
     pub spec: NodeSpec,
-    /// Which member of the cluster it is; none when it was registered from outside.
+    /// The cluster member that this entry represents, or `None` for an external node.
     pub member: Option<NodeId>,
-    /// By id.
+    /// The services by ID.
     pub services: OrdMap<Arc<str>, Arc<Service>>,
-    /// By id.
+    /// The checks by ID.
     pub checks: OrdMap<Arc<str>, Arc<Check>>,
-    /// When it was made.
+    /// The Raft index at which the node was created.
     pub create_index: u64,
-    /// When its own facts were changed last.
+    /// The Raft index of the last change to the node's own properties.
     pub modify_index: u64,
-    /// When anything on it was changed last.
+    /// The Raft index of the last change to the node, its services or its checks.
     pub index: u64,
 }
 
 impl CatalogNode {
-    /// The checks of the node as a whole, and those of one service.
+    /// Returns the node checks and the checks of one service.
     pub fn checks_of<'a>(&'a self, service_id: &'a str) -> impl Iterator<Item = &'a Arc<Check>> {
-        let concerns = move |check: &&Arc<Check>| check.service_id.as_deref().is_none_or(|id| id == service_id);
-        self.checks.values().filter(concerns)
+        let applies = move |check: &&Arc<Check>| check.service_id.as_deref().is_none_or(|id| id == service_id);
+        self.checks.values().filter(applies)
     }
 
-    fn names_of(&self, service_id: Option<&str>) -> Vec<Arc<str>> {
-        let concerned = self
+    fn affected_service_names(&self, service_id: Option<&str>) -> Vec<Arc<str>> {
+        let affected = self
             .services
             .iter()
             .filter(|(id, _)| service_id.is_none_or(|service| &***id == service));
-        concerned
+        affected
             .map(|(_, service)| Arc::from(service.spec.name.as_str()))
             .collect()
     }
 }
 
-/// Where a service is.
+/// The instances of one service name.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ServiceEntry {
-    /// The last change of an instance, of its checks, or of its node.
+    /// The Raft index of the last change to an instance, its checks or its node.
     pub index: u64,
-    /// Node and service id of each instance.
+    /// The node name and service ID of each instance.
     pub instances: BTreeSet<(Arc<str>, Arc<str>)>,
 }
 
-/// The catalog.
+/// The service catalog.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Services {
     nodes: OrdMap<Arc<str>, Arc<CatalogNode>>,
@@ -125,34 +120,33 @@ pub struct Services {
     nodes_index: u64,
     services_index: u64,
     checks_index: u64,
-    /// The last time that a service's last instance, or a node, went.
+    /// The Raft index of the latest removal of a node or of a service's last instance.
     gone_index: u64,
 }
 
-/// A check that has just turned critical.
+/// A check that has just become critical.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct TurnedCritical {
+pub(super) struct BecameCritical {
     pub(super) node: Arc<str>,
     pub(super) check: Arc<str>,
 }
 
 impl Services {
-    /// By name.
+    /// Returns the nodes by name.
     pub fn nodes(&self) -> &OrdMap<Arc<str>, Arc<CatalogNode>> {
         &self.nodes
     }
 
-    /// One node.
     pub fn node(&self, name: &str) -> Option<&Arc<CatalogNode>> {
         self.nodes.get(name)
     }
 
-    /// Services by name.
+    /// Returns the services by name.
     pub fn by_name(&self) -> &OrdMap<Arc<str>, Arc<ServiceEntry>> {
         &self.by_name
     }
 
-    /// The instances of a service, with their nodes.
+    /// Returns the instances of a service, with their nodes.
     pub fn instances(&self, name: &str) -> impl Iterator<Item = (&Arc<CatalogNode>, &Arc<Service>)> {
         let pairs = self.by_name.get(name).into_iter().flat_map(|entry| &entry.instances);
         pairs.filter_map(|(node, id)| {
@@ -161,32 +155,32 @@ impl Services {
         })
     }
 
-    /// The last change of the list of nodes.
+    /// Returns the index of the last change to the list of nodes.
     pub fn nodes_index(&self) -> u64 {
         self.nodes_index
     }
 
-    /// The last change of the list of services.
+    /// Returns the index of the last change to the list of services.
     pub fn services_index(&self) -> u64 {
         self.services_index
     }
 
-    /// The last change of any check.
+    /// Returns the index of the last change to any check.
     pub fn checks_index(&self) -> u64 {
         self.checks_index
     }
 
-    /// The index of a query of one service.
+    /// Returns the index for a query of one service.
     pub fn index_of_service(&self, name: &str) -> u64 {
         self.by_name.get(name).map_or(self.gone_index, |entry| entry.index)
     }
 
-    /// The index of a query of one node.
+    /// Returns the index for a query of one node.
     pub fn index_of_node(&self, name: &str) -> u64 {
         self.nodes.get(name).map_or(self.gone_index, |node| node.index)
     }
 
-    /// Changes a node and what is on it, and marks every query that shows it.
+    /// Applies `edit` to a node and updates the node's query index.
     fn edit(&mut self, index: u64, name: &str, edit: impl FnOnce(&mut CatalogNode)) {
         let Some(shared) = self.nodes.get_mut(name) else { return };
         let node = Arc::make_mut(shared);
@@ -194,7 +188,7 @@ impl Services {
         node.index = index;
     }
 
-    fn mark_services(&mut self, index: u64, names: Vec<Arc<str>>) {
+    fn update_service_indexes(&mut self, index: u64, names: Vec<Arc<str>>) {
         for name in names {
             if let Some(entry) = self.by_name.get_mut(&name) {
                 Arc::make_mut(entry).index = index;
@@ -206,13 +200,13 @@ impl Services {
         match self.nodes.get(name) {
             Some(node) if node.spec == spec && node.member == member => return,
             Some(node) => {
-                let names = node.names_of(None);
+                let names = node.affected_service_names(None);
                 self.edit(index, name, |node| {
                     node.spec = spec;
                     node.member = member;
                     node.modify_index = index;
                 });
-                self.mark_services(index, names);
+                self.update_service_indexes(index, names);
             }
             None => {
                 let name: Arc<str> = Arc::from(name);
@@ -237,7 +231,7 @@ impl Services {
             return;
         };
         for service in node.services.values() {
-            self.forget_instance(index, &service.spec.name, name, &service.spec.id);
+            self.remove_instance(index, &service.spec.name, name, &service.spec.id);
             self.services_index = index;
         }
         if !node.checks.is_empty() {
@@ -249,14 +243,16 @@ impl Services {
     }
 
     pub(super) fn put_service(&mut self, index: u64, node: &str, spec: ServiceSpec) {
-        let Some(found) = self.nodes.get(node) else { return };
-        let old = found.services.get(spec.id.as_str()).cloned();
+        let Some(catalog_node) = self.nodes.get(node) else {
+            return;
+        };
+        let old = catalog_node.services.get(spec.id.as_str()).cloned();
         if old.as_ref().is_some_and(|old| old.spec == spec) {
             return;
         }
         if let Some(old) = old.as_ref().filter(|old| old.spec.name != spec.name) {
             let name = old.spec.name.clone();
-            self.forget_instance(index, &name, node, &spec.id);
+            self.remove_instance(index, &name, node, &spec.id);
         }
         let (id, name): (Arc<str>, Arc<str>) = (Arc::from(spec.id.as_str()), Arc::from(spec.name.as_str()));
         let service = Service {
@@ -273,7 +269,7 @@ impl Services {
         self.services_index = index;
     }
 
-    /// Its checks have gone before.
+    /// Removes a service. The caller must remove its checks first.
     pub(super) fn remove_service(&mut self, index: u64, node: &str, id: &str) {
         let Some(service) = self.nodes.get(node).and_then(|node| node.services.get(id)).cloned() else {
             return;
@@ -281,11 +277,11 @@ impl Services {
         self.edit(index, node, |node| {
             node.services.remove(id);
         });
-        self.forget_instance(index, &service.spec.name, node, id);
+        self.remove_instance(index, &service.spec.name, node, id);
         self.services_index = index;
     }
 
-    fn forget_instance(&mut self, index: u64, name: &str, node: &str, id: &str) {
+    fn remove_instance(&mut self, index: u64, name: &str, node: &str, id: &str) {
         let Some(shared) = self.by_name.get_mut(name) else {
             return;
         };
@@ -298,14 +294,14 @@ impl Services {
         }
     }
 
-    pub(super) fn put_check(&mut self, index: u64, node: &str, spec: CheckSpec) -> Option<TurnedCritical> {
-        let found = self.nodes.get(node)?;
-        let old = found.checks.get(spec.id.as_str()).cloned();
-        let known = old.as_ref().map(|old| (old.status, old.output.clone()));
+    pub(super) fn put_check(&mut self, index: u64, node: &str, spec: CheckSpec) -> Option<BecameCritical> {
+        let catalog_node = self.nodes.get(node)?;
+        let old = catalog_node.checks.get(spec.id.as_str()).cloned();
+        let previous_result = old.as_ref().map(|old| (old.status, old.output.clone()));
         let since = |status| status_index(index, old.as_deref(), status);
-        let (status, output) = match (spec.status, known) {
-            (None, Some(known)) => known,
-            (given, _) => (given.unwrap_or(CheckStatus::Critical), cut_output(spec.output)),
+        let (status, output) = match (spec.status, previous_result) {
+            (None, Some(previous_result)) => previous_result,
+            (requested, _) => (requested.unwrap_or(CheckStatus::Critical), truncate_output(spec.output)),
         };
         let check = Check {
             id: Arc::from(spec.id.as_str()),
@@ -329,11 +325,11 @@ impl Services {
         id: &str,
         status: CheckStatus,
         output: String,
-    ) -> Option<TurnedCritical> {
+    ) -> Option<BecameCritical> {
         let old = Arc::clone(self.nodes.get(node)?.checks.get(id)?);
         let check = Check {
             status,
-            output: cut_output(output),
+            output: truncate_output(output),
             modify_index: index,
             status_index: status_index(index, Some(&old), status),
             ..(*old).clone()
@@ -341,7 +337,7 @@ impl Services {
         self.set_check(index, node, Some(old), check)
     }
 
-    fn set_check(&mut self, index: u64, node: &str, old: Option<Arc<Check>>, check: Check) -> Option<TurnedCritical> {
+    fn set_check(&mut self, index: u64, node: &str, old: Option<Arc<Check>>, check: Check) -> Option<BecameCritical> {
         let unchanged = |old: &Arc<Check>| {
             let same_index = Check {
                 modify_index: old.modify_index,
@@ -352,32 +348,36 @@ impl Services {
         if old.as_ref().is_some_and(unchanged) {
             return None;
         }
-        let names = self.nodes.get(node)?.names_of(check.service_id.as_deref());
-        let turned = check.status == CheckStatus::Critical && old.is_none_or(|old| old.status != CheckStatus::Critical);
-        let turned = turned.then(|| TurnedCritical {
+        let names = self
+            .nodes
+            .get(node)?
+            .affected_service_names(check.service_id.as_deref());
+        let became_critical =
+            check.status == CheckStatus::Critical && old.is_none_or(|old| old.status != CheckStatus::Critical);
+        let became_critical = became_critical.then(|| BecameCritical {
             node: Arc::from(node),
             check: Arc::clone(&check.id),
         });
         self.edit(index, node, |node| {
             node.checks.insert(Arc::clone(&check.id), Arc::new(check));
         });
-        self.mark_services(index, names);
+        self.update_service_indexes(index, names);
         self.checks_index = index;
-        turned
+        became_critical
     }
 
     pub(super) fn remove_check(&mut self, index: u64, node: &str, id: &str) -> bool {
-        let Some(found) = self.nodes.get(node) else {
+        let Some(catalog_node) = self.nodes.get(node) else {
             return false;
         };
-        let Some(check) = found.checks.get(id) else {
+        let Some(check) = catalog_node.checks.get(id) else {
             return false;
         };
-        let names = found.names_of(check.service_id.as_deref());
+        let names = catalog_node.affected_service_names(check.service_id.as_deref());
         self.edit(index, node, |node| {
             node.checks.remove(id);
         });
-        self.mark_services(index, names);
+        self.update_service_indexes(index, names);
         self.checks_index = index;
         true
     }

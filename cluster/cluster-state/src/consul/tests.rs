@@ -1,4 +1,4 @@
-//! What must hold whatever is proposed, and the cases of docs/reference/consul.md one by one.
+//! Property tests of the invariants, and tests of the individual cases in docs/reference/consul.md.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +20,8 @@ fn write(key: &str, value: &str) -> KvWrite {
     }
 }
 
-fn new_session(number: u8, behavior: Behavior, lock_delay_ns: u64, checks: &[&str]) -> DirectoryCommand {
-    DirectoryCommand::CreateSession(NewSession {
+fn new_session(number: u8, behavior: Behavior, lock_delay_ns: u64, checks: &[&str]) -> ConsulCommand {
+    ConsulCommand::CreateSession(NewSession {
         id: session(number),
         name: String::new(),
         node: NODE.into(),
@@ -45,53 +45,53 @@ fn member(name: &str) -> NodeRecord {
     }
 }
 
-/// A directory that numbers its commands itself.
-struct Log {
-    state: Directory,
+/// A Consul state that assigns log indexes to commands automatically.
+struct TestState {
+    state: ConsulState,
     index: u64,
 }
 
-impl Log {
+impl TestState {
     fn new() -> Self {
-        let mut state = Directory::default();
+        let mut state = ConsulState::default();
         state.member_joined(1, &member(NODE));
         Self { state, index: 1 }
     }
 
-    fn apply(&mut self, command: DirectoryCommand) -> Result<DirectoryAnswer, DirectoryRefusal> {
+    fn apply(&mut self, command: ConsulCommand) -> Result<ConsulResponse, ConsulRejection> {
         self.index += 1;
         self.state.apply(self.index, command)
     }
 
     fn kv(&mut self, operation: KvOp) -> bool {
-        self.apply(DirectoryCommand::Kv(operation)).unwrap() == DirectoryAnswer::Written(true)
+        self.apply(ConsulCommand::Kv(operation)).unwrap() == ConsulResponse::Written(true)
     }
 
     fn set(&mut self, key: &str, value: &str) {
         assert!(self.kv(KvOp::Set(write(key, value))));
     }
 
-    fn acquire(&mut self, key: &str, by: u8) -> bool {
+    fn acquire(&mut self, key: &str, session_number: u8) -> bool {
         let write = write(key, "held");
         self.kv(KvOp::Lock {
             write,
-            session: session(by),
+            session: session(session_number),
         })
     }
 
     fn entry(&self, key: &str) -> KvEntry {
-        (**self.state.kv().get(key).expect("the key is there")).clone()
+        (**self.state.kv().get(key).expect("the key exists")).clone()
     }
 }
 
 #[test]
-fn compare_and_set_compares_with_the_last_change() {
-    let mut log = Log::new();
+fn compare_and_set_checks_modify_index() {
+    let mut log = TestState::new();
     let cas = |index: u64| KvOp::Cas {
         write: write("a", &index.to_string()),
         index,
     };
-    assert!(!log.kv(cas(7)), "an absent key was never changed");
+    assert!(!log.kv(cas(7)), "a missing key has modify index 0");
     assert!(log.kv(cas(0)));
     assert!(!log.kv(cas(0)), "0 only creates");
     let index = log.entry("a").modify_index;
@@ -101,12 +101,12 @@ fn compare_and_set_compares_with_the_last_change() {
     assert!(!log.kv(delete(0)));
     assert!(!log.kv(delete(index)));
     assert!(log.kv(delete(log.entry("a").modify_index)));
-    assert!(log.kv(delete(1)), "what is absent is as it should be");
+    assert!(log.kv(delete(1)), "deleting a missing key succeeds");
 }
 
 #[test]
-fn a_write_that_changes_nothing_wakes_nobody() {
-    let mut log = Log::new();
+fn no_op_write_does_not_change_indexes() {
+    let mut log = TestState::new();
     log.set("a", "1");
     let before = log.state.clone();
     log.set("a", "1");
@@ -120,13 +120,13 @@ fn a_write_that_changes_nothing_wakes_nobody() {
 }
 
 #[test]
-fn locks_go_from_holder_to_holder() {
-    let mut log = Log::new();
+fn lock_has_one_holder_at_a_time() {
+    let mut log = TestState::new();
     for number in [1, 2] {
         log.apply(new_session(number, Behavior::Release, 0, &[])).unwrap();
     }
     assert!(log.acquire("a", 1));
-    assert!(log.acquire("a", 1), "again by the holder");
+    assert!(log.acquire("a", 1), "the holder can acquire the lock again");
     assert_eq!(
         (log.entry("a").lock_index, log.entry("a").session),
         (1, Some(session(1)))
@@ -137,9 +137,9 @@ fn locks_go_from_holder_to_holder() {
         (log.entry("a").lock_index, log.entry("a").session),
         (1, Some(session(1)))
     );
-    let release = |by| KvOp::Unlock {
+    let release = |session_number| KvOp::Unlock {
         write: write("a", "free"),
-        session: session(by),
+        session: session(session_number),
     };
     assert!(!log.kv(release(2)));
     assert!(!log.kv(release(9)), "an unknown session holds nothing");
@@ -147,7 +147,7 @@ fn locks_go_from_holder_to_holder() {
     assert_eq!((log.entry("a").lock_index, log.entry("a").session), (1, None));
     assert!(log.acquire("a", 2));
     assert_eq!(log.entry("a").lock_index, 2);
-    let unknown = log.apply(DirectoryCommand::Kv(KvOp::Lock {
+    let unknown = log.apply(ConsulCommand::Kv(KvOp::Lock {
         write: write("a", ""),
         session: session(9),
     }));
@@ -157,26 +157,26 @@ fn locks_go_from_holder_to_holder() {
 }
 
 #[test]
-fn the_end_of_a_session_frees_or_deletes_all_its_keys_at_once() {
-    let mut log = Log::new();
+fn session_invalidation_releases_or_deletes_keys_atomically() {
+    let mut log = TestState::new();
     log.apply(new_session(1, Behavior::Release, 0, &[])).unwrap();
     log.apply(new_session(2, Behavior::Delete, 0, &[])).unwrap();
-    for (key, by) in [("a", 1), ("b", 1), ("c", 2)] {
-        assert!(log.acquire(key, by));
+    for (key, session_number) in [("a", 1), ("b", 1), ("c", 2)] {
+        assert!(log.acquire(key, session_number));
     }
-    log.apply(DirectoryCommand::EndSessions(vec![session(1), session(2), session(3)]))
+    log.apply(ConsulCommand::EndSessions(vec![session(1), session(2), session(3)]))
         .unwrap();
     for key in ["a", "b"] {
         assert_eq!((log.entry(key).session, log.entry(key).modify_index), (None, log.index));
     }
     assert!(log.state.kv().get("c").is_none());
     assert_eq!(log.state.kv().index_of_key("c"), log.index);
-    assert!(log.state.delays().entries().is_empty(), "no delay was asked for");
+    assert!(log.state.delays().entries().is_empty(), "no lock-delay was requested");
 }
 
 #[test]
-fn a_lock_delay_holds_until_it_is_ended_and_not_after_a_release() {
-    let mut log = Log::new();
+fn lock_delay_applies_after_invalidation_but_not_after_release() {
+    let mut log = TestState::new();
     let second = 1_000_000_000;
     for number in [1, 2] {
         log.apply(new_session(number, Behavior::Delete, second, &[])).unwrap();
@@ -186,19 +186,19 @@ fn a_lock_delay_holds_until_it_is_ended_and_not_after_a_release() {
         write: write("a", ""),
         session: session(1)
     }));
-    assert!(log.acquire("a", 2), "a holder that lets go leaves no delay");
-    log.apply(DirectoryCommand::EndSessions(vec![session(2)])).unwrap();
+    assert!(log.acquire("a", 2), "an explicit release starts no lock-delay");
+    log.apply(ConsulCommand::EndSessions(vec![session(2)])).unwrap();
     assert!(!log.acquire("a", 1));
     log.set("a", "writes need no lock");
     assert!(!log.acquire("a", 1));
     let numbers: Vec<u64> = log.state.delays().entries().keys().copied().collect();
-    log.apply(DirectoryCommand::EndLockDelays(numbers)).unwrap();
+    log.apply(ConsulCommand::EndLockDelays(numbers)).unwrap();
     assert!(log.acquire("a", 1));
 }
 
 #[test]
-fn transactions_are_whole_or_not_at_all() {
-    let mut log = Log::new();
+fn transactions_are_atomic() {
+    let mut log = TestState::new();
     log.set("a", "1");
     let before = log.state.clone();
     let set = |key: &str| KvOp::Set(write(key, "new"));
@@ -207,8 +207,8 @@ fn transactions_are_whole_or_not_at_all() {
         KvOp::CheckNotExists { key: "a".into() },
         KvOp::Get { key: "none".into() },
     ];
-    let Ok(DirectoryAnswer::Txn(Err(errors))) = log.apply(DirectoryCommand::Txn(failing)) else {
-        panic!("it must fail");
+    let Ok(ConsulResponse::Txn(Err(errors))) = log.apply(ConsulCommand::Txn(failing)) else {
+        panic!("the transaction must fail");
     };
     assert_eq!(errors.iter().map(|error| error.operation).collect::<Vec<_>>(), [1, 2]);
     assert_eq!(before, log.state);
@@ -218,8 +218,8 @@ fn transactions_are_whole_or_not_at_all() {
         KvOp::GetTree { prefix: "".into() },
         KvOp::Delete { key: "a".into() },
     ];
-    let Ok(DirectoryAnswer::Txn(Ok(rows))) = log.apply(DirectoryCommand::Txn(good)) else {
-        panic!("it must succeed");
+    let Ok(ConsulResponse::Txn(Ok(rows))) = log.apply(ConsulCommand::Txn(good)) else {
+        panic!("the transaction must succeed");
     };
     let rows: Vec<_> = rows.iter().map(|row| (&*row.entry.key, row.with_value)).collect();
     assert_eq!(
@@ -230,8 +230,8 @@ fn transactions_are_whole_or_not_at_all() {
 }
 
 #[test]
-fn a_critical_check_ends_the_sessions_that_depend_on_it() {
-    let mut log = Log::new();
+fn critical_check_invalidates_dependent_sessions() {
+    let mut log = TestState::new();
     let check = |id: &str, status| CheckSpec {
         id: id.into(),
         name: id.into(),
@@ -242,7 +242,7 @@ fn a_critical_check_ends_the_sessions_that_depend_on_it() {
         definition: CheckDefinition::default(),
     };
     let registration = |checks| {
-        DirectoryCommand::Register(Box::new(Registration {
+        ConsulCommand::Register(Box::new(Registration {
             node: NODE.into(),
             facts: None,
             service: None,
@@ -255,15 +255,15 @@ fn a_critical_check_ends_the_sessions_that_depend_on_it() {
         check("fan", CheckStatus::Critical),
     ]))
     .unwrap();
-    let refused = |log: &mut Log, id| log.apply(new_session(9, Behavior::Release, 0, &[id])).unwrap_err();
-    assert_eq!(refused(&mut log, "none"), DirectoryRefusal::UnknownCheck("none".into()));
-    assert_eq!(refused(&mut log, "fan"), DirectoryRefusal::CriticalCheck("fan".into()));
+    let rejected = |log: &mut TestState, id| log.apply(new_session(9, Behavior::Release, 0, &[id])).unwrap_err();
+    assert_eq!(rejected(&mut log, "none"), ConsulRejection::UnknownCheck("none".into()));
+    assert_eq!(rejected(&mut log, "fan"), ConsulRejection::CriticalCheck("fan".into()));
     log.apply(new_session(1, Behavior::Delete, 0, &["disk", SERF_HEALTH]))
         .unwrap();
     log.apply(new_session(2, Behavior::Delete, 0, &[SERF_HEALTH])).unwrap();
     log.apply(new_session(3, Behavior::Delete, 0, &[])).unwrap();
     assert!(log.acquire("a", 1));
-    let update = |status| DirectoryCommand::UpdateCheck {
+    let update = |status| ConsulCommand::UpdateCheck {
         node: NODE.into(),
         check: "disk".into(),
         status,
@@ -276,17 +276,17 @@ fn a_critical_check_ends_the_sessions_that_depend_on_it() {
     assert!(log.state.kv().get("a").is_none());
     log.index += 1;
     let index = log.index;
-    log.state.member_declared(index, NODE, false);
+    log.state.set_member_liveness(index, NODE, false);
     assert_eq!(
         log.state.sessions().entries().len(),
         2,
-        "a restart of a manager ends no session"
+        "a manager restart invalidates no session"
     );
-    let dead = DirectoryCommand::EndSessionsOfDead { node: NODE.into() };
-    log.state.member_declared(index, NODE, true);
+    let dead = ConsulCommand::EndSessionsOfDead { node: NODE.into() };
+    log.state.set_member_liveness(index, NODE, true);
     log.apply(dead.clone()).unwrap();
-    assert_eq!(log.state.sessions().entries().len(), 2, "it came back in time");
-    log.state.member_declared(index, NODE, false);
+    assert_eq!(log.state.sessions().entries().len(), 2, "the member recovered in time");
+    log.state.set_member_liveness(index, NODE, false);
     log.apply(dead).unwrap();
     assert_eq!(
         log.state.sessions().entries().keys().copied().collect::<Vec<_>>(),
@@ -298,8 +298,8 @@ fn a_critical_check_ends_the_sessions_that_depend_on_it() {
 }
 
 #[test]
-fn a_service_goes_for_a_check_that_has_been_critical_since_it_was_seen_so() {
-    let mut log = Log::new();
+fn service_is_deregistered_only_if_check_stayed_critical() {
+    let mut log = TestState::new();
     let service = ServiceSpec {
         id: "web".into(),
         name: "web".into(),
@@ -318,7 +318,7 @@ fn a_service_goes_for_a_check_that_has_been_critical_since_it_was_seen_so() {
             ..CheckDefinition::default()
         },
     };
-    log.apply(DirectoryCommand::Register(Box::new(Registration {
+    log.apply(ConsulCommand::Register(Box::new(Registration {
         node: NODE.into(),
         facts: None,
         service: Some(service),
@@ -326,41 +326,41 @@ fn a_service_goes_for_a_check_that_has_been_critical_since_it_was_seen_so() {
         replace_checks: false,
     })))
     .unwrap();
-    let update = |status, output: &str| DirectoryCommand::UpdateCheck {
+    let update = |status, output: &str| ConsulCommand::UpdateCheck {
         node: NODE.into(),
         check: "up".into(),
         status,
         output: output.into(),
     };
-    let verdict = |since| DirectoryCommand::DeregisterCritical {
+    let deregister = |since| ConsulCommand::DeregisterCritical {
         node: NODE.into(),
         check: "up".into(),
         since,
     };
-    let since = |log: &Log| {
+    let since = |log: &TestState| {
         let node = log.state.services().node(NODE).cloned();
         node.and_then(|node| node.checks.get("up").map(|check| check.status_index))
     };
     let first = since(&log).unwrap();
     log.apply(update(CheckStatus::Critical, "still")).unwrap();
-    assert_eq!(since(&log), Some(first), "the output is another, the status is not");
-    // A verdict on its way while the check passes, and one that comes when it is critical again.
+    assert_eq!(since(&log), Some(first), "only the output changed, not the status");
+    // The leader's command arrives once while the check is passing, and once after it has become critical again.
     log.apply(update(CheckStatus::Passing, "")).unwrap();
-    log.apply(verdict(first)).unwrap();
-    assert!(since(&log).is_some(), "it passes");
+    log.apply(deregister(first)).unwrap();
+    assert!(since(&log).is_some(), "the check is passing");
     log.apply(update(CheckStatus::Critical, "")).unwrap();
-    log.apply(verdict(first)).unwrap();
+    log.apply(deregister(first)).unwrap();
     let second = since(&log).unwrap();
-    assert!(second > first, "it has not been critical all the time");
-    log.apply(verdict(second)).unwrap();
+    assert!(second > first, "the check was not critical continuously");
+    log.apply(deregister(second)).unwrap();
     assert_eq!(since(&log), None);
     assert!(!log.state.services().by_name().contains_key("web"));
-    log.apply(verdict(second)).unwrap();
+    log.apply(deregister(second)).unwrap();
 }
 
 #[test]
-fn registering_twice_changes_nothing_and_keeps_what_checks_found() {
-    let mut log = Log::new();
+fn registration_is_idempotent_and_keeps_check_results() {
+    let mut log = TestState::new();
     let registration = |port, ids: &[&str], replace_checks| {
         let check = |id: &&str| CheckSpec {
             id: (*id).into(),
@@ -371,7 +371,7 @@ fn registering_twice_changes_nothing_and_keeps_what_checks_found() {
             service_id: Some("web1".into()),
             definition: CheckDefinition::default(),
         };
-        DirectoryCommand::Register(Box::new(Registration {
+        ConsulCommand::Register(Box::new(Registration {
             node: NODE.into(),
             facts: None,
             service: Some(ServiceSpec {
@@ -385,7 +385,7 @@ fn registering_twice_changes_nothing_and_keeps_what_checks_found() {
         }))
     };
     log.apply(registration(80, &["one", "two"], false)).unwrap();
-    log.apply(DirectoryCommand::UpdateCheck {
+    log.apply(ConsulCommand::UpdateCheck {
         node: NODE.into(),
         check: "one".into(),
         status: CheckStatus::Passing,
@@ -402,13 +402,13 @@ fn registering_twice_changes_nothing_and_keeps_what_checks_found() {
         checks,
         [("one", CheckStatus::Passing), (SERF_HEALTH, CheckStatus::Passing)]
     );
-    let refused = log.apply(DirectoryCommand::Deregister {
+    let rejected = log.apply(ConsulCommand::Deregister {
         node: NODE.into(),
         service: Some(CONSUL_SERVICE.into()),
         check: None,
     });
-    assert_eq!(refused, Err(DirectoryRefusal::OfMember(CONSUL_SERVICE.into())));
-    log.apply(DirectoryCommand::Deregister {
+    assert_eq!(rejected, Err(ConsulRejection::OfMember(CONSUL_SERVICE.into())));
+    log.apply(ConsulCommand::Deregister {
         node: NODE.into(),
         service: Some("web1".into()),
         check: None,
@@ -419,8 +419,8 @@ fn registering_twice_changes_nothing_and_keeps_what_checks_found() {
 }
 
 #[test]
-fn very_many_deletions_are_remembered_in_bounds() {
-    let mut log = Log::new();
+fn tombstone_count_is_bounded() {
+    let mut log = TestState::new();
     log.set("p/stays", "");
     let mut last = log.state.kv().index_of_prefix("p/");
     for number in 0..45_000 {
@@ -441,7 +441,7 @@ const KEYS: [&str; 8] = ["a", "a/b", "a/b/c", "a/c", "ab", "b", "b/ü/1", "b/ü/
 const PREFIXES: [&str; 7] = ["", "a", "a/", "a/b", "b/", "b/ü", "zz"];
 
 fn key() -> impl Strategy<Value = Arc<str>> {
-    (0..KEYS.len()).prop_map(|place| Arc::from(KEYS[place]))
+    (0..KEYS.len()).prop_map(|position| Arc::from(KEYS[position]))
 }
 
 fn any_write() -> impl Strategy<Value = KvWrite> {
@@ -464,13 +464,13 @@ fn any_op() -> impl Strategy<Value = KvOp> {
         2 => (any_write(), any_session()).prop_map(|(write, session)| KvOp::Unlock { write, session }),
         1 => key().prop_map(|key| KvOp::Delete { key }),
         1 => (key(), 0_u64..60).prop_map(|(key, index)| KvOp::DeleteCas { key, index }),
-        1 => (0..PREFIXES.len()).prop_map(|place| KvOp::DeleteTree { prefix: PREFIXES[place].into() }),
+        1 => (0..PREFIXES.len()).prop_map(|position| KvOp::DeleteTree { prefix: PREFIXES[position].into() }),
         1 => key().prop_map(|key| KvOp::Get { key }),
         1 => (key(), any_session()).prop_map(|(key, session)| KvOp::CheckSession { key, session }),
     ]
 }
 
-fn any_command() -> impl Strategy<Value = DirectoryCommand> {
+fn any_command() -> impl Strategy<Value = ConsulCommand> {
     let registration = (0_u8..3, 0_u16..2, any::<bool>(), 0_u8..3).prop_map(|(node, port, with_check, status)| {
         let service = ServiceSpec {
             id: "s".into(),
@@ -486,7 +486,7 @@ fn any_command() -> impl Strategy<Value = DirectoryCommand> {
             service_id: Some("s".into()),
             definition: CheckDefinition::default(),
         };
-        DirectoryCommand::Register(Box::new(Registration {
+        ConsulCommand::Register(Box::new(Registration {
             node: format!("n{node}"),
             facts: Some(NodeSpec::default()),
             service: Some(service),
@@ -504,32 +504,32 @@ fn any_command() -> impl Strategy<Value = DirectoryCommand> {
         )
     });
     prop_oneof![
-        10 => any_op().prop_map(DirectoryCommand::Kv),
-        3 => prop::collection::vec(any_op(), 1..5).prop_map(DirectoryCommand::Txn),
+        10 => any_op().prop_map(ConsulCommand::Kv),
+        3 => prop::collection::vec(any_op(), 1..5).prop_map(ConsulCommand::Txn),
         4 => create,
-        2 => prop::collection::vec(any_session(), 1..3).prop_map(DirectoryCommand::EndSessions),
-        1 => (0_u64..20).prop_map(|number| DirectoryCommand::EndLockDelays(vec![number])),
+        2 => prop::collection::vec(any_session(), 1..3).prop_map(ConsulCommand::EndSessions),
+        1 => (0_u64..20).prop_map(|number| ConsulCommand::EndLockDelays(vec![number])),
         2 => registration,
-        1 => (0_u8..3, any::<bool>(), any::<bool>()).prop_map(|(node, service, check)| DirectoryCommand::Deregister {
+        1 => (0_u8..3, any::<bool>(), any::<bool>()).prop_map(|(node, service, check)| ConsulCommand::Deregister {
             node: format!("n{node}"),
             service: service.then(|| "s".into()),
             check: check.then(|| "c".into()),
         }),
-        2 => (0_u8..3, any::<bool>()).prop_map(|(node, passing)| DirectoryCommand::UpdateCheck {
+        2 => (0_u8..3, any::<bool>()).prop_map(|(node, passing)| ConsulCommand::UpdateCheck {
             node: format!("n{node}"),
             check: "c".into(),
             status: if passing { CheckStatus::Passing } else { CheckStatus::Critical },
             output: String::new(),
         }),
-        1 => prop::collection::vec(any_write(), 0..3).prop_map(DirectoryCommand::Restore),
+        1 => prop::collection::vec(any_write(), 0..3).prop_map(ConsulCommand::Restore),
     ]
 }
 
-/// Every query that a watcher may have, with what it shows and its index.
-fn queries(state: &Directory) -> BTreeMap<String, (String, u64)> {
+/// Returns the result and the index of every query that a watcher can make.
+fn queries(state: &ConsulState) -> BTreeMap<String, (String, u64)> {
     let kv = state.kv();
     let mut all = BTreeMap::new();
-    let mut add = |query: String, shown: String, index| all.insert(query, (shown, index));
+    let mut add = |query: String, result: String, index| all.insert(query, (result, index));
     for key in KEYS {
         add(format!("key {key}"), format!("{:?}", kv.get(key)), kv.index_of_key(key));
     }
@@ -543,7 +543,7 @@ fn queries(state: &Directory) -> BTreeMap<String, (String, u64)> {
     }
     let services = state.services();
     for name in ["s0", "s1", CONSUL_SERVICE] {
-        let shown: Vec<_> = services
+        let result: Vec<_> = services
             .instances(name)
             .map(|(node, service)| {
                 format!(
@@ -555,17 +555,17 @@ fn queries(state: &Directory) -> BTreeMap<String, (String, u64)> {
             .collect();
         add(
             format!("service {name}"),
-            format!("{shown:?}"),
+            format!("{result:?}"),
             services.index_of_service(name),
         );
     }
     for name in ["n0", "n1", "n2", NODE] {
-        let shown = services
+        let result = services
             .node(name)
             .map(|node| (&node.spec, &node.services, &node.checks));
         add(
             format!("node {name}"),
-            format!("{shown:?}"),
+            format!("{result:?}"),
             services.index_of_node(name),
         );
     }
@@ -581,12 +581,12 @@ fn queries(state: &Directory) -> BTreeMap<String, (String, u64)> {
     all
 }
 
-fn check_locks(before: &Directory, after: &Directory) {
+fn check_locks(before: &ConsulState, after: &ConsulState) {
     for entry in after.kv().entries().values() {
         if let Some(holder) = entry.session {
             assert!(
                 after.sessions().get(&holder).is_some(),
-                "an ended session holds {}",
+                "an invalidated session holds {}",
                 entry.key
             );
             let held: Vec<_> = after.kv().held_by(&holder).collect();
@@ -597,11 +597,16 @@ fn check_locks(before: &Directory, after: &Directory) {
             .get(&entry.key)
             .filter(|old| old.create_index == entry.create_index);
         if let Some(old) = old {
-            let passed_on = entry.session.is_some() && entry.session != old.session;
-            assert_eq!(entry.lock_index, old.lock_index + u64::from(passed_on), "{}", entry.key);
-            if let (Some(was), Some(is)) = (old.session, entry.session) {
+            let has_new_holder = entry.session.is_some() && entry.session != old.session;
+            assert_eq!(
+                entry.lock_index,
+                old.lock_index + u64::from(has_new_holder),
+                "{}",
+                entry.key
+            );
+            if let (Some(old_holder), Some(new_holder)) = (old.session, entry.session) {
                 assert!(
-                    was == is || after.sessions().get(&was).is_none(),
+                    old_holder == new_holder || after.sessions().get(&old_holder).is_none(),
                     "taken from a live holder"
                 );
             }
@@ -616,39 +621,39 @@ fn check_locks(before: &Directory, after: &Directory) {
 
 proptest! {
     #[test]
-    fn locks_indexes_and_transactions_hold_under_any_commands(commands in prop::collection::vec(any_command(), 1..60)) {
-        let mut log = Log::new();
+    fn invariants_hold_for_any_command_sequence(commands in prop::collection::vec(any_command(), 1..60)) {
+        let mut log = TestState::new();
         for command in commands {
-            // A transaction may pass a lock on twice within one index.
-            let is_txn = matches!(command, DirectoryCommand::Txn(_) | DirectoryCommand::Restore(_));
+            // A transaction can transfer a lock twice at the same index.
+            let is_txn = matches!(command, ConsulCommand::Txn(_) | ConsulCommand::Restore(_));
             let before = log.state.clone();
             let outcome = log.apply(command);
             let after = &log.state;
-            if matches!(outcome, Err(_) | Ok(DirectoryAnswer::Written(false) | DirectoryAnswer::Txn(Err(_)))) {
-                prop_assert_eq!(&before, after, "what failed changed something");
+            if matches!(outcome, Err(_) | Ok(ConsulResponse::Written(false) | ConsulResponse::Txn(Err(_)))) {
+                prop_assert_eq!(&before, after, "a failed command changed the state");
             }
             if !is_txn {
                 check_locks(&before, after);
             }
             let old = queries(&before);
-            for (query, (shown, index)) in queries(after) {
-                let (was_shown, was_index) = &old[&query];
-                prop_assert!(index >= *was_index, "{query}: {was_index} fell to {index}");
-                prop_assert!(shown == *was_shown || index > *was_index, "{query} changed without its index");
+            for (query, (result, index)) in queries(after) {
+                let (old_result, old_index) = &old[&query];
+                prop_assert!(index >= *old_index, "{query}: {old_index} fell to {index}");
+                prop_assert!(result == *old_result || index > *old_index, "{query} changed without its index");
             }
         }
         let text = serde_json::to_string(&log.state).unwrap();
-        let read: Directory = serde_json::from_str(&text).unwrap();
+        let read: ConsulState = serde_json::from_str(&text).unwrap();
         prop_assert_eq!(read, log.state);
     }
 
     #[test]
-    fn names_are_cut_at_separators(
+    fn key_listing_is_truncated_at_separator(
         keys in prop::collection::btree_set("[a-c/\u{10FFFF}]{0,6}", 0..20),
         prefix in "[a-c/]{0,2}",
         separator in prop_oneof![Just(None), Just(Some("/")), Just(Some("/b"))],
     ) {
-        let mut log = Log::new();
+        let mut log = TestState::new();
         for key in &keys {
             log.set(key, "");
         }

@@ -1,49 +1,49 @@
-//! Lock-delays: keys that nobody may acquire yet (docs/reference/consul.md#sessions).
+//! Lock-delays, which prevent keys from being acquired for a while (docs/reference/consul.md#sessions).
 //!
-//! When a session is ended from outside, whoever held its keys may not know yet. The delay begins with the command that
-//! ends the session and ends with another command, which the leader proposes when its monotonic clock says so. A new
-//! leader measures the whole delay anew: it can become longer, never shorter, and no two nodes' clocks are compared.
+//! When a session is invalidated, the client that held its keys may not know it yet. The delay starts with the command
+//! that invalidates the session. It ends with a second command, which the leader proposes based on its monotonic clock.
+//! A new leader restarts the full delay, so a delay can become longer but never shorter, and the clocks of different
+//! nodes are never compared.
 
 use std::sync::Arc;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-/// A delay below this is none: nobody learns of a lock's end and acquires it faster.
-const DELAY_MIN_NS: u64 = 10_000_000;
+/// Shorter delays are ignored, because no client can notice a released lock and acquire it faster than this.
+const MIN_DELAY_NS: u64 = 10_000_000;
 
-/// The keys of one ended session.
+/// The lock-delay on the keys of one invalidated session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockDelay {
-    /// How long, in nanoseconds.
+    /// The duration in nanoseconds.
     pub nanos: u64,
-    /// Which.
     pub keys: Vec<Arc<str>>,
 }
 
-/// All delays.
+/// All active lock-delays.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct LockDelays {
-    /// By number.
+    /// The delays by sequence number.
     entries: OrdMap<u64, Arc<LockDelay>>,
-    /// The delay that holds for a key.
+    /// The sequence number of the delay that applies to each key.
     by_key: OrdMap<Arc<str>, u64>,
     last: u64,
 }
 
 impl LockDelays {
-    /// The delays that hold, by number.
+    /// Returns the active delays by sequence number.
     pub fn entries(&self) -> &OrdMap<u64, Arc<LockDelay>> {
         &self.entries
     }
 
-    /// Whether nobody may acquire this key yet.
-    pub fn holds_for(&self, key: &str) -> bool {
+    /// Returns whether a lock-delay prevents `key` from being acquired.
+    pub fn is_delayed(&self, key: &str) -> bool {
         self.by_key.contains_key(key)
     }
 
     pub(super) fn begin(&mut self, nanos: u64, keys: Vec<Arc<str>>) {
-        if nanos < DELAY_MIN_NS || keys.is_empty() {
+        if nanos < MIN_DELAY_NS || keys.is_empty() {
             return;
         }
         self.last += 1;
@@ -58,7 +58,7 @@ impl LockDelays {
             return;
         };
         for key in &delay.keys {
-            // A later delay may hold for the key meanwhile.
+            // A later delay may apply to the key by now.
             if self.by_key.get(key) == Some(&number) {
                 self.by_key.remove(key);
             }

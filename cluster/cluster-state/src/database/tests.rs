@@ -1,0 +1,307 @@
+//! Tests of the replication configuration and its changes.
+
+use proptest::prelude::*;
+
+use super::*;
+
+fn bootstrapped() -> DatabaseState {
+    let mut state = DatabaseState::default();
+    state
+        .apply(DatabaseCommand::Bootstrap {
+            primary: NodeId(1),
+            system_id: "7".into(),
+        })
+        .unwrap();
+    state
+}
+
+#[test]
+fn lsn_uses_postgres_text_format() {
+    assert_eq!("16/B374D848".parse(), Ok(Lsn(0x16_B374_D848)));
+    assert_eq!(Lsn(0x16_B374_D848).to_string(), "16/B374D848");
+    assert!("16B374D848".parse::<Lsn>().is_err());
+    assert!("1/123456789".parse::<Lsn>().is_err());
+}
+
+#[test]
+fn failover_requires_claim_choose_commit() {
+    let mut state = bootstrapped();
+    let quorum_members = BTreeSet::from([NodeId(1), NodeId(2), NodeId(3)]);
+    state
+        .apply(DatabaseCommand::Claim {
+            epoch: 2,
+            kind: ChangeKind::QuorumMembers(quorum_members.clone()),
+        })
+        .unwrap();
+    state
+        .apply(DatabaseCommand::Commit {
+            epoch: 2,
+            switch_lsn: None,
+        })
+        .unwrap();
+    assert_eq!(
+        state
+            .replication_config
+            .as_ref()
+            .map(|config| (config.acks, config.epoch)),
+        Some((1, 2))
+    );
+    assert_eq!(
+        state.primary_since(NodeId(1)),
+        1,
+        "changing the quorum members does not interrupt the primary"
+    );
+    state
+        .apply(DatabaseCommand::Claim {
+            epoch: 3,
+            kind: ChangeKind::Failover,
+        })
+        .unwrap();
+    assert!(
+        state
+            .apply(DatabaseCommand::Commit {
+                epoch: 3,
+                switch_lsn: None
+            })
+            .is_err()
+    );
+    state
+        .apply(DatabaseCommand::Choose {
+            epoch: 3,
+            node: NodeId(2),
+            parent: 1,
+            at: Lsn(5),
+        })
+        .unwrap();
+    state
+        .apply(DatabaseCommand::Commit {
+            epoch: 3,
+            switch_lsn: Some(Lsn(6)),
+        })
+        .unwrap();
+    let config = state.replication_config.clone().unwrap();
+    assert_eq!(
+        (
+            config.primary,
+            config.timeline,
+            config.switch_lsn,
+            config.quorum_members
+        ),
+        (NodeId(2), 2, Lsn(6), quorum_members)
+    );
+    assert_eq!(state.history.len(), 1);
+    assert_eq!([1, 2].map(|node| state.primary_since(NodeId(node))), [4, 3]);
+}
+
+#[test]
+fn only_failover_replaces_change_with_candidate() {
+    let mut state = bootstrapped();
+    let claim = |epoch, kind| DatabaseCommand::Claim { epoch, kind };
+    state.apply(claim(2, ChangeKind::Failover)).unwrap();
+    let choose = DatabaseCommand::Choose {
+        epoch: 2,
+        node: NodeId(2),
+        parent: 1,
+        at: Lsn(5),
+    };
+    state.apply(choose).unwrap();
+    let before = state.clone();
+    let quorum_members = ChangeKind::QuorumMembers(BTreeSet::from([NodeId(1)]));
+    let rejected = state.apply(claim(3, quorum_members)).unwrap_err();
+    assert!(
+        matches!(rejected, DatabaseRejection::OutOfOrder { epoch: 2, .. }),
+        "{rejected}"
+    );
+    assert_eq!(state, before);
+    state.apply(claim(3, ChangeKind::Failover)).unwrap();
+    assert_eq!(
+        state.most_advanced_node(),
+        Some(NodeId(2)),
+        "the chosen candidate still has every commit"
+    );
+}
+
+#[test]
+fn abandoned_promotion_timeline_is_not_reused() {
+    let mut state = bootstrapped();
+    state
+        .apply(DatabaseCommand::Claim {
+            epoch: 2,
+            kind: ChangeKind::Failover,
+        })
+        .unwrap();
+    state
+        .apply(DatabaseCommand::Choose {
+            epoch: 2,
+            node: NodeId(2),
+            parent: 1,
+            at: Lsn(5),
+        })
+        .unwrap();
+    state
+        .apply(DatabaseCommand::Claim {
+            epoch: 3,
+            kind: ChangeKind::Failover,
+        })
+        .unwrap();
+    assert!(
+        state
+            .apply(DatabaseCommand::Commit {
+                epoch: 2,
+                switch_lsn: None
+            })
+            .is_err()
+    );
+    state
+        .apply(DatabaseCommand::Choose {
+            epoch: 3,
+            node: NodeId(3),
+            parent: 1,
+            at: Lsn(5),
+        })
+        .unwrap();
+    let timeline = state
+        .change
+        .and_then(|change| change.candidate)
+        .map(|candidate| candidate.timeline);
+    assert_eq!(timeline, Some(3));
+}
+
+#[test]
+fn lineage_follows_timeline_history() {
+    let switch = |timeline, parent, at| TimelineSwitch {
+        timeline,
+        parent,
+        switch_lsn: Lsn(at),
+        epoch: u64::from(timeline),
+        primary: NodeId(1),
+    };
+    let mut state = bootstrapped();
+    // Timeline 3 was abandoned, and timeline 4 branched from the end of timeline 2.
+    state.history = vec![switch(2, 1, 100), switch(4, 2, 200)];
+    state.replication_config.as_mut().unwrap().timeline = 4;
+    assert_eq!(state.lineage(1, 4, Lsn(900)), Lineage::Prefix);
+    assert_eq!(state.lineage(1, 2, Lsn(200)), Lineage::Prefix);
+    assert_eq!(state.lineage(1, 2, Lsn(201)), Lineage::Diverged);
+    assert_eq!(state.lineage(1, 1, Lsn(99)), Lineage::Prefix);
+    assert_eq!(state.lineage(1, 1, Lsn(101)), Lineage::Diverged);
+    assert_eq!(state.lineage(1, 3, Lsn(150)), Lineage::Diverged);
+    state.history.remove(0);
+    assert_eq!(state.lineage(1, 1, Lsn(99)), Lineage::Unknown);
+    state.change = Some(ReplicationChange {
+        epoch: 9,
+        kind: ChangeKind::Failover,
+        upgrade: None,
+        candidate: Some(Candidate {
+            node: NodeId(2),
+            timeline: 5,
+            parent: 4,
+            switch_lsn: Lsn(300),
+        }),
+    });
+    assert_eq!(
+        state.lineage(9, 4, Lsn(301)),
+        Lineage::Diverged,
+        "the pending promotion applies to its own epoch"
+    );
+    assert_eq!(
+        state.lineage(1, 4, Lsn(301)),
+        Lineage::Prefix,
+        "the pending promotion does not apply to other epochs"
+    );
+    assert_eq!(
+        state.lineage(8, 5, Lsn(301)),
+        Lineage::Unknown,
+        "the lineage for an abandoned epoch is unknown"
+    );
+}
+
+#[test]
+fn lineage_spans_uncommitted_promotion() {
+    let mut state = bootstrapped();
+    let (failover, switch_lsn) = (ChangeKind::Failover, None);
+    for command in [
+        DatabaseCommand::Claim {
+            epoch: 2,
+            kind: failover.clone(),
+        },
+        DatabaseCommand::Choose {
+            epoch: 2,
+            node: NodeId(2),
+            parent: 1,
+            at: Lsn(100),
+        },
+        DatabaseCommand::Claim {
+            epoch: 3,
+            kind: failover,
+        },
+        DatabaseCommand::Choose {
+            epoch: 3,
+            node: NodeId(2),
+            parent: 2,
+            at: Lsn(200),
+        },
+        DatabaseCommand::Commit { epoch: 3, switch_lsn },
+    ] {
+        state.apply(command).unwrap();
+    }
+    assert_eq!(state.lineage(3, 1, Lsn(100)), Lineage::Prefix);
+    assert_eq!(state.lineage(3, 1, Lsn(101)), Lineage::Diverged);
+    assert_eq!(state.primary_since(NodeId(2)), 3);
+}
+
+fn commands() -> impl Strategy<Value = DatabaseCommand> {
+    let node = (1..4u64).prop_map(NodeId);
+    prop_oneof![
+        (node.clone()).prop_map(|primary| DatabaseCommand::Bootstrap {
+            primary,
+            system_id: "7".into()
+        }),
+        (
+            1..12u64,
+            prop::collection::btree_set(node.clone(), 1..4),
+            0..3u8,
+            node.clone()
+        )
+            .prop_map(|(epoch, quorum_members, kind, node)| {
+                let kind = match kind {
+                    0 => ChangeKind::Failover,
+                    1 => ChangeKind::Switchover(node),
+                    _ => ChangeKind::QuorumMembers(quorum_members),
+                };
+                DatabaseCommand::Claim { epoch, kind }
+            }),
+        (1..12u64, node, 1..5u32).prop_map(|(epoch, node, parent)| DatabaseCommand::Choose {
+            epoch,
+            node,
+            parent,
+            at: Lsn(9)
+        }),
+        (1..12u64).prop_map(|epoch| DatabaseCommand::Commit {
+            epoch,
+            switch_lsn: None
+        }),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn epochs_and_timelines_only_grow(commands in prop::collection::vec(commands(), 0..60)) {
+        let mut state = DatabaseState::default();
+        let mut timelines = BTreeSet::new();
+        for command in commands {
+            let before = state.clone();
+            if state.apply(command).is_err() {
+                prop_assert_eq!(&state, &before, "a rejected step changes nothing");
+                continue;
+            }
+            prop_assert!(state.last_epoch >= before.last_epoch);
+            let epoch = |state: &DatabaseState| state.replication_config.as_ref().map(|config| config.epoch);
+            prop_assert!(epoch(&state) >= epoch(&before));
+            if state.history.len() > before.history.len() {
+                let switch = state.history.last().cloned().unwrap();
+                prop_assert!(timelines.insert(switch.timeline), "a timeline was used twice");
+            }
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! The replicated state of the cluster, as a pure state machine.
+//!
+//! Everything that the Raft group agrees on is stored in [`ClusterState`] and is changed only by
+//! [`ClusterState::apply`]: the nodes, the join tokens, the PostgreSQL replication configuration, the manifest of the
+//! resource files, the cluster settings, and the Consul state (keys, sessions and the service catalog). Applying the
+//! same proposals in the same order produces the same state on every node.
+//!
+//! This crate does not depend on Raft, the network, files, clocks, randomness or blueprints. Timestamps in proposals
+//! come from the proposer's clock. They are used only for information and for token expiry, never for ordering.
+
+pub mod consul;
+pub mod database;
+pub mod files;
+mod generations;
+mod nodes;
+mod proposal;
+mod state;
+mod tokens;
+
+pub use generations::{ClientFacingCa, MemberGeneration, report_generation, request_client_facing_ca};
+pub use nodes::{NodeId, NodePorts, NodeRecord};
+pub use proposal::{Command, Proposal, Rejection, RequestId, Response};
+pub use state::{ClusterIdentity, ClusterState};
+pub use tokens::{JoinToken, TokenId};
