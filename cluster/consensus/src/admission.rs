@@ -1,31 +1,33 @@
-//! Letting a node in. Anybody may ask, so all that can be refused is refused before anything is written.
+//! Admits a new node to the cluster. Join requests come from peers without a certificate, so all possible validation
+//! happens before anything is written.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_catalog::{ClusterState, Command, NodeId, NodePorts, NodeRecord, Refusal, Response, TokenId};
+use conclave_cluster_state::{ClusterState, Command, NodeId, NodePorts, NodeRecord, Rejection, Response, TokenId};
 use conclave_net::{JoinSecret, sha256_hex};
 use conclave_proto::consensus::{JoinRequest, JoinResponse};
 use conclave_runtime::{Backoff, clock};
 use tonic::Status;
 
 use crate::ConsensusError;
-use crate::generations::Signed;
+use crate::key_generations::NodeCertificates;
 use crate::server::{Service, internal};
 
-/// How long a join may wait for the leader's word on the present state. A member that has just come does not know yet who leads.
-const LOOK_LIMIT: Duration = Duration::from_secs(5);
+/// Timeout for a join request to obtain the current state from the leader. A member that has just joined does not know
+/// the leader yet.
+const STATE_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Service {
-    /// Looks at the request, gives the node its number and signs its certificates. On a follower the command is forwarded, and
-    /// they are signed here all the same: every member can open the authorities' keys.
+    /// Validates a join request, assigns the node ID and signs the node's certificates. A follower forwards the command
+    /// to the leader but signs the certificates itself, because every member can decrypt the CA keys.
     pub(crate) async fn admit(&self, request: JoinRequest) -> Result<JoinResponse, Status> {
         let token = JoinSecret::parse(&request.token).map_err(|error| Status::unauthenticated(error.to_string()))?;
         let ports: NodePorts =
             serde_json::from_slice(&request.ports).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let (id, secret_hash) = (TokenId(token.id), sha256_hex(token.secret.as_bytes()));
-        let looking = self.look_at_token(&id, &secret_hash);
-        let state = tokio::time::timeout(LOOK_LIMIT, looking)
+        let validation = self.validate_token(&id, &secret_hash);
+        let state = tokio::time::timeout(STATE_READ_TIMEOUT, validation)
             .await
             .map_err(|_| Status::unavailable("timed out waiting for the leader to validate the token; try again"))??;
         let peer_port = ports.peer;
@@ -42,11 +44,12 @@ impl Service {
         let node_id = match self.member.consensus.propose(command).await {
             Ok(Response::Registered(id)) => id,
             Ok(other) => return Err(internal(format!("unexpected response: {other:?}"))),
-            Err(ConsensusError::Refused(refusal)) => return Err(unauthenticated(&refusal)),
+            Err(ConsensusError::Rejected(rejection)) => return Err(unauthenticated(&rejection)),
             Err(error) => return Err(Status::unavailable(error.to_string())),
         };
-        let state = self.state_with(node_id).await?;
-        // Two that come at the same moment see nothing of each other before: the later one goes.
+        let state = self.wait_for_node(node_id).await?;
+        // Two concurrent joins both pass the earlier conflict check. If they conflict, the node with the higher ID is
+        // removed.
         let earlier = state.nodes().values().filter(|node| node.id < node_id);
         if let Some(conflict) = conflict(earlier, &request.node_name, &request.address, peer_port) {
             let removed = self.member.consensus.propose(Command::RemoveNode(node_id)).await;
@@ -55,58 +58,61 @@ impl Service {
                 "{conflict}. The token has been used: create a new one"
             )));
         }
-        let signed = Signed::new(&self.identity.cluster_key, &state, node_id, &request.csr)
+        let signed = NodeCertificates::new(&self.identity.cluster_key, &state, node_id, &request.csr)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let generations = serde_json::to_vec(&signed.generations).map_err(internal)?;
         Ok(JoinResponse {
             node_id: node_id.0,
             cluster_id: self.identity.cluster_id.clone(),
-            certificate_pem: signed.served,
-            ca_certificate_pem: signed.authorities,
+            certificate_pem: signed.client_facing,
+            ca_certificate_pem: signed.trusted_cas,
             cluster_key: self.identity.cluster_key.as_bytes().to_vec().into(),
             member_certificate_pem: signed.member,
             generations: generations.into(),
         })
     }
 
-    /// A state that has the node in it: its keys are the latest from before it came.
-    async fn state_with(&self, node: NodeId) -> Result<Arc<ClusterState>, Status> {
+    /// Waits for a state that contains `node`. That state has the latest keys from before the node was registered.
+    async fn wait_for_node(&self, node: NodeId) -> Result<Arc<ClusterState>, Status> {
         let mut state = self.member.consensus.state();
         let registered = state.wait_for(|state| state.nodes().contains_key(&node));
-        let heard = tokio::time::timeout(LOOK_LIMIT, registered).await;
-        let heard =
-            heard.map_err(|_| Status::unavailable("timed out waiting for this member to learn about the new node"))?;
-        heard.map(|state| Arc::clone(&state)).map_err(internal)
+        let result = tokio::time::timeout(STATE_READ_TIMEOUT, registered).await;
+        let result =
+            result.map_err(|_| Status::unavailable("timed out waiting for this member to learn about the new node"))?;
+        result.map(|state| Arc::clone(&state)).map_err(internal)
     }
 
-    /// The present state, in which the token holds.
-    async fn look_at_token(&self, id: &TokenId, secret_hash: &str) -> Result<Arc<ClusterState>, Status> {
-        let here = self.member.consensus.state().borrow().clone();
-        // A new token may not have come to this node yet. Who invents some makes it ask the leader for one at a time.
-        let _turn = match here.check_token(id, secret_hash, clock::now()) {
+    /// Validates the token against a linearizable read of the state, and returns that state.
+    async fn validate_token(&self, id: &TokenId, secret_hash: &str) -> Result<Arc<ClusterState>, Status> {
+        let local_state = self.member.consensus.state().borrow().clone();
+        // A new token may not have been replicated to this node yet, so an unknown token is checked with the leader.
+        // The semaphore allows one such check at a time, which limits the load from made-up tokens.
+        let _permit = match local_state.check_token(id, secret_hash, clock::now()) {
             Ok(()) => None,
-            Err(Refusal::UnknownToken(_)) => Some(self.strangers.acquire().await.map_err(internal)?),
-            Err(refusal) => return Err(unauthenticated(&refusal)),
+            Err(Rejection::UnknownToken(_)) => Some(self.unknown_token_permits.acquire().await.map_err(internal)?),
+            Err(rejection) => return Err(unauthenticated(&rejection)),
         };
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
-        let now = loop {
+        let current_state = loop {
             match self.member.consensus.linearizable().await {
                 Ok(state) => break state,
                 Err(error) => tracing::debug!(%error, "a join request is waiting for a leader"),
             }
             tokio::time::sleep(backoff.next_delay()).await;
         };
-        now.check_token(id, secret_hash, clock::now())
-            .map_err(|refusal| unauthenticated(&refusal))?;
-        Ok(now)
+        current_state
+            .check_token(id, secret_hash, clock::now())
+            .map_err(|rejection| unauthenticated(&rejection))?;
+        Ok(current_state)
     }
 }
 
-fn unauthenticated(refusal: &Refusal) -> Status {
-    Status::unauthenticated(refusal.to_string())
+fn unauthenticated(rejection: &Rejection) -> Status {
+    Status::unauthenticated(rejection.to_string())
 }
 
-/// Which node has the name or the address already, and what to do about it. Nodes on one machine differ in their ports.
+/// Returns an error message, with advice, if a node already has this name, or this address and peer port. Nodes on the
+/// same machine differ in their ports.
 fn conflict<'a>(
     mut nodes: impl Iterator<Item = &'a NodeRecord>,
     name: &str,

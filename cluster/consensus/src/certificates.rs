@@ -1,46 +1,49 @@
-//! Keeps this node's certificates valid: new ones before they expire, when the cluster orders it, and with each generation of the
-//! members' keys, which the leader begins.
+//! Renews this node's certificates: before they expire, when the cluster requests a rotation, and for each new
+//! generation of member keys, which the leader starts.
 //!
-//! Every member can open the authorities' keys, which lie sealed in the replicated state; so a node signs for itself and needs nobody.
+//! The CA keys are stored encrypted in the replicated state, and every member can decrypt them. A node therefore signs
+//! its own certificates without contacting another node.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_catalog::{ClusterState, Command, NodeId, say_generation};
-use conclave_net::{Authorities, ClusterKey, Credentials, MemberKeys, NodeIdentity, new_key_and_request};
+use conclave_cluster_state::{ClusterState, Command, NodeId, report_generation};
+use conclave_net::{CaBundle, ClusterKey, Credentials, MemberKeys, NodeIdentity, new_key_and_request};
 use conclave_runtime::{Shutdown, clock};
 use tokio::time::Instant;
 
-use crate::generations::{self, Signed};
-use crate::handle::PROPOSE_DEADLINE;
+use crate::handle::PROPOSE_TIMEOUT;
+use crate::key_generations::{self, NodeCertificates};
 use crate::{Consensus, ConsensusError, Role};
 
-/// The longest sleep: clocks may be set meanwhile.
-const LOOK_PERIOD: Duration = Duration::from_secs(3600);
-/// After a failure.
-const RETRY_PERIOD: Duration = Duration::from_secs(30);
-/// At least so long between two looks: under load the state changes a thousand times a second.
-const REST: Duration = Duration::from_millis(100);
-/// While a new generation has to wait for a leader, or until a removed node is sent nothing any more.
-const BEGIN_PERIOD: Duration = Duration::from_millis(500);
-/// Believed for so long after every member has the next one: some hear of that later than others.
-const FORMER_LASTS: Duration = Duration::from_secs(5);
-/// So long this node trusts an authority that signs for users no more: a broker shows its former certificate for two minutes.
-const FORMER_AUTHORITY_LASTS: Duration = Duration::from_secs(300);
+/// Maximum time between checks, because the wall clock may be changed during a sleep.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+/// Delay before retrying after a failure.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// Minimum time between checks. Under load the state changes a thousand times a second.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Check interval while a key rotation waits for a leader, or for replication to a removed node to stop.
+const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the previous member keys are still accepted after every member has the new ones. Some members learn of that
+/// later than others.
+const OLD_KEYS_GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// How long this node still trusts a CA that no longer signs client-facing certificates. A broker presents its previous
+/// certificate for two minutes.
+const OLD_CA_GRACE_PERIOD: Duration = Duration::from_secs(300);
 
-pub(crate) struct Renewal {
+pub(crate) struct CertificateRenewer {
     pub(crate) identity: NodeIdentity,
-    /// Where the identity lies.
+    /// Directory in which the identity is stored.
     pub(crate) dir: PathBuf,
     pub(crate) consensus: Consensus,
-    /// Since when this node has trusted more authorities than it has to.
-    pub(crate) surplus_since: Option<Instant>,
-    /// The further names that this process has signed for.
-    pub(crate) names: Option<serde_json::Value>,
+    /// When this node first noticed that it trusts a CA that is no longer in use.
+    pub(crate) retired_ca_since: Option<Instant>,
+    /// The additional subject alternative names in the certificate that this process last signed.
+    pub(crate) extra_names: Option<serde_json::Value>,
 }
 
-impl Renewal {
+impl CertificateRenewer {
     pub(crate) async fn run(mut self, shutdown: Shutdown) {
         let mut changes = self.consensus.state();
         while !shutdown.is_requested() {
@@ -48,13 +51,13 @@ impl Renewal {
             let Some(step) = shutdown.run_until(self.step(state)).await else {
                 return;
             };
-            if !shutdown.sleep(REST).await {
+            if !shutdown.sleep(MIN_CHECK_INTERVAL).await {
                 return;
             }
             let pause = step.unwrap_or_else(|error| {
                 tracing::error!(%error, expires = %self.identity.credentials.validity().until,
                     "failed to renew the certificates; retrying");
-                RETRY_PERIOD
+                RETRY_INTERVAL
             });
             tokio::select! {
                 () = shutdown.requested() => return,
@@ -64,128 +67,140 @@ impl Renewal {
         }
     }
 
-    /// Does what there is to do, and tells when to look again if nothing happens before.
+    /// Performs any renewal or rotation step that is due. Returns the delay until the next check if the state does not
+    /// change first.
     async fn step(&mut self, state: Arc<ClusterState>) -> Result<Duration, ConsensusError> {
         let me = self.consensus.me();
         if state.facts().is_none() || !state.nodes().contains_key(&me) {
-            return Ok(LOOK_PERIOD);
+            return Ok(MAX_CHECK_INTERVAL);
         }
-        let (served, member) = (
+        let (client_facing, member) = (
             self.identity.credentials.validity(),
             self.identity.member_keys.validity(),
         );
-        let due = until(served.renewal().min(member.renewal()));
+        let due = time_until(client_facing.renewal_time().min(member.renewal_time()));
         let latest = state.generation();
         let is_current = latest.is_none_or(|latest| latest.id == self.identity.member_keys.generations().current.id);
         let is_behind = !is_current || !state.has_generation(me);
-        let authorities = generations::authorities(&self.identity.cluster_key, &state)?;
-        let (is_trusted, has_surplus) = self.identity.authorities.begin_with(&authorities);
-        let is_ordered = state.certificate_generation() > self.identity.generation;
-        let names = state.settings().get(generations::FURTHER_NAMES_SETTING);
-        if due.is_zero() || is_ordered || is_behind || !is_trusted || names != self.names.as_ref() {
+        let authorities = key_generations::trusted_cas(&self.identity.cluster_key, &state)?;
+        let (is_trusted, has_retired_ca) = self.identity.ca_bundle.starts_with(&authorities);
+        let is_requested = state.certificate_generation() > self.identity.generation;
+        let extra_names = state.settings().get(key_generations::EXTRA_NAMES_SETTING);
+        if due.is_zero() || is_requested || is_behind || !is_trusted || extra_names != self.extra_names.as_ref() {
             self.renew(Arc::clone(&state)).await?;
-            self.names = names.cloned();
+            self.extra_names = extra_names.cloned();
         }
         if is_behind {
-            self.say_generation(me).await?;
-        } else if self.identity.member_keys.has_former() && state.is_generation_complete() {
-            tokio::time::sleep(FORMER_LASTS).await;
-            self.use_from_now(NodeIdentity {
-                member_keys: self.identity.member_keys.without_former()?,
+            self.report_generation(me).await?;
+        } else if self.identity.member_keys.has_previous() && state.is_generation_complete() {
+            tokio::time::sleep(OLD_KEYS_GRACE_PERIOD).await;
+            self.install_identity(NodeIdentity {
+                member_keys: self.identity.member_keys.without_previous()?,
                 ..self.identity.clone()
             })
             .await?;
             tracing::info!("the previous member keys are no longer accepted");
-            // Whatever has waited for that is in the state already.
+            // A rotation that was waiting for this step is already in the state, so the next check runs immediately.
             return Ok(Duration::ZERO);
-        } else if state.is_users_authority_due() {
+        } else if state.is_client_facing_ca_due() {
             self.propose_as_leader(
                 state,
-                generations::sign_for_users,
+                key_generations::switch_client_ca_command,
                 "client-facing certificates are now signed by the new CA",
             )
             .await?;
-            return Ok(BEGIN_PERIOD);
+            return Ok(ROTATION_POLL_INTERVAL);
         } else if state.is_generation_due() {
-            self.propose_as_leader(state, generations::next, "rotating the member keys")
-                .await?;
-            return Ok(BEGIN_PERIOD);
+            self.propose_as_leader(
+                state,
+                key_generations::next_generation_command,
+                "rotating the member keys",
+            )
+            .await?;
+            return Ok(ROTATION_POLL_INTERVAL);
         }
-        let forget = self.forget_surplus(is_trusted && has_surplus, &authorities).await?;
-        Ok(LOOK_PERIOD.min(due).min(forget))
+        let distrust_in = self
+            .distrust_retired_cas(is_trusted && has_retired_ca, &authorities)
+            .await?;
+        Ok(MAX_CHECK_INTERVAL.min(due).min(distrust_in))
     }
 
-    /// Ends the trust in authorities that are none any more, after a while; how much of that is left.
-    async fn forget_surplus(&mut self, has_surplus: bool, authorities: &str) -> Result<Duration, ConsensusError> {
-        if !has_surplus {
-            self.surplus_since = None;
-            return Ok(LOOK_PERIOD);
+    /// Stops trusting retired CAs after a grace period. Returns the delay until the next check.
+    async fn distrust_retired_cas(
+        &mut self,
+        has_retired_ca: bool,
+        authorities: &str,
+    ) -> Result<Duration, ConsensusError> {
+        if !has_retired_ca {
+            self.retired_ca_since = None;
+            return Ok(MAX_CHECK_INTERVAL);
         }
-        let since = *self.surplus_since.get_or_insert_with(Instant::now);
-        let left = FORMER_AUTHORITY_LASTS.saturating_sub(since.elapsed());
-        if left.is_zero() {
-            self.use_from_now(NodeIdentity {
-                authorities: Authorities::new(authorities)?,
+        let since = *self.retired_ca_since.get_or_insert_with(Instant::now);
+        let remaining = OLD_CA_GRACE_PERIOD.saturating_sub(since.elapsed());
+        if remaining.is_zero() {
+            self.install_identity(NodeIdentity {
+                ca_bundle: CaBundle::new(authorities)?,
                 ..self.identity.clone()
             })
             .await?;
             tracing::info!("the previous CA is no longer trusted");
-            return Ok(LOOK_PERIOD);
+            return Ok(MAX_CHECK_INTERVAL);
         }
-        Ok(left)
+        Ok(remaining)
     }
 
-    /// Makes a key and signs for it.
+    /// Generates a new key and signs certificates for it.
     async fn renew(&mut self, state: Arc<ClusterState>) -> Result<(), ConsensusError> {
         let identity = self.identity.clone();
-        let renewed = blocking(move || {
+        let renewed = run_blocking(move || {
             let (key, request) = new_key_and_request(&identity.name)?;
-            let signed = Signed::new(&identity.cluster_key, &state, NodeId(identity.node_id), &request)?;
+            let signed = NodeCertificates::new(&identity.cluster_key, &state, NodeId(identity.node_id), &request)?;
             Ok(NodeIdentity {
-                credentials: Credentials::new(signed.served, key.clone(), &signed.authorities)?,
-                authorities: identity.authorities.behind(&signed.authorities)?,
+                credentials: Credentials::new(signed.client_facing, key.clone(), &signed.trusted_cas)?,
+                ca_bundle: identity.ca_bundle.with_prepended(&signed.trusted_cas)?,
                 member_keys: MemberKeys::new(signed.generations, signed.member, key)?,
                 generation: state.certificate_generation(),
                 ..identity
             })
         });
-        self.use_from_now(renewed.await?).await?;
+        self.install_identity(renewed.await?).await?;
         let (generation, until) = (self.identity.generation, self.identity.credentials.validity().until);
         tracing::info!(generation, %until, "certificates renewed");
         Ok(())
     }
 
-    /// Puts it on disk, and then in the place of what every listener and connector of this process uses.
-    async fn use_from_now(&mut self, next: NodeIdentity) -> Result<(), ConsensusError> {
+    /// Stores the new identity on disk, then swaps it into every listener and connector of this process.
+    async fn install_identity(&mut self, next: NodeIdentity) -> Result<(), ConsensusError> {
         let (stored, dir) = (next.clone(), self.dir.clone());
-        blocking(move || Ok(stored.store_credentials(&dir)?)).await?;
-        let used = &mut self.identity;
-        // Whoever sees the new certificate on this machine is to know its authority.
-        used.authorities.replace(&next.authorities);
-        used.credentials.replace(&next.credentials);
-        used.member_keys.replace(&next.member_keys);
-        used.generation = next.generation;
+        run_blocking(move || Ok(stored.store_credentials(&dir)?)).await?;
+        let current = &mut self.identity;
+        // The CAs are replaced first, so that any local client that sees the new certificate already trusts its CA.
+        current.ca_bundle.replace(&next.ca_bundle);
+        current.credentials.replace(&next.credentials);
+        current.member_keys.replace(&next.member_keys);
+        current.generation = next.generation;
         Ok(())
     }
 
-    /// Tells the others, and waits until it has come back to this node.
-    async fn say_generation(&self, me: NodeId) -> Result<(), ConsensusError> {
+    /// Commits this node's current key generation and waits until the local state shows it.
+    async fn report_generation(&self, me: NodeId) -> Result<(), ConsensusError> {
         let id = self.identity.member_keys.generations().current.id;
-        self.consensus.propose(say_generation(me, &id)).await?;
+        self.consensus.propose(report_generation(me, &id)).await?;
         let mut state = self.consensus.state();
-        // Without it, the same is done once more.
-        let _heard = tokio::time::timeout(PROPOSE_DEADLINE, state.wait_for(|state| state.has_generation(me))).await;
+        // If the wait times out, the next check reports the generation again.
+        let _received = tokio::time::timeout(PROPOSE_TIMEOUT, state.wait_for(|state| state.has_generation(me))).await;
         Ok(())
     }
 
-    /// If this node leads, and the log goes to present members alone: a removed node could open the new keys.
+    /// Proposes the command from `build_command`, but only if this node is the leader and the Raft log is replicated to
+    /// current members only. Otherwise a removed node could receive and decrypt the new keys.
     async fn propose_as_leader(
         &self,
         state: Arc<ClusterState>,
-        make: fn(&ClusterKey, &ClusterState) -> Result<Command, ConsensusError>,
-        what: &'static str,
+        build_command: fn(&ClusterKey, &ClusterState) -> Result<Command, ConsensusError>,
+        description: &'static str,
     ) -> Result<(), ConsensusError> {
-        let raft = self.consensus.facts();
+        let raft = self.consensus.raft_status();
         let is_settled = raft
             .committed
             .is_some_and(|committed| committed >= raft.membership_index);
@@ -193,25 +208,25 @@ impl Renewal {
             return Ok(());
         }
         let cluster_key = self.identity.cluster_key.clone();
-        let command = blocking(move || make(&cluster_key, &state)).await?;
-        let beginning = self.consensus.propose_in_term(raft.term, command, PROPOSE_DEADLINE);
-        match beginning.await {
-            Ok(_) => tracing::info!("{what}"),
-            // Whoever leads next looks by itself.
-            Err(error) => tracing::warn!(%error, "not available yet: {what}"),
+        let command = run_blocking(move || build_command(&cluster_key, &state)).await?;
+        let proposing = self.consensus.propose_in_term(raft.term, command, PROPOSE_TIMEOUT);
+        match proposing.await {
+            Ok(_) => tracing::info!("{description}"),
+            // No retry is needed here, because the next leader runs the same check.
+            Err(error) => tracing::warn!(%error, "not available yet: {description}"),
         }
         Ok(())
     }
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ConsensusError> + Send + 'static,
 ) -> Result<T, ConsensusError> {
     let working = tokio::task::spawn_blocking(work).await;
     working.map_err(|error| ConsensusError::Setup(format!("renew the certificates: {error}")))?
 }
 
-/// Zero when it is past.
-fn until(time: jiff::Timestamp) -> Duration {
+/// Returns the duration until `time`, or zero if it is in the past.
+fn time_until(time: jiff::Timestamp) -> Duration {
     Duration::try_from(time.duration_since(clock::now())).unwrap_or(Duration::ZERO)
 }

@@ -1,7 +1,8 @@
-//! When a snapshot is written and how much log is kept behind it.
+//! Raft log compaction: decides when to write a snapshot and how many entries to retain behind it.
 //!
-//! A snapshot costs as much as the state is large, so it is due when the log has grown by as much: then the work per entry is
-//! bounded, and so are memory (the log is kept in it), disk and the time that a restart takes to replay.
+//! The cost of a snapshot is proportional to the size of the state, so a snapshot is due when the Raft log has grown by
+//! that size. This bounds the work per entry, the memory usage (the log is cached in memory), the disk usage and the
+//! replay time at startup.
 
 use std::time::Duration;
 
@@ -12,30 +13,31 @@ use crate::log_store::{LogSize, LogStore};
 use crate::snapshot::SnapshotStore;
 use crate::state_machine::Raft;
 
-const PERIOD: Duration = Duration::from_millis(500);
-/// Kept behind a snapshot, so that a member that was away for a moment needs no snapshot.
-pub(crate) const KEPT_ENTRIES: u64 = 10_000;
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of entries retained behind a snapshot, so that a member that was briefly down can catch up without a
+/// snapshot.
+pub(crate) const RETAINED_ENTRIES: u64 = 10_000;
 
-/// The limits.
+/// Thresholds for snapshots and log retention.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Policy {
-    /// Entries kept behind a snapshot.
-    pub(crate) kept_entries: u64,
-    /// Their bytes.
-    pub(crate) kept_bytes: u64,
-    /// The log grows at least by this between snapshots, however small the state.
+pub(crate) struct CompactionPolicy {
+    /// Maximum number of entries retained behind a snapshot.
+    pub(crate) retained_entries: u64,
+    /// Maximum total size of the retained entries.
+    pub(crate) retained_bytes: u64,
+    /// Minimum log growth between snapshots, even for a small state.
     pub(crate) growth_bytes_min: u64,
-    /// And at most by this, however large.
+    /// Maximum log growth between snapshots, even for a large state.
     pub(crate) growth_bytes_max: u64,
-    /// Small entries cost more than their bytes when they are replayed.
+    /// Maximum log growth in entries. Small entries cost more to replay than their size suggests.
     pub(crate) growth_entries: u64,
 }
 
-impl Default for Policy {
+impl Default for CompactionPolicy {
     fn default() -> Self {
         Self {
-            kept_entries: KEPT_ENTRIES,
-            kept_bytes: 4 << 20,
+            retained_entries: RETAINED_ENTRIES,
+            retained_bytes: 4 << 20,
             growth_bytes_min: 8 << 20,
             growth_bytes_max: 64 << 20,
             growth_entries: 100_000,
@@ -43,25 +45,31 @@ impl Default for Policy {
     }
 }
 
-impl Policy {
-    /// Whether it is time for a snapshot.
+impl CompactionPolicy {
+    /// Returns whether a snapshot is due.
     fn is_due(&self, log: LogSize, snapshot_bytes: u64) -> bool {
         let growth = snapshot_bytes.clamp(self.growth_bytes_min, self.growth_bytes_max);
-        log.bytes > self.kept_bytes + growth || log.entries > self.kept_entries + self.growth_entries
+        log.bytes > self.retained_bytes + growth || log.entries > self.retained_entries + self.growth_entries
     }
 }
 
-/// Runs until the end is asked for.
-pub(crate) async fn run(policy: Policy, raft: Raft, log: LogStore, snapshots: SnapshotStore, shutdown: Shutdown) {
-    while shutdown.sleep(PERIOD).await {
+/// Runs compaction periodically until shutdown.
+pub(crate) async fn run(
+    policy: CompactionPolicy,
+    raft: Raft,
+    log: LogStore,
+    snapshots: SnapshotStore,
+    shutdown: Shutdown,
+) {
+    while shutdown.sleep(CHECK_INTERVAL).await {
         if let Err(error) = step(policy, &raft, &log, &snapshots).await {
             tracing::warn!(error, "failed to compact the Raft log");
         }
     }
 }
 
-async fn step(policy: Policy, raft: &Raft, log: &LogStore, snapshots: &SnapshotStore) -> Result<(), String> {
-    log.note_committed().await.map_err(|error| error.to_string())?;
+async fn step(policy: CompactionPolicy, raft: &Raft, log: &LogStore, snapshots: &SnapshotStore) -> Result<(), String> {
+    log.persist_committed().await.map_err(|error| error.to_string())?;
     let snapshot_bytes = snapshots.current().map_or(0, |snapshot| snapshot.snapshot.bytes());
     if !policy.is_due(log.size(), snapshot_bytes) {
         return Ok(());
@@ -71,9 +79,9 @@ async fn step(policy: Policy, raft: &Raft, log: &LogStore, snapshots: &SnapshotS
         let metrics = metrics.borrow_watched();
         (metrics.snapshot, metrics.last_applied, metrics.purged)
     };
-    // First what an earlier snapshot allows: with it the log may be short enough.
+    // The log is first purged as far as the existing snapshot allows, which may make a new snapshot unnecessary.
     let point = log
-        .purge_point(policy.kept_entries, policy.kept_bytes)
+        .purge_point(policy.retained_entries, policy.retained_bytes)
         .min(snapshot.map(|snapshot| snapshot.index));
     if let Some(point) = point
         && purged.is_none_or(|purged| purged.index < point)
@@ -99,8 +107,8 @@ mod tests {
     }
 
     #[test]
-    fn a_small_state_is_written_after_some_growth_and_a_large_one_after_as_much_as_it_is() {
-        let policy = Policy::default();
+    fn snapshot_threshold_scales_with_state_size() {
+        let policy = CompactionPolicy::default();
         assert!(!policy.is_due(log(20_000, 11), 0));
         assert!(policy.is_due(log(20_000, 13), 0));
         assert!(policy.is_due(log(110_001, 1), 0));

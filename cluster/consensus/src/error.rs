@@ -1,33 +1,27 @@
-//! What can go wrong.
+//! The error type of this crate.
 
-use conclave_catalog::{NodeId, Refusal};
+use conclave_cluster_state::{NodeId, Rejection};
 
-/// Why the group gave no answer.
+/// Error from a consensus operation.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ConsensusError {
-    /// No leader was found, or none answered, within the deadline. The outcome of a proposal is unknown.
+    /// No leader was found, or the leader did not respond, before the deadline. The outcome of a proposal is unknown.
     #[error("timed out waiting for a leader: {0}")]
     Unavailable(String),
-    /// The state machine refused the command; nothing was changed.
+    /// The state machine rejected the command, and nothing was changed.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Rejected(#[from] Rejection),
     /// The peer is unknown or cannot be reached.
     #[error("node {node}: {reason}")]
-    Peer {
-        /// Which.
-        node: NodeId,
-        /// Why.
-        reason: String,
-    },
-    /// The node's own files cannot be used.
+    Peer { node: NodeId, reason: String },
+    /// The node's local files cannot be read or written.
     #[error("{what}: {reason}")]
     Storage {
-        /// What was tried.
+        /// The action that failed.
         what: &'static str,
-        /// Why it failed.
         reason: String,
     },
-    /// The log or the state on disk is not what was written.
+    /// The Raft log or snapshot on disk is corrupt.
     #[error(
         "this node's Raft state is unusable: {0}. The node cannot start with it. Restart the node while all other \
          nodes are running, and it will fetch the state from them; or remove it (`conclave cluster remove` on \
@@ -35,17 +29,17 @@ pub enum ConsensusError {
          restore from backups with `conclave cluster restore`, then `conclave backup restore`"
     )]
     Damaged(String),
-    /// A planned move did not come to its end; what moved stays where it is now.
+    /// A planned switchover did not complete. Steps that did complete are not rolled back.
     #[error("{0}")]
     NotMoved(String),
-    /// This node cannot start or join as it is told to.
+    /// This node cannot start or join with the given configuration.
     #[error("{0}")]
     Setup(String),
 }
 
 impl ConsensusError {
-    /// For what is read when a node starts.
-    pub(crate) fn opening(error: std::io::Error) -> Self {
+    /// Converts an error from reading the Raft storage at startup.
+    pub(crate) fn from_open_error(error: std::io::Error) -> Self {
         if error.kind() == std::io::ErrorKind::InvalidData {
             return Self::Damaged(error.to_string());
         }

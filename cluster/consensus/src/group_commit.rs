@@ -1,8 +1,9 @@
-//! Proposals go to Raft in groups: while one is on its way to the disks of a majority, the next gathers.
+//! Group commit: while one batch of proposals is being replicated to a majority, the next batch accumulates.
 //!
-//! A group costs one append, one sync and one message to each follower, however many proposals are in it. Proposals that come over
-//! connections of their own arrive one by one, and would make many small groups at nearly the price of large ones. A proposal
-//! that comes alone does not wait. (DeWitt and others, "Implementation Techniques for Main Memory Database Systems", 1984.)
+//! A batch costs one append, one sync and one message per follower, regardless of its size. Proposals from separate
+//! connections arrive one at a time and would otherwise form many small batches, each nearly as expensive as a large
+//! one. A proposal does not wait if no batch is in flight. (DeWitt et al., "Implementation Techniques for Main Memory
+//! Database Systems", 1984.)
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,98 +15,101 @@ use openraft::errors::ClientWriteError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::calls::Forwarded;
-use crate::packed::Packed;
+use crate::encoding::EncodedProposal;
+use crate::rpc::ProposeOutcome;
 use crate::state_machine::Raft;
 
-/// Proposals that may wait to be gathered; further ones wait at the door.
-const WAITING: usize = 1024;
-/// A group of this size does not wait for the one before it: what it would save is small by then, and the processor would idle
-/// while the disk works. Measured: docs/benchmarks.md, "The Raft group".
-const WORTH_ITS_PRICE: usize = 16;
-/// A smaller group does not wait longer than this: the one before it may be stuck, and Raft may have an answer for this one (it leads
-/// no more). Nothing but throughput depends on it.
-const PATIENCE: Duration = Duration::from_millis(20);
+/// Capacity of the proposal queue. Callers wait when it is full.
+const QUEUE_CAPACITY: usize = 1024;
+/// Size at which a batch is sent without waiting for the previous one. Waiting longer would save little, and the CPU
+/// would be idle while the disk works. See the measurements in docs/benchmarks.md, "The Raft group".
+const FULL_BATCH_SIZE: usize = 16;
+/// Maximum time that a smaller batch waits for the previous one. The previous batch may be stuck while Raft could
+/// respond to this one, for example with "not leader". This value affects only throughput.
+const MAX_BATCH_DELAY: Duration = Duration::from_millis(20);
 
-struct Waiting {
-    proposal: Packed,
-    answer: oneshot::Sender<Forwarded>,
+struct QueuedProposal {
+    proposal: EncodedProposal,
+    reply: oneshot::Sender<ProposeOutcome>,
 }
 
-/// The way to Raft's log on the leader. Cheap to clone.
+/// Handle that submits proposals to the leader's Raft log in batches. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct GroupCommit {
-    queue: mpsc::Sender<Waiting>,
+    queue: mpsc::Sender<QueuedProposal>,
 }
 
 impl GroupCommit {
-    /// Its task ends when the node stops. Clones stay in many hands until the process ends.
+    /// Spawns the batching task. The task stops at shutdown rather than with the last handle, because clones live until
+    /// the process exits.
     pub(crate) fn new(raft: Raft, tasks: &Tasks) -> Self {
-        let (queue, waiting) = mpsc::channel(WAITING);
-        tasks.spawn("group commit", run(raft, waiting, tasks.shutdown()));
+        let (queue, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        tasks.spawn("group commit", run(raft, receiver, tasks.shutdown()));
         Self { queue }
     }
 
-    /// Commits a proposal, if this node leads. Whoever stops waiting leaves the outcome unknown.
-    pub(crate) async fn propose(&self, proposal: Packed) -> Forwarded {
-        let ended = || Forwarded::Failed("this node is stopping".into());
-        let (answer, outcome) = oneshot::channel();
-        if self.queue.send(Waiting { proposal, answer }).await.is_err() {
-            return ended();
+    /// Commits a proposal if this node is the leader. If the caller drops the future, the outcome is unknown.
+    pub(crate) async fn propose(&self, proposal: EncodedProposal) -> ProposeOutcome {
+        let stopping = || ProposeOutcome::Failed("this node is stopping".into());
+        let (reply, outcome) = oneshot::channel();
+        if self.queue.send(QueuedProposal { proposal, reply }).await.is_err() {
+            return stopping();
         }
-        outcome.await.unwrap_or_else(|_| ended())
+        outcome.await.unwrap_or_else(|_| stopping())
     }
 }
 
-/// Without a majority a group is never answered, so nobody waits for those under way when the node stops: their outcomes are unknown,
-/// and whoever still wants one asks the next leader under the same request id.
-async fn run(raft: Raft, mut waiting: mpsc::Receiver<Waiting>, shutdown: Shutdown) {
-    let mut under_way = FuturesUnordered::new();
-    let mut gathered = Vec::new();
-    let mut patience = Instant::now();
+/// Batches and commits proposals until shutdown.
+///
+/// Without a majority a batch never completes, so shutdown does not wait for batches in flight. Their outcomes are
+/// unknown, and a caller that needs the result retries on the next leader with the same request ID.
+async fn run(raft: Raft, mut receiver: mpsc::Receiver<QueuedProposal>, shutdown: Shutdown) {
+    let mut in_flight = FuturesUnordered::new();
+    let mut batch = Vec::new();
+    let mut flush_deadline = Instant::now();
     loop {
-        let due = under_way.is_empty() || gathered.len() >= WORTH_ITS_PRICE || Instant::now() >= patience;
-        if due && !gathered.is_empty() {
-            under_way.push(commit(raft.clone(), std::mem::take(&mut gathered)));
-            patience = Instant::now() + PATIENCE;
+        let due = in_flight.is_empty() || batch.len() >= FULL_BATCH_SIZE || Instant::now() >= flush_deadline;
+        if due && !batch.is_empty() {
+            in_flight.push(commit(raft.clone(), std::mem::take(&mut batch)));
+            flush_deadline = Instant::now() + MAX_BATCH_DELAY;
         }
-        let someone_waits = !gathered.is_empty();
+        let has_pending = !batch.is_empty();
         tokio::select! {
             biased;
             () = shutdown.requested() => return,
-            Some(()) = under_way.next() => {}
-            taken = waiting.recv_many(&mut gathered, WAITING) => if taken == 0 { return },
-            () = tokio::time::sleep_until(patience), if someone_waits => {}
+            Some(()) = in_flight.next() => {}
+            taken = receiver.recv_many(&mut batch, QUEUE_CAPACITY) => if taken == 0 { return },
+            () = tokio::time::sleep_until(flush_deadline), if has_pending => {}
         }
     }
 }
 
-/// Sends a group to Raft and hands its outcomes on.
-async fn commit(raft: Raft, group: Vec<Waiting>) {
-    let (proposals, mut answers): (Vec<_>, VecDeque<_>) =
-        group.into_iter().map(|one| (one.proposal, one.answer)).unzip();
+/// Submits a batch to Raft and sends each result to its caller.
+async fn commit(raft: Raft, batch: Vec<QueuedProposal>) {
+    let (proposals, mut replies): (Vec<_>, VecDeque<_>) =
+        batch.into_iter().map(|queued| (queued.proposal, queued.reply)).unzip();
     let mut failure = "Raft returned no result".to_owned();
     match raft.client_write_many(proposals).await {
         Ok(mut results) => {
             while let Some(result) = results.next().await {
                 let outcome = match result {
-                    Ok(Ok(written)) => Forwarded::Applied(written.response),
-                    Ok(Err(ClientWriteError::ForwardToLeader(_))) => Forwarded::NotLeader,
-                    Ok(Err(error)) => Forwarded::Failed(error.to_string()),
+                    Ok(Ok(written)) => ProposeOutcome::Applied(written.response),
+                    Ok(Err(ClientWriteError::ForwardToLeader(_))) => ProposeOutcome::NotLeader,
+                    Ok(Err(error)) => ProposeOutcome::Failed(error.to_string()),
                     Err(error) => {
                         failure = error.to_string();
                         break;
                     }
                 };
-                if let Some(answer) = answers.pop_front() {
-                    // Whoever asked may have given up.
-                    let _given_up = answer.send(outcome);
+                if let Some(reply) = replies.pop_front() {
+                    // The caller may have stopped waiting.
+                    let _timed_out = reply.send(outcome);
                 }
             }
         }
         Err(error) => failure = error.to_string(),
     }
-    for answer in answers {
-        let _given_up = answer.send(Forwarded::Failed(failure.clone()));
+    for reply in replies {
+        let _timed_out = reply.send(ProposeOutcome::Failed(failure.clone()));
     }
 }

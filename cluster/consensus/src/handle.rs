@@ -1,10 +1,10 @@
-//! The handle that the rest of the process holds.
+//! The handles through which other code proposes commands and reads the replicated state.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_catalog::{ClusterState, Command, NodeId, Proposal, Refusal, RequestId, Response};
+use conclave_cluster_state::{ClusterState, Command, NodeId, Proposal, Rejection, RequestId, Response};
 use conclave_net::{JoinSecret, NodeIdentity, PeerConnector};
 use conclave_proto::consensus::ReportRequest;
 use conclave_proto::consensus::membership_client::MembershipClient;
@@ -16,50 +16,52 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use crate::ConsensusError;
-use crate::calls::{CALL_TIMEOUT, Forwarded};
+use crate::encoding::EncodedProposal;
 use crate::group_commit::GroupCommit;
-use crate::pacer::LastHeard;
-use crate::packed::Packed;
 use crate::peers::{Peer, Peers};
-use crate::propose_lane::ProposeLane;
+use crate::proposal_stream::ProposalStream;
+use crate::rpc::{CALL_TIMEOUT, ProposeOutcome};
 use crate::state_machine::Raft;
+use crate::tick_scheduler::LastLeaderContact;
 use crate::timings::Timings;
 use crate::types::ServerMetrics;
 
-/// How long a proposal is tried before its outcome is given up as unknown.
-pub(crate) const PROPOSE_DEADLINE: Duration = Duration::from_secs(10);
-/// How long one try may take: longer than a slow disk, shorter than the patience of whoever waits.
-const TRY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a proposal is retried before it fails with an unknown outcome.
+pub(crate) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for one attempt. It is longer than a slow disk write and shorter than the caller's overall timeout.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A voter this close to the end of the log has the rest by the time that it stands for election.
-const TRANSFER_LAG: u64 = 1000;
-/// How long a transfer waits for its target's log.
+/// Maximum lag, in entries, of a leadership transfer target. A voter this close catches up before it starts its
+/// election.
+const MAX_TRANSFER_LAG: u64 = 1000;
+/// How long a leadership transfer waits for the target to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the election of the target may take; without it, the timers elect someone.
+/// How long a leadership transfer waits for the target to be elected. If it is not, the normal election timeout elects
+/// a leader.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a read that has failed waits to hear of another leader.
-const SUCCESSION_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a failed read waits for a new leader before it returns the error.
+const NEW_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Who leads, as this node knows.
+/// This node's view of the Raft leadership.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Leadership {
-    /// The Raft term.
     pub term: u64,
     /// The leader, if one is known.
     pub leader: Option<NodeId>,
-    /// Whether this node leads and has applied everything that earlier leaders committed.
+    /// Whether this node is the leader and has applied everything that earlier leaders committed.
     pub is_leader: bool,
-    /// Whether this node is in touch with a majority (as leader: acknowledged; as follower: hears a leader).
+    /// Whether this node is in contact with a quorum. A leader needs recent acknowledgements from a majority, and a
+    /// follower needs a recent message from the leader.
     pub has_quorum: bool,
 }
 
-/// Answers with this node's report of its own health, from memory.
+/// Callback that returns this node's health report from memory.
 pub type ReportSource = Arc<dyn Fn() -> serde_json::Value + Send + Sync>;
 
-/// Gives a proposal its name and its time.
-pub(crate) type Stamps = Arc<dyn Fn() -> (RequestId, jiff::Timestamp) + Send + Sync>;
+/// Callback that generates the request ID and timestamp of a proposal.
+pub(crate) type StampSource = Arc<dyn Fn() -> (RequestId, jiff::Timestamp) + Send + Sync>;
 
-/// A handle on this node's part of the group. Cheap to clone.
+/// Handle to this node's member of the Raft group. Cheap to clone.
 #[derive(Clone)]
 pub struct Consensus {
     pub(crate) raft: Raft,
@@ -68,66 +70,71 @@ pub struct Consensus {
     pub(crate) state: watch::Receiver<Arc<ClusterState>>,
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) peers: Arc<dyn Peers>,
-    pub(crate) stamps: Stamps,
+    pub(crate) stamp_source: StampSource,
     pub(crate) report: ReportSource,
-    pub(crate) heard: LastHeard,
+    pub(crate) leader_contact: LastLeaderContact,
     pub(crate) timings: Timings,
 }
 
 impl Consensus {
-    /// Commits a command, from any node: forwarded to the leader, repeated under one request id until a deadline of 10 s.
-    /// When it returns, the change is visible in this node's [`Self::state`] only if this node leads; elsewhere it follows
-    /// within a round trip.
+    /// Commits a command from any node. The command is forwarded to the leader and retried with the same request ID for
+    /// up to 10 s.
+    ///
+    /// On the leader, the change is visible in [`Self::state`] when this method returns. On other nodes it becomes
+    /// visible within one round trip.
     ///
     /// # Errors
-    /// [`ConsensusError::Refused`] when the state machine refused; [`ConsensusError::Unavailable`] without a leader.
+    /// [`ConsensusError::Rejected`] if the state machine rejected the command, and [`ConsensusError::Unavailable`] if
+    /// there is no leader.
     pub async fn propose(&self, command: Command) -> Result<Response, ConsensusError> {
-        self.propose_within(command, PROPOSE_DEADLINE).await
+        self.propose_within(command, PROPOSE_TIMEOUT).await
     }
 
-    /// The same with another deadline, for callers whose own clients wait less.
+    /// Commits a command like [`Self::propose`], but with a custom timeout, for callers whose own clients time out
+    /// sooner.
     ///
     /// # Errors
-    /// As [`Self::propose`].
-    pub async fn propose_within(&self, command: Command, limit: Duration) -> Result<Response, ConsensusError> {
-        self.propose_stamped(command, None, limit).await
+    /// The same as [`Self::propose`].
+    pub async fn propose_within(&self, command: Command, timeout: Duration) -> Result<Response, ConsensusError> {
+        self.propose_stamped(command, None, timeout).await
     }
 
-    /// The same for what this node has decided as the leader of `term`, by what it observed: applied in that term, or refused.
+    /// Commits a command only if it is applied in `term`. Use it for decisions that this node made from its
+    /// observations as the leader of that term.
     ///
     /// # Errors
-    /// As [`Self::propose`]; [`conclave_catalog::Refusal::OtherTerm`] when another term has begun.
+    /// The same as [`Self::propose`], and [`conclave_cluster_state::Rejection::OtherTerm`] if a new term has started.
     pub async fn propose_in_term(
         &self,
         term: u64,
         command: Command,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Response, ConsensusError> {
-        self.propose_stamped(command, Some(term), limit).await
+        self.propose_stamped(command, Some(term), timeout).await
     }
 
     async fn propose_stamped(
         &self,
         command: Command,
         only_in_term: Option<u64>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Response, ConsensusError> {
-        let (request, at) = (self.stamps)();
+        let (request, at) = (self.stamp_source)();
         let proposal = Proposal {
             after: self.applied(),
             only_in_term,
             ..Proposal::new(request, at, command)
         };
-        self.try_until(&packed(&proposal)?, limit).await
+        self.propose_with_retry(&encode_proposal(&proposal)?, timeout).await
     }
 
-    /// How long ago this node last heard a leader that it followed; `None` when it never did.
+    /// Returns the time since this node last received a message from a leader, or `None` if it never has.
     #[must_use]
-    pub fn leader_silence(&self) -> Option<Duration> {
-        self.heard.elapsed()
+    pub fn since_leader_contact(&self) -> Option<Duration> {
+        self.leader_contact.elapsed()
     }
 
-    /// The last entry that this node has applied.
+    /// Returns the index of the last entry that this node has applied.
     pub(crate) fn applied(&self) -> Option<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -135,103 +142,115 @@ impl Consensus {
     }
 
     pub(crate) async fn propose_request(&self, proposal: &Proposal) -> Result<Response, ConsensusError> {
-        self.propose_packed(&packed(proposal)?).await
+        self.propose_encoded(&encode_proposal(proposal)?).await
     }
 
-    pub(crate) async fn propose_packed(&self, proposal: &Packed) -> Result<Response, ConsensusError> {
-        self.try_until(proposal, PROPOSE_DEADLINE).await
+    pub(crate) async fn propose_encoded(&self, proposal: &EncodedProposal) -> Result<Response, ConsensusError> {
+        self.propose_with_retry(proposal, PROPOSE_TIMEOUT).await
     }
 
-    async fn try_until(&self, proposal: &Packed, limit: Duration) -> Result<Response, ConsensusError> {
-        let end = Instant::now() + limit;
+    async fn propose_with_retry(
+        &self,
+        proposal: &EncodedProposal,
+        timeout: Duration,
+    ) -> Result<Response, ConsensusError> {
+        let deadline = Instant::now() + timeout;
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(100));
-        // Proposers must not try in step; what they propose tells them apart.
+        // The jitter is a hash of the proposal, so that concurrent proposers do not retry in lockstep.
         let jitter = f64::from(crc32fast::hash(&proposal.0)) / f64::from(u32::MAX);
-        let mut last = "no leader is known".to_owned();
-        let mut roles = self.raft.server_metrics();
-        while Instant::now() < end {
-            let leader = roles.borrow_and_update().current_leader;
-            // Another leader is worth asking at once: the one that was asked may be frozen, or have stepped down with the
-            // proposal in its log. The same request is applied once, wherever it is sent.
+        let mut last_error = "no leader is known".to_owned();
+        let mut server_metrics = self.raft.server_metrics();
+        while Instant::now() < deadline {
+            let leader = server_metrics.borrow_and_update().current_leader;
+            // A leader change triggers an immediate retry, because the old leader may be frozen or may have stepped
+            // down with the proposal in its log. A request is applied only once, regardless of how many nodes receive
+            // it.
             let outcome = tokio::select! {
                 biased;
-                outcome = tokio::time::timeout_at(end, self.try_propose(leader.map(NodeId), proposal)) => outcome
-                    .unwrap_or_else(|_| Forwarded::Failed(format!("not committed within {} ms", limit.as_millis()))),
-                () = another_leader(&mut roles, leader) => continue,
+                outcome = tokio::time::timeout_at(deadline, self.try_propose(leader.map(NodeId), proposal)) => outcome
+                    .unwrap_or_else(|_| ProposeOutcome::Failed(format!("not committed within {} ms", timeout.as_millis()))),
+                () = wait_for_new_leader(&mut server_metrics, leader) => continue,
             };
             match outcome {
-                Forwarded::Applied(Response::Refused(late @ Refusal::TooLate)) => {
+                ProposeOutcome::Applied(Response::Refused(late @ Rejection::TooLate)) => {
                     return Err(ConsensusError::Unavailable(late.to_string()));
                 }
-                Forwarded::Applied(Response::Refused(refusal)) => return Err(refusal.into()),
-                Forwarded::Applied(response) => return Ok(response),
-                Forwarded::NotLeader => {}
-                Forwarded::Failed(why) => last = why,
+                ProposeOutcome::Applied(Response::Refused(rejection)) => return Err(rejection.into()),
+                ProposeOutcome::Applied(response) => return Ok(response),
+                ProposeOutcome::NotLeader => {}
+                ProposeOutcome::Failed(reason) => last_error = reason,
             }
             let wait = backoff.next_delay_with(jitter);
-            let _elected_or_waited = tokio::time::timeout(wait, another_leader(&mut roles, leader)).await;
+            let _elected_or_waited = tokio::time::timeout(wait, wait_for_new_leader(&mut server_metrics, leader)).await;
         }
-        Err(ConsensusError::Unavailable(last))
+        Err(ConsensusError::Unavailable(last_error))
     }
 
-    /// One try, with the leader that is given.
-    pub(crate) async fn try_propose(&self, leader: Option<NodeId>, proposal: &Packed) -> Forwarded {
+    /// Makes one attempt to commit a proposal through the given leader.
+    pub(crate) async fn try_propose(&self, leader: Option<NodeId>, proposal: &EncodedProposal) -> ProposeOutcome {
         match leader {
-            None => Forwarded::NotLeader,
-            Some(leader) if leader == self.me => self.propose_here(proposal.clone()).await,
-            Some(leader) => self.forward(leader, proposal).await.unwrap_or_else(Forwarded::Failed),
+            None => ProposeOutcome::NotLeader,
+            Some(leader) if leader == self.me => self.propose_as_leader(proposal.clone()).await,
+            Some(leader) => self
+                .forward(leader, proposal)
+                .await
+                .unwrap_or_else(ProposeOutcome::Failed),
         }
     }
 
-    /// Commits a proposal as the leader.
-    pub(crate) async fn propose_here(&self, proposal: Packed) -> Forwarded {
-        tokio::time::timeout(TRY_TIMEOUT, self.group_commit.propose(proposal))
+    /// Commits a proposal on this node, which must be the leader.
+    pub(crate) async fn propose_as_leader(&self, proposal: EncodedProposal) -> ProposeOutcome {
+        tokio::time::timeout(ATTEMPT_TIMEOUT, self.group_commit.propose(proposal))
             .await
-            .unwrap_or_else(|_| Forwarded::Failed(format!("not committed within {} ms", TRY_TIMEOUT.as_millis())))
+            .unwrap_or_else(|_| {
+                ProposeOutcome::Failed(format!("not committed within {} ms", ATTEMPT_TIMEOUT.as_millis()))
+            })
     }
 
-    async fn forward(&self, leader: NodeId, proposal: &Packed) -> Result<Forwarded, String> {
+    async fn forward(&self, leader: NodeId, proposal: &EncodedProposal) -> Result<ProposeOutcome, String> {
         let leader = self.peer(leader).map_err(|error| error.to_string())?;
         self.peers.forward(&leader, proposal).await
     }
 
-    /// The latest applied state. Woken at each change.
+    /// Returns a watch channel with the latest applied state.
     pub fn state(&self) -> watch::Receiver<Arc<ClusterState>> {
         self.state.clone()
     }
 
-    /// Who leads. Woken at each change.
+    /// Returns a watch channel with this node's view of the leadership.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
     }
 
-    /// The state as of now or later: a read that sees every proposal acknowledged before it (ReadIndex; Raft
-    /// dissertation, section 6.4).
+    /// Performs a linearizable read: the returned state includes every proposal acknowledged before the call
+    /// (ReadIndex; Raft dissertation, section 6.4).
     ///
     /// # Errors
-    /// [`ConsensusError::Unavailable`] without a majority.
+    /// [`ConsensusError::Unavailable`] if no majority is reachable.
     pub async fn linearizable(&self) -> Result<Arc<ClusterState>, ConsensusError> {
-        let mut roles = self.raft.server_metrics();
-        // The condensed view follows Raft's own a moment later: whoever has just proposed knows the leader already.
+        let mut server_metrics = self.raft.server_metrics();
+        // `self.leadership` lags slightly behind Raft's own metrics, so the metrics are the fallback. A caller that has
+        // just proposed must find the leader.
         let published = self.leadership.borrow().leader;
-        let heard = roles.borrow_and_update().current_leader;
-        let asked = published.or(heard.map(NodeId));
-        let failure = match self.read_with(asked).await {
+        let raft_leader = server_metrics.borrow_and_update().current_leader;
+        let first_leader = published.or(raft_leader.map(NodeId));
+        let failure = match self.read_through_leader(first_leader).await {
             Ok(state) => return Ok(state),
             Err(failure) => failure,
         };
-        // A leader that has just handed over refuses, and this node hears of the next one a moment later.
-        let elected = another_leader(&mut roles, asked.map(|leader| leader.0));
-        if tokio::time::timeout(SUCCESSION_TIMEOUT, elected).await.is_err() {
+        // A leader that has just transferred its leadership rejects the read, and this node learns of the new leader
+        // shortly afterwards.
+        let elected = wait_for_new_leader(&mut server_metrics, first_leader.map(|leader| leader.0));
+        if tokio::time::timeout(NEW_LEADER_TIMEOUT, elected).await.is_err() {
             return Err(failure);
         }
-        let successor = roles.borrow_watched().current_leader;
-        self.read_with(successor.map(NodeId)).await
+        let successor = server_metrics.borrow_watched().current_leader;
+        self.read_through_leader(successor.map(NodeId)).await
     }
 
-    /// One try, with the leader that is given.
-    async fn read_with(&self, leader: Option<NodeId>) -> Result<Arc<ClusterState>, ConsensusError> {
-        let unavailable = |why: String| ConsensusError::Unavailable(why);
+    /// Makes one attempt at a linearizable read through the given leader.
+    async fn read_through_leader(&self, leader: Option<NodeId>) -> Result<Arc<ClusterState>, ConsensusError> {
+        let unavailable = |reason: String| ConsensusError::Unavailable(reason);
         let leader = leader.ok_or_else(|| unavailable("no leader is known".into()))?;
         let index = if leader == self.me {
             let reading = self.raft.get_read_linearizer(ReadPolicy::ReadIndex);
@@ -251,8 +270,8 @@ impl Consensus {
         Ok(Arc::clone(&self.state.borrow()))
     }
 
-    /// The members that vote, as this node knows; `None` while a change of them is under way, when the loss of an old or
-    /// a new member can stop the group (joint consensus; Raft dissertation, section 4.3).
+    /// Returns the voters known to this node, or `None` during a membership change. In that phase the loss of either an
+    /// old or a new member can stall the group (joint consensus; Raft dissertation, section 4.3).
     pub fn voters(&self) -> Option<BTreeSet<NodeId>> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
@@ -260,12 +279,12 @@ impl Consensus {
         settled.then(|| membership.voter_ids().map(NodeId).collect())
     }
 
-    /// How long Raft's steps take on this node.
+    /// Returns the latency statistics of Raft operations on this node.
     pub fn timings(&self) -> &Timings {
         &self.timings
     }
 
-    /// This node.
+    /// Returns this node's ID.
     pub fn me(&self) -> NodeId {
         self.me
     }
@@ -282,10 +301,10 @@ impl Consensus {
         })
     }
 
-    /// A cached channel to a peer's port 8300, in mutual TLS.
+    /// Returns a cached mutual TLS channel to a peer's port 8300.
     ///
     /// # Errors
-    /// [`ConsensusError::Peer`] when the node is unknown.
+    /// [`ConsensusError::Peer`] if the node is unknown.
     pub fn channel(&self, node: NodeId) -> Result<Channel, ConsensusError> {
         let peer = self.peer(node)?;
         self.peers
@@ -293,28 +312,29 @@ impl Consensus {
             .map_err(|reason| ConsensusError::Peer { node, reason })
     }
 
-    /// A node's own report of its health. This node's comes without a detour.
+    /// Fetches a node's health report. This node's own report is returned without an RPC.
     ///
     /// # Errors
-    /// [`ConsensusError::Peer`] when it does not answer.
+    /// [`ConsensusError::Peer`] if the node does not respond.
     pub async fn report_of(&self, node: NodeId) -> Result<serde_json::Value, ConsensusError> {
         if node == self.me {
             return Ok((self.report)());
         }
         let peer = |reason: String| ConsensusError::Peer { node, reason };
         let mut client = MembershipClient::new(self.channel(node)?);
-        let answer = tokio::time::timeout(CALL_TIMEOUT, client.report(ReportRequest {}))
+        let result = tokio::time::timeout(CALL_TIMEOUT, client.report(ReportRequest {}))
             .await
             .map_err(|_| peer("timed out waiting for a response".into()))?
             .map_err(|status| peer(status.message().into()))?;
-        serde_json::from_slice(&answer.into_inner().body).map_err(|error| peer(error.to_string()))
+        serde_json::from_slice(&result.into_inner().body).map_err(|error| peer(error.to_string()))
     }
 
-    /// Hands leadership from this node to `node` and returns when it leads. Proposals wait meanwhile; none fails.
+    /// Transfers the leadership from this node to `node` and waits until `node` is the leader. Proposals are delayed
+    /// during the transfer but do not fail.
     ///
     /// # Errors
-    /// [`ConsensusError::Peer`] when `node` does not vote or its log stays behind, [`ConsensusError::Unavailable`] when this
-    /// node does not lead, or `node` was not elected in time.
+    /// [`ConsensusError::Peer`] if `node` is not a voter or does not catch up. [`ConsensusError::Unavailable`] if this
+    /// node is not the leader or `node` is not elected in time.
     pub async fn transfer_leader(&self, node: NodeId) -> Result<(), ConsensusError> {
         let peer = |reason: &str| ConsensusError::Peer {
             node,
@@ -323,21 +343,23 @@ impl Consensus {
         if self.raft.metrics().borrow_watched().current_leader == Some(node.0) {
             return Ok(());
         }
-        // The target must have the whole log when it stands: one that is far behind would keep everybody waiting.
+        // The target needs the complete log when it starts its election. A target that is far behind would stall all
+        // writes.
         let waiting = self.raft.wait(Some(CATCH_UP_TIMEOUT));
-        let near = waiting.metrics(
+        let caught_up = waiting.metrics(
             |metrics| {
                 let matched = metrics
                     .replication
                     .as_ref()
                     .and_then(|all| all.get(&node.0).copied().flatten());
-                let leads = metrics.state == ServerState::Leader;
-                !leads
-                    || matched.is_some_and(|log_id| log_id.index + TRANSFER_LAG >= metrics.last_log_index.unwrap_or(0))
+                let is_leader = metrics.state == ServerState::Leader;
+                !is_leader
+                    || matched
+                        .is_some_and(|log_id| log_id.index + MAX_TRANSFER_LAG >= metrics.last_log_index.unwrap_or(0))
             },
             "the leadership transfer target catches up",
         );
-        let metrics = near
+        let metrics = caught_up
             .await
             .map_err(|_| peer("its Raft log is too far behind to become leader"))?;
         if metrics.state != ServerState::Leader {
@@ -367,10 +389,10 @@ impl Consensus {
         Ok(())
     }
 
-    /// Stops Raft on this node; a leader hands over first. Proposals fail from then on.
+    /// Stops Raft on this node, after transferring the leadership if this node is the leader. Later proposals fail.
     pub async fn stop(&self) {
-        if let Some(heir) = self.heir()
-            && let Err(error) = self.transfer_leader(heir).await
+        if let Some(successor) = self.best_successor()
+            && let Err(error) = self.transfer_leader(successor).await
         {
             tracing::info!(%error, "failed to transfer leadership before shutdown");
         }
@@ -379,70 +401,73 @@ impl Consensus {
         }
     }
 
-    /// As the leader: the voter with the most of the log among those that have answered lately.
-    fn heir(&self) -> Option<NodeId> {
+    /// Returns the voter with the longest log among those that responded recently, or `None` if this node is not the
+    /// leader.
+    fn best_successor(&self) -> Option<NodeId> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let voters: Vec<u64> = metrics.membership_config.membership().voter_ids().collect();
         let heartbeats = metrics.heartbeat?;
-        let answers = |id: &u64| {
-            let last = heartbeats.get(id).copied().flatten();
-            last.is_some_and(|last| last.elapsed() < CALL_TIMEOUT / 3)
+        let is_responsive = |id: &u64| {
+            let last_ack = heartbeats.get(id).copied().flatten();
+            last_ack.is_some_and(|last_ack| last_ack.elapsed() < CALL_TIMEOUT / 3)
         };
         let candidates = metrics.replication?.into_iter();
         candidates
-            .filter(|(id, _)| *id != metrics.id && voters.contains(id) && answers(id))
+            .filter(|(id, _)| *id != metrics.id && voters.contains(id) && is_responsive(id))
             .max_by_key(|(_, matched)| *matched)
             .map(|(id, _)| NodeId(id))
     }
 }
 
-fn packed(proposal: &Proposal) -> Result<Packed, ConsensusError> {
-    Packed::new(proposal).map_err(|error| ConsensusError::Setup(error.to_string()))
+fn encode_proposal(proposal: &Proposal) -> Result<EncodedProposal, ConsensusError> {
+    EncodedProposal::new(proposal).map_err(|error| ConsensusError::Setup(error.to_string()))
 }
 
-/// Resolves when a leader is known that is not `leader`.
-async fn another_leader(roles: &mut ServerMetrics, leader: Option<u64>) {
+/// Waits until a leader other than `leader` is known.
+async fn wait_for_new_leader(server_metrics: &mut ServerMetrics, leader: Option<u64>) {
     loop {
-        let now = roles.borrow_and_update().current_leader;
+        let now = server_metrics.borrow_and_update().current_leader;
         if now.is_some() && now != leader {
             return;
         }
-        if roles.changed().await.is_err() {
-            // Raft has stopped: nobody will be elected here any more.
+        if server_metrics.changed().await.is_err() {
+            // Raft has stopped, so this node will never see another leader.
             return std::future::pending().await;
         }
     }
 }
 
-/// An operator's access to a running node, by proving to be that node: the command line on its machine uses it.
+/// Administrative client for a running node. It authenticates with that node's own identity, and the CLI on the node's
+/// machine uses it.
 pub struct AdminClient {
     pub(crate) channel: Channel,
-    lane: ProposeLane,
+    proposals: ProposalStream,
     identity: NodeIdentity,
 }
 
 impl AdminClient {
-    /// Connects, when first used, to the node that `identity` belongs to. Belongs into a runtime.
+    /// Creates a client for the node that `identity` belongs to. The client connects on first use. This function must
+    /// be called inside a Tokio runtime.
     ///
     /// # Errors
-    /// When the identity cannot be used.
+    /// Fails if the identity is unusable.
     pub fn new(identity: NodeIdentity, address: &str, port: u16) -> Result<Self, ConsensusError> {
-        let own = NodeId(identity.node_id);
-        Self::of_member(identity, own, address, port)
+        let own_id = NodeId(identity.node_id);
+        Self::for_member(identity, own_id, address, port)
     }
 
-    /// The same for any member.
-    pub(crate) fn of_member(
+    /// Creates a client like [`Self::new`], but for any member.
+    pub(crate) fn for_member(
         identity: NodeIdentity,
         node: NodeId,
         address: &str,
         port: u16,
     ) -> Result<Self, ConsensusError> {
         let channel = PeerConnector::new(&identity)?.channel(node.0, address, port)?;
-        let lane = ProposeLane::new(channel.clone(), &Tasks::new("admin client"));
+        let proposals = ProposalStream::new(channel.clone(), &Tasks::new("admin client"));
         Ok(Self {
             channel,
-            lane,
+            proposals,
             identity,
         })
     }
@@ -450,30 +475,30 @@ impl AdminClient {
     /// Commits a command through the node.
     ///
     /// # Errors
-    /// As [`Consensus::propose`].
+    /// The same as [`Consensus::propose`].
     pub async fn propose(&self, command: Command) -> Result<Response, ConsensusError> {
         let proposal = Proposal::new(RequestId(uuid::Uuid::now_v7()), clock::now(), command);
-        let packed = Packed::new(&proposal).map_err(|error| ConsensusError::Setup(error.to_string()))?;
-        let answer = self.lane.propose(&packed, false, PROPOSE_DEADLINE).await;
-        match answer.map_err(ConsensusError::Unavailable)? {
-            Forwarded::Applied(Response::Refused(refusal)) => Err(refusal.into()),
-            Forwarded::Applied(response) => Ok(response),
-            Forwarded::NotLeader => Err(ConsensusError::Unavailable("the node found no leader".into())),
-            Forwarded::Failed(why) => Err(ConsensusError::Unavailable(why)),
+        let encoded = EncodedProposal::new(&proposal).map_err(|error| ConsensusError::Setup(error.to_string()))?;
+        let result = self.proposals.propose(&encoded, false, PROPOSE_TIMEOUT).await;
+        match result.map_err(ConsensusError::Unavailable)? {
+            ProposeOutcome::Applied(Response::Refused(rejection)) => Err(rejection.into()),
+            ProposeOutcome::Applied(response) => Ok(response),
+            ProposeOutcome::NotLeader => Err(ConsensusError::Unavailable("the node found no leader".into())),
+            ProposeOutcome::Failed(reason) => Err(ConsensusError::Unavailable(reason)),
         }
     }
 
-    /// Makes a one-time token that lets a node join until `lifetime` has passed.
+    /// Creates a one-time join token that expires after `lifetime`.
     ///
     /// # Errors
-    /// As [`Consensus::propose`].
+    /// The same as [`Consensus::propose`].
     pub async fn create_join_token(&self, lifetime: Duration) -> Result<String, ConsensusError> {
-        let secret = JoinSecret::for_authority(&self.identity.authorities.pem())?;
+        let secret = JoinSecret::for_ca(&self.identity.ca_bundle.pem())?;
         let expires_at = clock::now()
             .checked_add(jiff::SignedDuration::try_from(lifetime).unwrap_or(jiff::SignedDuration::MAX))
             .map_err(|_| ConsensusError::Setup("the lifetime of the token is too long".into()))?;
-        let token = conclave_catalog::JoinToken {
-            id: conclave_catalog::TokenId(secret.id.clone()),
+        let token = conclave_cluster_state::JoinToken {
+            id: conclave_cluster_state::TokenId(secret.id.clone()),
             secret_hash: secret.secret_hash(),
             expires_at,
         };

@@ -1,13 +1,15 @@
-//! Losing the leader's process is news, not a suspicion.
+//! Fast failover when the leader's process exits.
 //!
-//! Raft's timers wait until a silent leader's lease has run out. A process that ends is not silent: its kernel resets its
-//! connections and refuses new ones. Each follower holds a stream to its leader that says nothing; when it ends and a new
-//! connection is *refused*, the process is gone. The follower then asks the other voters whether they find the same (each
-//! looks for itself) and whether its log would do; with a majority it stands for election at once, and openraft lets it, as
-//! if the leader had handed over, since the lease protects a leader that is there.
+//! Raft's timers wait until an unresponsive leader's lease has expired. An exited process can be detected sooner,
+//! because its kernel resets its connections and refuses new ones. Each follower keeps an idle stream open to its
+//! leader. If that stream closes and a new connection is *refused*, the process has exited. The follower then asks the
+//! other voters to probe the leader themselves and to confirm that the follower's log is up to date. If a majority
+//! confirms, the follower starts an election immediately. It presents this to openraft as a leadership transfer, which
+//! bypasses the lease; the lease only exists to protect a running leader.
 //!
-//! Nothing rests on this being right: an election that is called for nothing costs a term, never data. It is a majority that
-//! must be mistaken for even that. A frozen or cut-off leader refuses nothing; for it the timers run as ever.
+//! Safety does not depend on this detection. An unnecessary election costs a term but never data, and it requires a
+//! majority to be wrong. A frozen or partitioned leader refuses no connections, so the normal timers handle those
+//! cases.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,18 +23,18 @@ use crate::peers::{Peer, Peers};
 use crate::state_machine::Raft;
 use crate::types::{LogId, Vote};
 
-/// The voters stand one after the other: who comes first has been elected by then.
-const STAGGER: Duration = Duration::from_millis(25);
-/// Between two looks at a leader whose stream ended and that is not gone.
-const PAUSE: Duration = Duration::from_millis(50);
+/// Delay between the election attempts of successive voters. It is long enough for the first voter to be elected.
+const ELECTION_STAGGER: Duration = Duration::from_millis(25);
+/// Delay before watching the leader again when its stream closed but its process is still running.
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
-/// What this node knows of its leader and of those who could take its place.
+/// A follower's view of its leader and of the voters that could replace it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Situation {
+struct FollowerView {
     /// The leader's vote.
     vote: Vote,
     leader: Peer,
-    /// The voters but the leader, this node among them.
+    /// All voters except the leader, including this node.
     others: Vec<Peer>,
     voters: usize,
 }
@@ -50,29 +52,29 @@ impl LeaderWatch {
     }
 
     pub(crate) async fn run(self, shutdown: Shutdown) {
-        let mut roles = self.raft.server_metrics();
+        let mut server_metrics = self.raft.server_metrics();
         while !shutdown.is_requested() {
-            roles.borrow_and_update();
-            let attending = async {
-                let Some(situation) = self.situation() else {
+            server_metrics.borrow_and_update();
+            let watching = async {
+                let Some(view) = self.view() else {
                     return std::future::pending().await;
                 };
-                self.peers.attend(&situation.leader).await;
-                self.leader_lost(&situation).await;
-                tokio::time::sleep(PAUSE).await;
+                self.peers.wait_for_disconnect(&view.leader).await;
+                self.handle_leader_disconnect(&view).await;
+                tokio::time::sleep(RECONNECT_DELAY).await;
             };
             tokio::select! {
                 biased;
                 () = shutdown.requested() => return,
-                changed = roles.changed() => if changed.is_err() { return },
-                () = attending => {}
+                changed = server_metrics.changed() => if changed.is_err() { return },
+                () = watching => {}
             }
         }
     }
 
-    /// `None` unless this node votes, follows a leader, and the voters are settled: during a change of them the loss of a
-    /// leader is left to the timers.
-    fn situation(&self) -> Option<Situation> {
+    /// Returns `None` unless this node is a voter that follows a leader and no membership change is in progress. During
+    /// a membership change, only the election timers handle a leader failure.
+    fn view(&self) -> Option<FollowerView> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let leader = metrics.current_leader.filter(|leader| *leader != metrics.id)?;
         let membership = metrics.membership_config.membership();
@@ -88,7 +90,7 @@ impl LeaderWatch {
         };
         let voters: Vec<u64> = membership.voter_ids().collect();
         voters.contains(&metrics.id).then_some(())?;
-        Some(Situation {
+        Some(FollowerView {
             vote: metrics.vote,
             leader: peer(leader)?,
             others: voters
@@ -100,60 +102,61 @@ impl LeaderWatch {
         })
     }
 
-    async fn leader_lost(&self, situation: &Situation) {
+    async fn handle_leader_disconnect(&self, view: &FollowerView) {
         let me = self.raft.node_id();
-        if !self.peers.is_gone(&situation.leader).await {
+        if !self.peers.has_exited(&view.leader).await {
             return;
         }
-        let rank = situation.others.iter().position(|peer| peer.id == *me).unwrap_or(0);
-        tokio::time::sleep(STAGGER * u32::try_from(rank).unwrap_or(u32::MAX)).await;
-        if self.situation().as_ref() != Some(situation) {
+        let rank = view.others.iter().position(|peer| peer.id == *me).unwrap_or(0);
+        tokio::time::sleep(ELECTION_STAGGER * u32::try_from(rank).unwrap_or(u32::MAX)).await;
+        if self.view().as_ref() != Some(view) {
             return;
         }
         let last = self.log.last_log_id();
-        let others = situation.others.iter().filter(|peer| peer.id != *me);
-        let asked = others.map(|peer| async {
-            let answer = self.peers.confirm_loss(peer, situation.vote, last).await;
-            if let Err(why) = &answer {
+        let others = view.others.iter().filter(|peer| peer.id != *me);
+        let confirmations = others.map(|peer| async {
+            let result = self.peers.confirm_leader_exit(peer, view.vote, last).await;
+            if let Err(why) = &result {
                 tracing::debug!(peer = peer.id, why, "the leader's failure was not confirmed");
             }
-            answer.is_ok()
+            result.is_ok()
         });
-        let confirmed = futures::future::join_all(asked)
+        let confirmed = futures::future::join_all(confirmations)
             .await
             .into_iter()
             .filter(|yes| *yes)
             .count()
             + 1;
-        if confirmed <= situation.voters / 2 {
+        if confirmed <= view.voters / 2 {
             return;
         }
         tracing::info!(
-            leader = situation.leader.id,
+            leader = view.leader.id,
             confirmed,
             "the leader's process has exited; starting an election"
         );
-        let request = TransferLeaderRequest::new(situation.vote, *me, None);
+        let request = TransferLeaderRequest::new(view.vote, *me, None);
         match self.raft.handle_transfer_leader(request).await {
             Ok(Ok(())) => {
                 #[cfg(test)]
                 crate::simulation::count("started an election because the leader's process exited");
             }
-            Ok(Err(refused)) => tracing::info!(%refused, "no election was started"),
+            Ok(Err(rejected)) => tracing::info!(%rejected, "no election was started"),
             Err(error) => tracing::warn!(%error, "raft has stopped"),
         }
     }
 
-    /// Answers another voter's question. The reason is for its log.
-    pub(crate) async fn confirm(&self, leader: Vote, last: Option<LogId>) -> Result<(), &'static str> {
-        let situation = self.situation().ok_or("it has no leader, or is the leader itself")?;
-        if situation.vote != leader {
+    /// Handles another voter's request to confirm that the leader has exited. The error is a reason for that voter to
+    /// log.
+    pub(crate) async fn confirm_leader_exit(&self, leader: Vote, last: Option<LogId>) -> Result<(), &'static str> {
+        let view = self.view().ok_or("it has no leader, or is the leader itself")?;
+        if view.vote != leader {
             return Err("it follows another leader");
         }
         if self.log.last_log_id() > last {
             return Err("its Raft log is longer");
         }
-        if !self.peers.is_gone(&situation.leader).await {
+        if !self.peers.has_exited(&view.leader).await {
             return Err("the leader's process is still running");
         }
         Ok(())

@@ -1,28 +1,28 @@
-//! The Raft group: one state ([`conclave_catalog::ClusterState`]) on every node.
+//! The Raft group, which replicates one state ([`conclave_cluster_state::ClusterState`]) to every node.
 //!
-//! The only crate that names openraft. It keeps the log and the state on disk, carries Raft's messages over gRPC on
-//! port 8300, lets nodes join, keeps the membership in order and declares nodes alive or dead. It knows nothing of
+//! This is the only crate that uses openraft. It stores the Raft log and the state on disk, sends Raft messages over
+//! gRPC on port 8300, admits new nodes, manages the membership and declares nodes alive or dead. It knows nothing about
 //! PostgreSQL, files or blueprints.
 //!
-//! Invariants: a vote or an entry is acknowledged after it is on disk; a proposal that was acknowledged survives the
-//! loss of any minority; node ids are never used twice; every message but a join comes from a proven, present member.
+//! Invariants:
+//! - A vote or entry is acknowledged only after it is on disk.
+//! - An acknowledged proposal survives the loss of any minority of the nodes.
+//! - Node IDs are never reused.
+//! - Every message except a join request comes from an authenticated current member.
 
-mod active;
 mod admission;
 mod backup;
-mod calls;
+mod bootstrap;
 mod certificates;
 mod compaction;
+mod drain;
+mod encoding;
 mod error;
-mod facts;
-mod founding;
-mod generations;
-mod group;
 mod group_commit;
 mod handle;
-mod healing;
+mod incarnation;
+mod key_generations;
 mod leader_watch;
-mod life;
 mod log_store;
 mod member;
 mod members_only;
@@ -30,30 +30,35 @@ mod membership;
 mod network;
 mod offload;
 mod operator;
-mod pacer;
-mod packed;
 mod peers;
-mod propose_lane;
+mod proposal_stream;
 mod raft_service;
+mod raft_status;
 mod recovery;
 mod removal;
+mod repair;
+mod rpc;
 mod server;
 #[cfg(test)]
 mod simulation;
 mod snapshot;
+mod startup;
 mod state_machine;
+mod switchover;
+mod tick_scheduler;
 mod timings;
 mod types;
 mod wire;
 
-pub use backup::{Backup, BackupAbout, read_backup};
+pub use backup::{Backup, StateBackupMetadata, read_backup};
+pub use bootstrap::{BootstrapOptions, BootstrappedCluster, JoinOptions, bootstrap_cluster, identity_dir, join};
+pub use drain::is_drained;
 pub use error::ConsensusError;
-pub use facts::{MemberFacts, RaftFacts, Role};
-pub use founding::{FoundOptions, Founded, JoinOptions, found, identity_dir, join};
-pub use generations::FURTHER_NAMES_SETTING;
-pub use group::{Profile, StartOptions, start};
 pub use handle::{AdminClient, Consensus, Leadership, ReportSource};
-pub use life::life_of;
+pub use incarnation::cluster_incarnation;
+pub use key_generations::EXTRA_NAMES_SETTING;
 pub use operator::Inspection;
-pub use recovery::{Recovered, Restored, StoppedNode, recover_alone, restore};
-pub use timings::{Spent, Timings};
+pub use raft_status::{RaftMemberStatus, RaftStatus, Role};
+pub use recovery::{RecoveredCluster, RestoredCluster, StoppedNode, recover_single_node, restore};
+pub use startup::{Profile, StartOptions, start};
+pub use timings::{DurationStats, Timings};

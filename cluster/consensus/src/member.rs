@@ -1,73 +1,74 @@
-//! This node's part of the group, put together: Raft on its storage and network, and the tasks that care for it. The network
-//! is gRPC, or a simulator's.
+//! Assembles this node's member of the group: Raft with its storage and network, and the background tasks around it.
+//! The network is either gRPC or simulated.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_catalog::{ClusterState, NodeId};
+use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_runtime::{Shutdown, Tasks};
 use openraft::async_runtime::WatchReceiver;
 use openraft::network::NetSnapshot;
 use openraft::{Config, Instant as _, RaftNetworkFactory, ServerState};
 use tokio::sync::watch;
 
-use crate::compaction::{self, Policy};
+use crate::compaction::{self, CompactionPolicy};
 use crate::group_commit::GroupCommit;
-use crate::handle::{Leadership, ReportSource, Stamps};
+use crate::handle::{Leadership, ReportSource, StampSource};
 use crate::leader_watch::LeaderWatch;
 use crate::log_store::LogStore;
 use crate::membership::Reconciler;
 use crate::offload::Offload;
-use crate::pacer::{self, LastHeard, Pace};
 use crate::peers::Peers;
 use crate::snapshot::{SnapshotFile, SnapshotStore};
 use crate::state_machine::{Raft, StateMachine};
+use crate::tick_scheduler::{self, LastLeaderContact, TickSchedule};
 use crate::timings::Timings;
 use crate::types::{Group, SnapshotMeta};
 use crate::{Consensus, ConsensusError};
 
-/// A follower that has not heard its leader for this long says that it has no quorum.
-const QUORUM_SILENCE: Duration = Duration::from_millis(1000);
-/// Between two looks for a quorum that is missing.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// A node that has had no contact with its leader (or, as the leader, with a majority) for this long reports that it
+/// has no quorum.
+const QUORUM_TIMEOUT: Duration = Duration::from_millis(1000);
+/// Interval between checks while there is no quorum.
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What was on disk, open.
+/// The opened Raft log and snapshot store, and the contents of the current snapshot.
 pub(crate) struct Storage {
     pub(crate) log: LogStore,
     pub(crate) snapshots: SnapshotStore,
     pub(crate) current: Option<(SnapshotMeta, ClusterState)>,
 }
 
-/// What a member is made of.
-pub(crate) struct Parts<N> {
+/// Everything needed to start a member.
+pub(crate) struct MemberComponents<N> {
     pub(crate) node_id: u64,
     pub(crate) config: Config,
     pub(crate) network: N,
     pub(crate) peers: Arc<dyn Peers>,
     pub(crate) storage: Storage,
     pub(crate) offload: Offload,
-    pub(crate) policy: Policy,
-    pub(crate) stamps: Stamps,
+    pub(crate) policy: CompactionPolicy,
+    pub(crate) stamp_source: StampSource,
     pub(crate) report: ReportSource,
-    /// The network measures into these too.
+    /// Latency statistics, shared with the network layer.
     pub(crate) timings: Timings,
 }
 
-/// A member that runs.
+/// A running member.
 #[derive(Clone)]
 pub(crate) struct Member {
     pub(crate) raft: Raft,
     pub(crate) consensus: Consensus,
-    pub(crate) heard: LastHeard,
+    pub(crate) leader_contact: LastLeaderContact,
     pub(crate) snapshots: SnapshotStore,
     pub(crate) watch: LeaderWatch,
 }
 
-/// Starts Raft and the tasks around it.
+/// Starts Raft and its background tasks.
 ///
 /// # Errors
-/// When Raft does not start.
-pub(crate) async fn start<N>(parts: Parts<N>, tasks: &Tasks) -> Result<Member, ConsensusError>
+/// Fails if Raft does not start.
+pub(crate) async fn start<N>(components: MemberComponents<N>, tasks: &Tasks) -> Result<Member, ConsensusError>
 where
     N: RaftNetworkFactory<Group>,
     N::Network: NetSnapshot<Group, SnapshotData = SnapshotFile>,
@@ -76,15 +77,15 @@ where
         log,
         snapshots,
         current,
-    } = parts.storage;
-    let pace = Pace::of(&parts.config);
-    let timings = parts.timings;
-    let log = log.measured(parts.node_id, timings.dispatch.clone());
-    let (machine, state) = StateMachine::new(snapshots.clone(), current, parts.offload, timings.apply.clone());
+    } = components.storage;
+    let tick_schedule = TickSchedule::from_config(&components.config);
+    let timings = components.timings;
+    let log = log.write_metrics(components.node_id, timings.dispatch.clone());
+    let (machine, state) = StateMachine::new(snapshots.clone(), current, components.offload, timings.apply.clone());
     let raft = Raft::new(
-        parts.node_id,
-        Arc::new(parts.config),
-        parts.network,
+        components.node_id,
+        Arc::new(components.config),
+        components.network,
         log.clone(),
         machine,
     )
@@ -93,25 +94,25 @@ where
         what: "start raft",
         reason: error.to_string(),
     })?;
-    let watch = LeaderWatch::new(raft.clone(), log.clone(), Arc::clone(&parts.peers));
-    let heard = LastHeard::default();
+    let watch = LeaderWatch::new(raft.clone(), log.clone(), Arc::clone(&components.peers));
+    let leader_contact = LastLeaderContact::default();
     let (publish, leadership) = watch::channel(Leadership::default());
     let consensus = Consensus {
         group_commit: GroupCommit::new(raft.clone(), tasks),
         raft: raft.clone(),
-        me: NodeId(parts.node_id),
+        me: NodeId(components.node_id),
         state,
         leadership,
-        peers: parts.peers,
-        stamps: parts.stamps,
-        report: parts.report,
-        heard: heard.clone(),
+        peers: components.peers,
+        stamp_source: components.stamp_source,
+        report: components.report,
+        leader_contact: leader_contact.clone(),
         timings,
     };
     let shutdown = tasks.shutdown();
     tasks.spawn(
         "leadership",
-        watch_leadership(raft.clone(), heard.clone(), publish, shutdown.clone()),
+        watch_leadership(raft.clone(), leader_contact.clone(), publish, shutdown.clone()),
     );
     tasks.spawn(
         "membership",
@@ -120,35 +121,41 @@ where
     tasks.spawn("leader watch", watch.clone().run(shutdown.clone()));
     tasks.spawn(
         "raft pacer",
-        pacer::run(pace, raft.clone(), heard.clone(), shutdown.clone()),
+        tick_scheduler::run(tick_schedule, raft.clone(), leader_contact.clone(), shutdown.clone()),
     );
     tasks.spawn(
         "raft compaction",
-        compaction::run(parts.policy, raft.clone(), log, snapshots.clone(), shutdown),
+        compaction::run(components.policy, raft.clone(), log, snapshots.clone(), shutdown),
     );
     Ok(Member {
         raft,
         consensus,
-        heard,
+        leader_contact,
         snapshots,
         watch,
     })
 }
 
-/// Condenses openraft's metrics into what the rest of the process needs to know.
-async fn watch_leadership(raft: Raft, heard: LastHeard, publish: watch::Sender<Leadership>, shutdown: Shutdown) {
-    let mut roles = raft.server_metrics();
+/// Derives [`Leadership`] from openraft's metrics and publishes it to the rest of the process.
+async fn watch_leadership(
+    raft: Raft,
+    leader_contact: LastLeaderContact,
+    publish: watch::Sender<Leadership>,
+    shutdown: Shutdown,
+) {
+    let mut server_metrics = raft.server_metrics();
     let mut metrics = raft.metrics();
     loop {
-        let (view, settled, pause) = look(&raft, &heard);
+        let (view, is_stable, pause) = current_leadership(&raft, &leader_contact);
         publish.send_if_modified(|old| {
             let changed = *old != view;
             *old = view.clone();
             changed
         });
-        // Metrics change with each entry; roles do not. Only a leader that is not ready yet has to look at all of them.
+        // The full metrics change with every entry, but the server metrics do not. Only a leader that is not ready yet
+        // needs to watch the full metrics.
         let progress = async {
-            if settled {
+            if is_stable {
                 std::future::pending::<()>().await;
             }
             if metrics.changed().await.is_err() {
@@ -158,40 +165,40 @@ async fn watch_leadership(raft: Raft, heard: LastHeard, publish: watch::Sender<L
         tokio::select! {
             biased;
             () = shutdown.requested() => return,
-            changed = roles.changed() => if changed.is_err() { return },
+            changed = server_metrics.changed() => if changed.is_err() { return },
             () = progress => {}
             () = tokio::time::sleep(pause) => {}
         }
     }
 }
 
-/// What this node knows of its leader now, whether that is final until a role changes or the quorum is lost, and when it
-/// could be lost at the earliest.
-fn look(raft: &Raft, heard: &LastHeard) -> (Leadership, bool, Duration) {
+/// Returns the current leadership view, whether that view is stable until the role changes or the quorum is lost, and
+/// the delay until the quorum could be lost at the earliest.
+fn current_leadership(raft: &Raft, leader_contact: &LastLeaderContact) -> (Leadership, bool, Duration) {
     let metrics = raft.metrics();
     let now = metrics.borrow_watched();
     let leader = now.current_leader.map(NodeId);
-    let leads = now.state == ServerState::Leader;
+    let has_leader_role = now.state == ServerState::Leader;
     let caught_up = now
         .last_applied
         .is_some_and(|applied| applied.leader_id.term == now.current_term);
-    let alone = now.membership_config.voter_ids().count() == 1;
-    let silence = if !leads {
-        heard.elapsed().filter(|_| leader.is_some())
-    } else if alone {
+    let is_only_voter = now.membership_config.voter_ids().count() == 1;
+    let since_contact = if !has_leader_role {
+        leader_contact.elapsed().filter(|_| leader.is_some())
+    } else if is_only_voter {
         Some(Duration::ZERO)
     } else {
         now.last_quorum_acked.map(|acked| acked.elapsed())
     };
-    let remaining = silence.and_then(|silence| QUORUM_SILENCE.checked_sub(silence));
+    let remaining = since_contact.and_then(|since_contact| QUORUM_TIMEOUT.checked_sub(since_contact));
     let has_quorum = remaining.is_some_and(|remaining| !remaining.is_zero());
     let view = Leadership {
         term: now.current_term,
         leader,
-        is_leader: leads && caught_up && has_quorum,
+        is_leader: has_leader_role && caught_up && has_quorum,
         has_quorum,
     };
-    let settled = view.is_leader || !leads;
-    let pause = remaining.map_or(LOOK_AGAIN, |remaining| remaining.max(LOOK_AGAIN));
-    (view, settled, pause)
+    let is_stable = view.is_leader || !has_leader_role;
+    let pause = remaining.map_or(QUORUM_CHECK_INTERVAL, |remaining| remaining.max(QUORUM_CHECK_INTERVAL));
+    (view, is_stable, pause)
 }

@@ -1,4 +1,4 @@
-//! Who may ask anything on port 8300: present members of this cluster.
+//! Access control for port 8300: only current members of this cluster may send requests.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,30 +7,31 @@ use std::time::{Duration, Instant};
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::IntoResponse;
-use conclave_catalog::{ClusterState, NodeId};
+use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_net::PeerIdentity;
 use tokio::sync::watch;
 use tonic::Status;
 
-/// The one path that is open to a peer without a certificate.
+/// The only path that accepts a peer without a certificate.
 const JOIN_PATH: &str = "/conclave.consensus.v1.Membership/Join";
-/// A refused peer goes on asking, many times a second: the log names it this often.
-const NAMED_AGAIN: Duration = Duration::from_secs(600);
-/// More than a cluster ever had nodes: beyond it the log names some once more.
-const NAMED_MAX: usize = 256;
+/// Minimum interval between log messages about the same rejected peer, which may retry many times a second.
+const LOG_INTERVAL: Duration = Duration::from_secs(600);
+/// Maximum number of peers that the log rate limiter tracks, which is more than a cluster ever has. At the limit the
+/// map is cleared, so some peers are logged again early.
+const MAX_LOGGED_PEERS: usize = 256;
 
-/// Refuses every request but a join from a peer that is not a present member of this cluster. A removed node is refused
-/// from the moment that its removal is applied.
+/// Middleware state that rejects every request except a join unless the peer is a current member of this cluster. A
+/// removed node is rejected as soon as its removal is applied.
 #[derive(Clone)]
 pub(crate) struct MembersOnly {
     cluster_id: String,
     state: watch::Receiver<Arc<ClusterState>>,
-    /// Whom the log has named, and when.
-    named: Arc<Mutex<BTreeMap<String, Instant>>>,
+    /// When each rejected peer was last logged.
+    last_logged: Arc<Mutex<BTreeMap<String, Instant>>>,
 }
 
 pub(crate) async fn members_only(
-    State(rule): State<MembersOnly>,
+    State(check): State<MembersOnly>,
     request: Request,
     next: Next,
 ) -> axum::response::Response {
@@ -38,17 +39,17 @@ pub(crate) async fn members_only(
         return next.run(request).await;
     }
     let peer = request.extensions().get::<PeerIdentity>();
-    match rule.judge(peer) {
+    match check.authorize(peer) {
         Ok(()) => next.run(request).await,
         Err(reason) => {
-            let who = peer.map_or_else(
+            let client = peer.map_or_else(
                 || "somebody".to_owned(),
                 |peer| format!("node {} of cluster {}", peer.node_id, peer.cluster_id),
             );
-            if rule.is_news(&who) {
+            if check.should_log(&client) {
                 let path = request.uri().path();
                 tracing::warn!(
-                    who,
+                    client,
                     path,
                     reason,
                     "rejected a peer connection; this message is logged at most every ten minutes"
@@ -66,32 +67,33 @@ impl MembersOnly {
         Self {
             cluster_id: cluster_id.to_owned(),
             state,
-            named: Arc::default(),
+            last_logged: Arc::default(),
         }
     }
 
-    fn judge(&self, peer: Option<&PeerIdentity>) -> Result<(), &'static str> {
+    fn authorize(&self, peer: Option<&PeerIdentity>) -> Result<(), &'static str> {
         let peer = peer.ok_or("the peer presented no certificate")?;
         if peer.cluster_id != self.cluster_id {
             return Err("the certificate belongs to another cluster");
         }
-        // A node that has just joined has not heard of all members yet; its cluster's CA vouches for the caller.
+        // A node that has just joined does not know all members yet, so only removed nodes are rejected. The cluster's
+        // CA has authenticated the caller.
         if self.state.borrow().has_left(NodeId(peer.node_id)) {
             return Err("the node is not, or no longer, a member of this cluster");
         }
         Ok(())
     }
 
-    /// Whether the log is to name this peer now.
-    fn is_news(&self, who: &str) -> bool {
-        let mut named = self.named.lock().unwrap_or_else(PoisonError::into_inner);
-        if named.get(who).is_some_and(|at| at.elapsed() < NAMED_AGAIN) {
+    /// Returns whether a rejection of this peer should be logged now, and records the time if so.
+    fn should_log(&self, client: &str) -> bool {
+        let mut last_logged = self.last_logged.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_logged.get(client).is_some_and(|at| at.elapsed() < LOG_INTERVAL) {
             return false;
         }
-        if named.len() >= NAMED_MAX {
-            named.clear();
+        if last_logged.len() >= MAX_LOGGED_PEERS {
+            last_logged.clear();
         }
-        named.insert(who.to_owned(), Instant::now());
+        last_logged.insert(client.to_owned(), Instant::now());
         true
     }
 }
@@ -101,16 +103,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refused_peer_is_named_once() {
+    fn rejected_peer_is_logged_once() {
         let (_publish, state) = watch::channel(Arc::default());
-        let rule = MembersOnly::new("here", state);
-        let stranger = PeerIdentity {
+        let check = MembersOnly::new("here", state);
+        let foreign_peer = PeerIdentity {
             cluster_id: "elsewhere".into(),
             node_id: 1,
         };
-        assert!(rule.judge(Some(&stranger)).is_err() && rule.judge(None).is_err());
-        assert!(rule.is_news("node 1"));
-        assert!(!rule.clone().is_news("node 1"));
-        assert!(rule.is_news("node 2"));
+        assert!(check.authorize(Some(&foreign_peer)).is_err() && check.authorize(None).is_err());
+        assert!(check.should_log("node 1"));
+        assert!(!check.clone().should_log("node 1"));
+        assert!(check.should_log("node 2"));
     }
 }

@@ -1,12 +1,12 @@
-//! The leader's care for the group: who is a member, who votes, who is alive.
+//! Membership management on the leader: which nodes are members, which vote, and which are alive.
 //!
-//! A reconciler: it takes no input but what it finds, does one step at a time, and may be interrupted anywhere. What it
-//! decides is decided by [`plan`], which is pure.
+//! The reconciler acts only on the state that it observes, takes one step at a time, and may be interrupted at any
+//! point. The pure function [`plan`] makes its decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use conclave_catalog::{Command, NodeId};
+use conclave_cluster_state::{Command, NodeId};
 use conclave_runtime::Shutdown;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
@@ -14,50 +14,48 @@ use openraft::{BasicNode, ChangeMembers};
 use tokio::time::Instant;
 
 use crate::Consensus;
-use crate::handle::PROPOSE_DEADLINE;
+use crate::handle::PROPOSE_TIMEOUT;
 use crate::state_machine::Raft;
 
-/// Without an acknowledgement for this long a node is declared dead.
+/// A node that sends no acknowledgement for this long is declared dead.
 const DEAD_AFTER: Duration = Duration::from_millis(700);
-/// A learner this close to the end of the log may vote.
-const CAUGHT_UP_ENTRIES: u64 = 100;
-/// A removed node is fed the log for this long, so that it learns of its removal and stops.
-const FAREWELL: Duration = Duration::from_secs(1);
-const PERIOD: Duration = Duration::from_millis(100);
-/// At least so long between two looks.
-const REST: Duration = Duration::from_millis(10);
-/// Steps that need the majority are given up after this, and tried again.
+/// Maximum lag, in entries, at which a learner may be promoted to voter.
+const MAX_PROMOTION_LAG: u64 = 100;
+/// How long a removed node still receives the Raft log, so that it learns of its removal and stops.
+const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(1);
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
+/// Minimum time between reconciliation passes.
+const MIN_RECONCILE_INTERVAL: Duration = Duration::from_millis(10);
+/// Timeout for a step that needs a majority. A step that times out is retried.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Reconciler {
     raft: Raft,
     consensus: Consensus,
     leading_since: Option<Instant>,
-    /// Since when members are known not to belong to the cluster any more.
+    /// When each Raft member was first seen to have been removed from the cluster.
     leaving: BTreeMap<u64, Instant>,
 }
 
-/// What the leader sees.
+/// The membership as observed by the leader.
 #[derive(Debug, Default, Clone)]
 struct Observed {
-    /// Nodes that belong to the cluster.
-    present: BTreeSet<u64>,
-    /// Raft's members that vote.
+    /// Nodes that are registered in the replicated state.
+    registered: BTreeSet<u64>,
     voters: BTreeSet<u64>,
-    /// Raft's members that do not vote.
     learners: BTreeSet<u64>,
-    /// A change of voters has begun and not ended: it may have been interrupted between its two steps.
+    /// Whether the group is in joint consensus. A voter change may have been interrupted between its two steps.
     joint: bool,
-    /// Members whose log is close to the leader's, and that answer.
+    /// Members whose log is close to the leader's.
     caught_up: BTreeSet<u64>,
     /// Nodes that the leader has declared dead.
     dead: BTreeSet<u64>,
     leader: u64,
-    /// Removed nodes that have been members long enough to have heard of their removal.
-    told: BTreeSet<u64>,
+    /// Removed nodes that have stayed members long enough to learn of their removal.
+    notified: BTreeSet<u64>,
 }
 
-/// The next step towards the right membership.
+/// The next step towards the desired membership.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     AddLearner(u64),
@@ -65,37 +63,37 @@ enum Step {
     Forget(BTreeSet<u64>),
 }
 
-/// Present nodes become learners, learners that have caught up become voters, always so many that their number is odd;
-/// nodes that are not present any more leave.
-fn plan(seen: &Observed) -> Option<Step> {
-    let members: BTreeSet<u64> = seen.voters.union(&seen.learners).copied().collect();
-    if let Some(missing) = seen.present.difference(&members).next() {
+/// Returns the next membership change, if one is needed. Registered nodes become learners, and learners that have
+/// caught up become voters, as long as the number of voters stays odd. Nodes that are no longer registered are removed.
+fn plan(observed: &Observed) -> Option<Step> {
+    let members: BTreeSet<u64> = observed.voters.union(&observed.learners).copied().collect();
+    if let Some(missing) = observed.registered.difference(&members).next() {
         return Some(Step::AddLearner(*missing));
     }
-    let staying: BTreeSet<u64> = seen.voters.intersection(&seen.present).copied().collect();
-    let candidates = seen
+    let staying: BTreeSet<u64> = observed.voters.intersection(&observed.registered).copied().collect();
+    let candidates = observed
         .learners
-        .intersection(&seen.present)
-        .filter(|id| seen.caught_up.contains(id));
-    let mut wanted: Vec<u64> = staying.iter().chain(candidates).copied().collect();
-    if wanted.len().is_multiple_of(2) {
-        // The last to come waits as a learner; the leader never steps aside for this. Where a voter has to step aside, it is one
-        // that could not vote anyway.
-        let dead = |id: &u64| seen.dead.contains(id) && *id != seen.leader;
-        let lame = wanted
+        .intersection(&observed.registered)
+        .filter(|id| observed.caught_up.contains(id));
+    let mut desired: Vec<u64> = staying.iter().chain(candidates).copied().collect();
+    if desired.len().is_multiple_of(2) {
+        // To keep the number odd, the newest node stays a learner, and the leader is never demoted. If a voter has to
+        // be demoted, a dead one is chosen because it cannot vote anyway.
+        let dead = |id: &u64| observed.dead.contains(id) && *id != observed.leader;
+        let dead_voter = desired
             .iter()
             .rposition(dead)
             .filter(|_| staying.len().is_multiple_of(2));
-        let extra = lame.or_else(|| wanted.iter().rposition(|id| *id != seen.leader))?;
-        wanted.remove(extra);
+        let extra = dead_voter.or_else(|| desired.iter().rposition(|id| *id != observed.leader))?;
+        desired.remove(extra);
     }
-    let wanted: BTreeSet<u64> = wanted.into_iter().collect();
-    if (seen.joint || wanted != seen.voters) && !wanted.is_empty() {
-        return Some(Step::SetVoters(wanted));
+    let desired: BTreeSet<u64> = desired.into_iter().collect();
+    if (observed.joint || desired != observed.voters) && !desired.is_empty() {
+        return Some(Step::SetVoters(desired));
     }
-    let gone: BTreeSet<u64> = seen.learners.difference(&seen.present).copied().collect();
-    let gone: BTreeSet<u64> = gone.intersection(&seen.told).copied().collect();
-    (!gone.is_empty()).then_some(Step::Forget(gone))
+    let removed: BTreeSet<u64> = observed.learners.difference(&observed.registered).copied().collect();
+    let removed: BTreeSet<u64> = removed.intersection(&observed.notified).copied().collect();
+    (!removed.is_empty()).then_some(Step::Forget(removed))
 }
 
 impl Reconciler {
@@ -111,19 +109,19 @@ impl Reconciler {
     pub(crate) async fn run(mut self, shutdown: Shutdown) {
         let (mut leadership, mut state) = (self.consensus.leadership(), self.consensus.state());
         while !shutdown.is_requested() {
-            let leads = leadership.borrow_and_update().is_leader;
-            let pause = if leads {
+            let is_leader = leadership.borrow_and_update().is_leader;
+            let pause = if is_leader {
                 self.leading_since.get_or_insert_with(Instant::now);
-                self.declare().await;
+                self.update_liveness().await;
                 self.step().await;
-                PERIOD
+                RECONCILE_INTERVAL
             } else {
                 self.leading_since = None;
-                // Only a leader has something to do.
+                // Only the leader reconciles, so other nodes wait for a change.
                 Duration::MAX
             };
-            // Under load the state changes a thousand times a second.
-            tokio::time::sleep(REST).await;
+            // This delay limits the pass rate, because under load the state changes a thousand times a second.
+            tokio::time::sleep(MIN_RECONCILE_INTERVAL).await;
             tokio::select! {
                 biased;
                 () = shutdown.requested() => return,
@@ -134,24 +132,24 @@ impl Reconciler {
         }
     }
 
-    /// Declares nodes dead that do not acknowledge, and alive that do again.
-    async fn declare(&self) {
+    /// Declares nodes dead when they stop acknowledging, and alive when they resume.
+    async fn update_liveness(&self) {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let heartbeats = metrics.heartbeat.unwrap_or_default();
         let leading = self.leading_since.map_or(Duration::ZERO, |since| since.elapsed());
         let state = self.consensus.state().borrow().clone();
         for node in state.nodes().values() {
-            let silence = match heartbeats.get(&node.id.0) {
+            let since_last_ack = match heartbeats.get(&node.id.0) {
                 _ if node.id == self.consensus.me() => Some(Duration::ZERO),
                 Some(Some(acked)) => Some(acked.elapsed()),
                 Some(None) => Some(leading),
                 None => None,
             };
-            // What a member did before this leader's time does not count against it.
-            let Some(silence) = silence.map(|silence| silence.min(leading)) else {
+            // Time before this node became the leader does not count towards the timeout.
+            let Some(since_last_ack) = since_last_ack.map(|since_last_ack| since_last_ack.min(leading)) else {
                 continue;
             };
-            let alive = silence < DEAD_AFTER;
+            let alive = since_last_ack < DEAD_AFTER;
             let certain = !alive || heartbeats.get(&node.id.0).is_none_or(Option::is_some);
             if alive != node.alive && certain {
                 tracing::info!(node = %node.id, name = node.name, alive, "node liveness changed");
@@ -159,10 +157,11 @@ impl Reconciler {
                     node: NodeId(node.id.0),
                     alive,
                 };
-                // Silence towards a leader that has been deposed meanwhile says nothing of the node.
+                // The command is limited to this term, because missing acknowledgements to a deposed leader do not show
+                // that the node is dead.
                 let declared = self
                     .consensus
-                    .propose_in_term(metrics.current_term, command, PROPOSE_DEADLINE);
+                    .propose_in_term(metrics.current_term, command, PROPOSE_TIMEOUT);
                 if let Err(error) = declared.await {
                     tracing::warn!(%error, "failed to commit node liveness change");
                 }
@@ -173,7 +172,7 @@ impl Reconciler {
     async fn step(&mut self) {
         let Some(step) = plan(&self.observe()) else { return };
         tracing::info!(?step, "membership changes");
-        let outcome = tokio::time::timeout(STEP_TIMEOUT, self.carry_out(step)).await;
+        let outcome = tokio::time::timeout(STEP_TIMEOUT, self.apply_step(step)).await;
         match outcome {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(error, "membership change failed; retrying"),
@@ -186,24 +185,24 @@ impl Reconciler {
         let membership = metrics.membership_config.membership();
         let last = metrics.last_log_index.unwrap_or(0);
         let replication = metrics.replication.unwrap_or_default();
-        let present: BTreeSet<u64> = self.consensus.state().borrow().nodes().keys().map(|id| id.0).collect();
+        let registered: BTreeSet<u64> = self.consensus.state().borrow().nodes().keys().map(|id| id.0).collect();
         let members = membership.voter_ids().chain(membership.learner_ids());
-        let gone: BTreeSet<u64> = members.filter(|id| !present.contains(id)).collect();
-        self.leaving.retain(|id, _| gone.contains(id));
-        for id in gone {
+        let removed: BTreeSet<u64> = members.filter(|id| !registered.contains(id)).collect();
+        self.leaving.retain(|id, _| removed.contains(id));
+        for id in removed {
             self.leaving.entry(id).or_insert_with(Instant::now);
         }
-        let told = |(_, since): &(&u64, &Instant)| since.elapsed() >= FAREWELL;
-        let near = |matched: Option<u64>| matched.is_some_and(|index| index + CAUGHT_UP_ENTRIES >= last);
+        let notified = |(_, since): &(&u64, &Instant)| since.elapsed() >= REMOVAL_GRACE_PERIOD;
+        let is_caught_up = |matched: Option<u64>| matched.is_some_and(|index| index + MAX_PROMOTION_LAG >= last);
         Observed {
-            present,
-            told: self.leaving.iter().filter(told).map(|(id, _)| *id).collect(),
+            registered,
+            notified: self.leaving.iter().filter(notified).map(|(id, _)| *id).collect(),
             voters: membership.voter_ids().collect(),
             learners: membership.learner_ids().collect(),
             joint: membership.get_joint_config().len() > 1,
             caught_up: replication
                 .into_iter()
-                .filter(|(_, matched)| near(matched.as_ref().map(|log_id| log_id.index)))
+                .filter(|(_, matched)| is_caught_up(matched.as_ref().map(|log_id| log_id.index)))
                 .map(|(id, _)| id)
                 .collect(),
             dead: self
@@ -219,7 +218,7 @@ impl Reconciler {
         }
     }
 
-    async fn carry_out(&self, step: Step) -> Result<(), String> {
+    async fn apply_step(&self, step: Step) -> Result<(), String> {
         let changed = match step {
             Step::AddLearner(id) => {
                 let state = self.consensus.state().borrow().clone();
@@ -228,9 +227,9 @@ impl Reconciler {
                 self.raft.add_learner(id, node, false).await
             }
             Step::SetVoters(voters) => self.raft.change_membership(voters, true).await,
-            Step::Forget(gone) => {
+            Step::Forget(removed) => {
                 self.raft
-                    .change_membership(ChangeMembers::RemoveNodes(gone), true)
+                    .change_membership(ChangeMembers::RemoveNodes(removed), true)
                     .await
             }
         };
@@ -242,17 +241,17 @@ impl Reconciler {
 mod tests {
     use super::*;
 
-    fn seen(present: &[u64], voters: &[u64], learners: &[u64], caught_up: &[u64]) -> Observed {
+    fn observed(registered: &[u64], voters: &[u64], learners: &[u64], caught_up: &[u64]) -> Observed {
         let set = |ids: &[u64]| ids.iter().copied().collect();
         Observed {
-            present: set(present),
+            registered: set(registered),
             voters: set(voters),
             learners: set(learners),
             joint: false,
             caught_up: set(caught_up),
             dead: BTreeSet::new(),
             leader: 1,
-            told: set(&[3]),
+            notified: set(&[3]),
         }
     }
 
@@ -261,65 +260,65 @@ mod tests {
     }
 
     #[test]
-    fn one_voter_becomes_three_at_once_and_never_two() {
-        assert_eq!(plan(&seen(&[1, 2], &[1], &[], &[])), Some(Step::AddLearner(2)));
-        assert_eq!(plan(&seen(&[1, 2], &[1], &[2], &[2])), None);
-        assert_eq!(plan(&seen(&[1, 2, 3], &[1], &[2, 3], &[2])), None);
-        assert_eq!(plan(&seen(&[1, 2, 3], &[1], &[2, 3], &[2, 3])), voters(&[1, 2, 3]));
+    fn voters_grow_from_one_to_three_without_two() {
+        assert_eq!(plan(&observed(&[1, 2], &[1], &[], &[])), Some(Step::AddLearner(2)));
+        assert_eq!(plan(&observed(&[1, 2], &[1], &[2], &[2])), None);
+        assert_eq!(plan(&observed(&[1, 2, 3], &[1], &[2, 3], &[2])), None);
+        assert_eq!(plan(&observed(&[1, 2, 3], &[1], &[2, 3], &[2, 3])), voters(&[1, 2, 3]));
     }
 
     #[test]
-    fn a_fourth_node_waits_until_it_is_needed() {
-        assert_eq!(plan(&seen(&[1, 2, 3, 4], &[1, 2, 3], &[4], &[2, 3, 4])), None);
+    fn fourth_node_stays_learner_until_needed() {
+        assert_eq!(plan(&observed(&[1, 2, 3, 4], &[1, 2, 3], &[4], &[2, 3, 4])), None);
         assert_eq!(
-            plan(&seen(&[1, 2, 4], &[1, 2, 3], &[4], &[2, 3, 4])),
+            plan(&observed(&[1, 2, 4], &[1, 2, 3], &[4], &[2, 3, 4])),
             voters(&[1, 2, 4])
         );
     }
 
     #[test]
-    fn a_removed_node_leaves() {
-        assert_eq!(plan(&seen(&[1, 2], &[1, 2, 3], &[], &[2, 3])), voters(&[1]));
-        let step = plan(&seen(&[1, 2], &[1], &[2, 3], &[2]));
+    fn removed_node_is_demoted_then_dropped() {
+        assert_eq!(plan(&observed(&[1, 2], &[1, 2, 3], &[], &[2, 3])), voters(&[1]));
+        let step = plan(&observed(&[1, 2], &[1], &[2, 3], &[2]));
         assert_eq!(step, Some(Step::Forget(BTreeSet::from([3]))));
-        let untold = Observed {
-            told: BTreeSet::new(),
-            ..seen(&[1, 2], &[1], &[2, 3], &[2])
+        let not_notified = Observed {
+            notified: BTreeSet::new(),
+            ..observed(&[1, 2], &[1], &[2, 3], &[2])
         };
-        assert_eq!(plan(&untold), None, "it is to hear of it first");
+        assert_eq!(plan(&not_notified), None, "the node must learn of its removal first");
     }
 
     #[test]
-    fn a_dead_voter_steps_aside_when_one_has_to() {
-        let lost = |present: &[u64], learners: &[u64]| Observed {
+    fn dead_voter_is_demoted_first() {
+        let lost = |registered: &[u64], learners: &[u64]| Observed {
             dead: BTreeSet::from([2]),
-            ..seen(present, &[1, 2, 3, 4, 5], learners, &[3, 4])
+            ..observed(registered, &[1, 2, 3, 4, 5], learners, &[3, 4])
         };
         assert_eq!(plan(&lost(&[1, 2, 3, 4], &[])), voters(&[1, 3, 4]));
-        // A restart is no reason to change the voters.
+        // A restarting node is not a reason to change the voters.
         let restarting = Observed {
             dead: BTreeSet::from([2]),
-            ..seen(&[1, 2, 3, 4], &[1, 2, 3], &[4], &[3, 4])
+            ..observed(&[1, 2, 3, 4], &[1, 2, 3], &[4], &[3, 4])
         };
         assert_eq!(plan(&restarting), None);
     }
 
     #[test]
-    fn an_interrupted_change_is_ended() {
+    fn interrupted_joint_change_is_completed() {
         let interrupted = Observed {
             joint: true,
-            ..seen(&[1, 2, 3], &[1, 2, 3], &[], &[2, 3])
+            ..observed(&[1, 2, 3], &[1, 2, 3], &[], &[2, 3])
         };
         assert_eq!(plan(&interrupted), voters(&[1, 2, 3]));
     }
 
     #[test]
-    fn nothing_to_do_is_nothing() {
-        assert_eq!(plan(&seen(&[1, 2, 3], &[1, 2, 3], &[], &[2, 3])), None);
+    fn stable_membership_needs_no_step() {
+        assert_eq!(plan(&observed(&[1, 2, 3], &[1, 2, 3], &[], &[2, 3])), None);
         assert_eq!(
             plan(&Observed {
                 leader: 1,
-                ..seen(&[1], &[1], &[], &[])
+                ..observed(&[1], &[1], &[], &[])
             }),
             None
         );

@@ -1,21 +1,21 @@
-//! Where work that blocks is done.
+//! Runs blocking storage work outside the async runtime.
 
 use std::io;
 
 use tokio::sync::oneshot;
 
-/// How the group's storage does what blocks.
+/// Where blocking storage work runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Offload {
-    /// On threads of its own, never on a runtime worker.
+    /// On a dedicated thread, never on a runtime worker.
     Threads,
-    /// Where it is asked for: the simulator's disk does not block, and threads would make its order a matter of chance.
+    /// In the calling task. The simulated disk does not block, and threads would make a simulation nondeterministic.
     #[cfg(test)]
     Inline,
 }
 
 impl Offload {
-    /// Does `work` and waits for what it gives.
+    /// Runs `work` and returns its result.
     pub(crate) async fn run<T, F>(self, name: &str, work: F) -> io::Result<T>
     where
         T: Send + 'static,
@@ -27,7 +27,7 @@ impl Offload {
             Self::Threads => {
                 let (done, outcome) = oneshot::channel();
                 std::thread::Builder::new().name(name.into()).spawn(move || {
-                    // Nobody waits any more when the node is stopping.
+                    // The receiver is gone if the node is shutting down.
                     let _stopping = done.send(work());
                 })?;
                 outcome

@@ -1,10 +1,10 @@
-//! What an operator's command line asks of a running node.
+//! The operator gRPC service and its client, with which the CLI inspects and controls a running node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use conclave_catalog::database::DatabaseState;
-use conclave_catalog::{ClusterState, NodeId, NodeRecord};
+use conclave_cluster_state::database::DatabaseState;
+use conclave_cluster_state::{ClusterState, NodeId, NodeRecord};
 use conclave_proto::operator::operator_client::OperatorClient;
 use conclave_proto::operator::operator_server::Operator;
 use conclave_proto::operator::{
@@ -16,48 +16,53 @@ use tonic::{Request, Response, Status};
 use crate::backup::{BackupSource, BackupStream};
 use crate::{AdminClient, Consensus, ConsensusError};
 
-/// Longer than an election.
+/// Timeout for an operator RPC. It is longer than an election.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the cluster agrees on, as far as an operator may see it.
+/// The part of the replicated state that is shown to operators.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Inspection {
-    /// Identity of the cluster.
     pub cluster_id: String,
-    /// Which life of it this is: see [`crate::life_of`].
+    /// The cluster's incarnation ID. See [`crate::cluster_incarnation`].
     #[serde(default)]
-    pub life: String,
-    /// The Raft term.
+    #[serde(rename = "life")]
+    pub incarnation: String,
+    /// The current Raft term.
     pub term: u64,
-    /// Who leads.
     pub leader: Option<NodeId>,
-    /// Who votes; absent while that changes.
+    /// The voters, or `None` during a membership change.
     pub voters: Option<Vec<NodeId>>,
-    /// The nodes, by id.
+    /// The nodes, sorted by ID.
     pub nodes: Vec<NodeRecord>,
-    /// The join tokens that have not been used, with the time at which they expire.
+    /// The IDs of unused join tokens, with their expiry times.
     pub tokens: BTreeMap<String, jiff::Timestamp>,
-    /// The PostgreSQL rule, the change under way, and the history.
+    /// The PostgreSQL replication configuration, the change in progress and the history.
     pub database: DatabaseState,
-    /// How often new certificates were ordered.
+    /// Number of certificate rotations requested so far.
     pub certificate_generation: u64,
-    /// The id of the authority that can sign what users see from now on, if there is another.
+    /// ID of the CA that can take over signing client-facing certificates, if there is one.
     #[serde(default)]
     pub next_authority: Option<String>,
+    /// The nodes that must not get new work.
+    #[serde(default)]
+    pub drained: Vec<NodeId>,
 }
 
 fn next_authority(state: &ClusterState) -> Option<String> {
-    let signs = state.users_authority().map(|authority| authority.id);
+    let signing_ca = state.client_facing_ca().map(|authority| authority.id);
     let latest = state.generation().map(|latest| latest.id);
-    (latest != signs).then_some(latest).flatten()
+    (latest != signing_ca).then_some(latest).flatten()
 }
 
 impl Inspection {
-    fn of(consensus: &Consensus, state: &ClusterState) -> Self {
+    fn from_state(consensus: &Consensus, state: &ClusterState) -> Self {
         let leadership = consensus.leadership().borrow().clone();
         Self {
-            cluster_id: state.facts().map(|facts| facts.cluster_id.clone()).unwrap_or_default(),
-            life: crate::life_of(state),
+            cluster_id: state
+                .facts()
+                .map(|status| status.cluster_id.clone())
+                .unwrap_or_default(),
+            incarnation: crate::cluster_incarnation(state),
             term: leadership.term,
             leader: leadership.leader,
             voters: consensus.voters().map(|voters| voters.into_iter().collect()),
@@ -70,13 +75,19 @@ impl Inspection {
             database: state.database().clone(),
             certificate_generation: state.certificate_generation(),
             next_authority: next_authority(state),
+            drained: state
+                .nodes()
+                .keys()
+                .copied()
+                .filter(|id| crate::is_drained(state, *id))
+                .collect(),
         }
     }
 
-    /// The node of this name.
+    /// Returns the node with the given name.
     ///
     /// # Errors
-    /// [`ConsensusError::Setup`], which lists the names that there are.
+    /// [`ConsensusError::Setup`] if there is no such node. The message lists the existing names.
     pub fn node(&self, name: &str) -> Result<&NodeRecord, ConsensusError> {
         self.nodes.iter().find(|node| node.name == name).ok_or_else(|| {
             let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
@@ -94,10 +105,11 @@ fn unavailable(error: impl std::fmt::Display) -> Status {
     Status::unavailable(error.to_string())
 }
 
-/// The caller says that no leader answered; this is why.
-fn cause(error: ConsensusError) -> Status {
+/// Converts an error to a status. For `Unavailable` only the reason is sent, because the client wraps it in the same
+/// variant again.
+fn to_status(error: ConsensusError) -> Status {
     match error {
-        ConsensusError::Unavailable(why) => unavailable(why),
+        ConsensusError::Unavailable(reason) => unavailable(reason),
         other => unavailable(other),
     }
 }
@@ -107,17 +119,17 @@ impl Operator for OperatorService {
     type BackupStream = BackupStream;
 
     async fn backup(&self, _: Request<BackupRequest>) -> Result<Response<BackupStream>, Status> {
-        let state = self.consensus.linearizable().await.map_err(cause)?;
-        let facts = self.consensus.facts();
-        let part = self.backups.write(state, facts.term, facts.applied).await;
+        let state = self.consensus.linearizable().await.map_err(to_status)?;
+        let status = self.consensus.raft_status();
+        let stream = self.backups.write(state, status.term, status.applied).await;
         Ok(Response::new(
-            part.map_err(|error| Status::internal(error.to_string()))?,
+            stream.map_err(|error| Status::internal(error.to_string()))?,
         ))
     }
 
     async fn inspect(&self, _: Request<InspectRequest>) -> Result<Response<InspectReply>, Status> {
-        let state = self.consensus.linearizable().await.map_err(cause)?;
-        let inspection = Inspection::of(&self.consensus, &state);
+        let state = self.consensus.linearizable().await.map_err(to_status)?;
+        let inspection = Inspection::from_state(&self.consensus, &state);
         let json = serde_json::to_vec(&inspection).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(InspectReply { json: json.into() }))
     }
@@ -136,7 +148,7 @@ impl Operator for OperatorService {
             return Err(Status::failed_precondition(format!("node {node} is not a voter")));
         }
         if leader == self.consensus.me() {
-            self.consensus.transfer_leader(node).await.map_err(cause)?;
+            self.consensus.transfer_leader(node).await.map_err(to_status)?;
             return Ok(Response::new(TransferLeadershipReply {}));
         }
         let channel = self.consensus.channel(leader).map_err(unavailable)?;
@@ -155,28 +167,28 @@ impl AdminClient {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let answer = tokio::time::timeout(CALL_TIMEOUT, call)
+        let response = tokio::time::timeout(CALL_TIMEOUT, call)
             .await
             .map_err(|_| ConsensusError::Unavailable(format!("timed out after {} s", CALL_TIMEOUT.as_secs())))?;
-        answer
+        response
             .map(Response::into_inner)
             .map_err(|status| ConsensusError::Unavailable(status.message().to_owned()))
     }
 
-    /// What the cluster agrees on now.
+    /// Returns the current cluster state from a linearizable read.
     ///
     /// # Errors
-    /// [`ConsensusError::Unavailable`] when the node does not run, or is cut off from the majority.
+    /// [`ConsensusError::Unavailable`] if the node is not running or cannot reach a majority.
     pub async fn inspect(&self) -> Result<Inspection, ConsensusError> {
         let mut client = OperatorClient::new(self.channel.clone());
         let reply = self.call(client.inspect(InspectRequest {})).await?;
         serde_json::from_slice(&reply.json).map_err(|error| ConsensusError::Setup(format!("invalid response: {error}")))
     }
 
-    /// Hands the leadership of the Raft group to a node. When it returns, the order has been given, not yet carried out.
+    /// Requests a transfer of the Raft leadership to `node`. The transfer may not be complete when this method returns.
     ///
     /// # Errors
-    /// [`ConsensusError::Unavailable`] when there is no leader, or the node does not vote.
+    /// [`ConsensusError::Unavailable`] if there is no leader or the node is not a voter.
     pub async fn transfer_leadership(&self, node: NodeId) -> Result<(), ConsensusError> {
         let mut client = OperatorClient::new(self.channel.clone());
         let request = TransferLeadershipRequest { node: node.0 };

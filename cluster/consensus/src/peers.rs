@@ -1,4 +1,4 @@
-//! What this node asks of other members besides Raft's own messages; over gRPC, or in a simulator.
+//! RPCs to other members, apart from Raft's own messages. They go over gRPC, or over the simulated network in tests.
 
 use std::collections::HashMap;
 use std::io;
@@ -12,14 +12,14 @@ use conclave_runtime::Tasks;
 use tokio::net::TcpStream;
 use tonic::transport::Channel;
 
-use crate::calls::{CALL_TIMEOUT, Forwarded, NoAnswer};
-use crate::network::{Channels, Lane};
-use crate::packed::Packed;
-use crate::propose_lane::ProposeLane;
+use crate::encoding::EncodedProposal;
+use crate::network::{ChannelCache, TrafficClass};
+use crate::proposal_stream::ProposalStream;
+use crate::rpc::{CALL_TIMEOUT, PeerError, ProposeOutcome};
 use crate::types::{LogId, Vote};
-use crate::wire::{log_id_out, vote_out};
+use crate::wire::{log_id_to_proto, vote_to_proto};
 
-/// A member and where it listens: `host:port`.
+/// A member's ID and its `host:port` address.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Peer {
     pub(crate) id: u64,
@@ -28,99 +28,107 @@ pub(crate) struct Peer {
 
 #[async_trait::async_trait]
 pub(crate) trait Peers: Send + Sync + 'static {
-    /// A channel for other services of the peer.
-    fn channel(&self, peer: &Peer) -> Result<Channel, NoAnswer>;
-    /// Hands a proposal to the leader.
-    async fn forward(&self, leader: &Peer, proposal: &Packed) -> Result<Forwarded, NoAnswer>;
-    /// The log index that a linearizable read must wait for, from the leader.
-    async fn read_index(&self, leader: &Peer) -> Result<u64, NoAnswer>;
-    /// Returns when the peer's end of a connection goes away, or none can be had.
-    async fn attend(&self, peer: &Peer);
-    /// Whether the peer's machine says that nobody listens there any more. Silence is not that.
-    async fn is_gone(&self, peer: &Peer) -> bool;
-    /// Whether `peer`, too, finds the leader that holds `leader` gone, and would follow a log that ends at `last`.
-    async fn confirm_loss(&self, peer: &Peer, leader: Vote, last: Option<LogId>) -> Result<(), NoAnswer>;
+    /// Returns a channel for calling the peer's other services.
+    fn channel(&self, peer: &Peer) -> Result<Channel, PeerError>;
+    /// Forwards a proposal to the leader.
+    async fn forward(&self, leader: &Peer, proposal: &EncodedProposal) -> Result<ProposeOutcome, PeerError>;
+    /// Fetches from the leader the log index that a linearizable read must wait for.
+    async fn read_index(&self, leader: &Peer) -> Result<u64, PeerError>;
+    /// Opens an idle stream to the peer. Returns when the stream closes or cannot be opened.
+    async fn wait_for_disconnect(&self, peer: &Peer);
+    /// Returns whether the peer's machine refuses connections to the peer's port. A timeout returns `false`.
+    async fn has_exited(&self, peer: &Peer) -> bool;
+    /// Requests confirmation from `peer` that the leader with vote `leader` has exited, and that `peer` would vote for
+    /// a log that ends at `last`.
+    async fn confirm_leader_exit(&self, peer: &Peer, leader: Vote, last: Option<LogId>) -> Result<(), PeerError>;
 }
 
-/// A machine that is there refuses a connection in less.
+/// Timeout for a connection probe. A reachable machine refuses a connection sooner than this.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long one try of a proposal may take: longer than a slow disk, shorter than the patience of whoever waits.
+/// Timeout for one attempt to forward a proposal. It is longer than a slow disk write and shorter than the caller's
+/// overall timeout.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Peers over gRPC.
-pub(crate) struct Remote {
-    channels: Channels,
-    lanes: Mutex<HashMap<Peer, ProposeLane>>,
+/// The gRPC implementation of [`Peers`].
+pub(crate) struct GrpcPeers {
+    channels: ChannelCache,
+    proposal_streams: Mutex<HashMap<Peer, ProposalStream>>,
     tasks: Tasks,
 }
 
-impl Remote {
-    pub(crate) fn new(channels: Channels, tasks: &Tasks) -> Self {
+impl GrpcPeers {
+    pub(crate) fn new(channels: ChannelCache, tasks: &Tasks) -> Self {
         Self {
             channels,
-            lanes: Mutex::default(),
+            proposal_streams: Mutex::default(),
             tasks: tasks.clone(),
         }
     }
 
-    fn lane(&self, peer: &Peer) -> Result<ProposeLane, NoAnswer> {
-        let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(lane) = lanes.get(peer) {
-            return Ok(lane.clone());
+    fn proposal_stream(&self, peer: &Peer) -> Result<ProposalStream, PeerError> {
+        let mut proposal_streams = self.proposal_streams.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(proposal_stream) = proposal_streams.get(peer) {
+            return Ok(proposal_stream.clone());
         }
-        let lane = ProposeLane::new(self.channel(peer)?, &self.tasks);
-        lanes.insert(peer.clone(), lane.clone());
-        Ok(lane)
+        let proposal_stream = ProposalStream::new(self.channel(peer)?, &self.tasks);
+        proposal_streams.insert(peer.clone(), proposal_stream.clone());
+        Ok(proposal_stream)
     }
 }
 
 #[async_trait::async_trait]
-impl Peers for Remote {
-    fn channel(&self, peer: &Peer) -> Result<Channel, NoAnswer> {
-        let channel = self.channels.get(peer.id, &peer.address, Lane::Calls);
+impl Peers for GrpcPeers {
+    fn channel(&self, peer: &Peer) -> Result<Channel, PeerError> {
+        let channel = self.channels.get(peer.id, &peer.address, TrafficClass::Rpc);
         channel.map_err(|error| error.to_string())
     }
 
-    async fn forward(&self, leader: &Peer, proposal: &Packed) -> Result<Forwarded, NoAnswer> {
-        self.lane(leader)?.propose(proposal, true, FORWARD_TIMEOUT).await
+    async fn forward(&self, leader: &Peer, proposal: &EncodedProposal) -> Result<ProposeOutcome, PeerError> {
+        self.proposal_stream(leader)?
+            .propose(proposal, true, FORWARD_TIMEOUT)
+            .await
     }
 
-    async fn read_index(&self, leader: &Peer) -> Result<u64, NoAnswer> {
+    async fn read_index(&self, leader: &Peer) -> Result<u64, PeerError> {
         let mut client = MembershipClient::new(self.channel(leader)?);
-        let answer = tokio::time::timeout(CALL_TIMEOUT, client.read_index(ReadIndexRequest {}))
+        let response = tokio::time::timeout(CALL_TIMEOUT, client.read_index(ReadIndexRequest {}))
             .await
             .map_err(|_| "the leader is not responding".to_owned())?
             .map_err(|status| status.message().to_owned())?;
-        Ok(answer.into_inner().index)
+        Ok(response.into_inner().index)
     }
 
-    async fn attend(&self, peer: &Peer) {
+    async fn wait_for_disconnect(&self, peer: &Peer) {
         let Ok(channel) = self.channel(peer) else { return };
         let mut client = RaftClient::new(channel);
         let opened = tokio::time::timeout(CALL_TIMEOUT, client.attend(AttendRequest {})).await;
         if let Ok(Ok(stream)) = opened {
             let mut stream = stream.into_inner();
-            // HTTP/2 pings end it when the peer has vanished without a word.
+            // HTTP/2 keepalive pings close the stream if the peer disappears without closing it.
             while let Ok(Some(_)) = stream.message().await {}
         }
     }
 
-    async fn is_gone(&self, peer: &Peer) -> bool {
+    async fn has_exited(&self, peer: &Peer) -> bool {
         let probe = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(&peer.address)).await;
         matches!(probe, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
     }
 
-    async fn confirm_loss(&self, peer: &Peer, leader: Vote, last: Option<LogId>) -> Result<(), NoAnswer> {
+    async fn confirm_leader_exit(&self, peer: &Peer, leader: Vote, last: Option<LogId>) -> Result<(), PeerError> {
         let mut client = RaftClient::new(self.channel(peer)?);
         let request = ConfirmLossRequest {
-            leader: Some(vote_out(&leader)),
-            last: last.map(log_id_out),
+            leader: Some(vote_to_proto(&leader)),
+            last: last.map(log_id_to_proto),
         };
-        let answer = tokio::time::timeout(CALL_TIMEOUT, client.confirm_loss(request))
+        let response = tokio::time::timeout(CALL_TIMEOUT, client.confirm_loss(request))
             .await
             .map_err(|_| "timed out waiting for a response".to_owned())?
             .map_err(|status| status.message().to_owned())?
             .into_inner();
-        if answer.confirmed { Ok(()) } else { Err(answer.reason) }
+        if response.confirmed {
+            Ok(())
+        } else {
+            Err(response.reason)
+        }
     }
 }

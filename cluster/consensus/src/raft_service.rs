@@ -1,4 +1,4 @@
-//! Raft's messages from the other members.
+//! The gRPC service that handles Raft messages from other members.
 
 use std::io;
 use std::time::Duration;
@@ -11,29 +11,29 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use openraft::raft::{AppendEntriesResponse, StreamAppendError};
 use tokio::sync::mpsc;
-use tonic::{Request as Rpc, Response as Answer, Status, Streaming};
+use tonic::{Request as Rpc, Response as RpcResponse, Status, Streaming};
 
+use crate::encoding::unpack;
 use crate::offload::Offload;
-use crate::packed::unpack;
 use crate::server::{Service, frame, internal};
-use crate::snapshot::{Receiving, Snapshot};
+use crate::snapshot::{Snapshot, TempSnapshot};
 use crate::types::{SnapshotMeta, Vote};
-use crate::wire::{append_in, log_id_in, result_out, vote_in};
+use crate::wire::{append_from_proto, log_id_from_proto, result_to_proto, vote_from_proto};
 
-/// Largest state that a node accepts as a snapshot.
+/// Maximum size of a snapshot that a node accepts.
 const SNAPSHOT_BYTES_MAX: u64 = 4 << 30;
-/// Pieces of a snapshot that may wait for the disk.
-const PIECES_WAITING: usize = 4;
-/// A sender that sends nothing for this long is given up.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Number of received snapshot chunks that may be queued for the disk.
+const CHUNK_QUEUE_CAPACITY: usize = 4;
+/// Timeout for receiving the next snapshot chunk.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tonic::async_trait]
 impl RaftService for Service {
     type AppendStreamStream = BoxStream<'static, Result<AppendResponse, Status>>;
     type AttendStream = BoxStream<'static, Result<Frame, Status>>;
 
-    async fn append(&self, request: Rpc<AppendRequest>) -> Result<Answer<AppendResponse>, Status> {
-        let request = append_in(request.into_inner()).map_err(internal)?;
+    async fn append(&self, request: Rpc<AppendRequest>) -> Result<RpcResponse<AppendResponse>, Status> {
+        let request = append_from_proto(request.into_inner()).map_err(internal)?;
         let (previous, last) = (
             request.prev_log_id,
             request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id),
@@ -49,19 +49,23 @@ impl RaftService for Service {
             AppendEntriesResponse::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote)),
         };
         if result.is_ok() {
-            self.member.heard.now();
+            self.member.leader_contact.record();
         }
-        Ok(Answer::new(result_out(result)))
+        Ok(RpcResponse::new(result_to_proto(result)))
     }
 
     async fn append_stream(
         &self,
         request: Rpc<Streaming<AppendRequest>>,
-    ) -> Result<Answer<Self::AppendStreamStream>, Status> {
-        // A broken or unreadable stream ends; what was read of it is answered.
+    ) -> Result<RpcResponse<Self::AppendStreamStream>, Status> {
+        // A transport or decoding error ends the stream. Requests read before the error still get responses.
         let requests = futures::stream::unfold(request.into_inner(), |mut requests| async {
             let next = requests.message().await.map_err(|status| status.to_string());
-            match next.and_then(|next| next.map(append_in).transpose().map_err(|error| error.to_string())) {
+            match next.and_then(|next| {
+                next.map(append_from_proto)
+                    .transpose()
+                    .map_err(|error| error.to_string())
+            }) {
                 Ok(next) => next.map(|next| (next, requests)),
                 Err(error) => {
                     tracing::debug!(error, "an append stream was interrupted");
@@ -69,41 +73,41 @@ impl RaftService for Service {
                 }
             }
         });
-        let heard = self.member.heard.clone();
-        let answers = self
+        let leader_contact = self.member.leader_contact.clone();
+        let responses = self
             .member
             .raft
             .stream_append(requests)
             .map(move |result| match result {
                 Ok(result) => {
                     if result.is_ok() {
-                        heard.now();
+                        leader_contact.record();
                     }
-                    Ok(result_out(result))
+                    Ok(result_to_proto(result))
                 }
                 Err(fatal) => Err(internal(fatal)),
             });
         let shutdown = self.shutdown.clone();
-        let end = async move { shutdown.requested().await };
-        Ok(Answer::new(answers.take_until(Box::pin(end)).boxed()))
+        let stopped = async move { shutdown.requested().await };
+        Ok(RpcResponse::new(responses.take_until(Box::pin(stopped)).boxed()))
     }
 
-    async fn vote(&self, request: Rpc<Frame>) -> Result<Answer<Frame>, Status> {
+    async fn vote(&self, request: Rpc<Frame>) -> Result<RpcResponse<Frame>, Status> {
         let body = unpack(&request.into_inner().body).map_err(internal)?;
         frame(&self.member.raft.vote(body).await.map_err(internal)?)
     }
 
-    async fn pre_vote(&self, request: Rpc<Frame>) -> Result<Answer<Frame>, Status> {
+    async fn pre_vote(&self, request: Rpc<Frame>) -> Result<RpcResponse<Frame>, Status> {
         let body = unpack(&request.into_inner().body).map_err(internal)?;
         frame(&self.member.raft.pre_vote(body).await.map_err(internal)?)
     }
 
-    async fn transfer_leader(&self, request: Rpc<Frame>) -> Result<Answer<Frame>, Status> {
+    async fn transfer_leader(&self, request: Rpc<Frame>) -> Result<RpcResponse<Frame>, Status> {
         let body = unpack(&request.into_inner().body).map_err(internal)?;
         frame(&self.member.raft.handle_transfer_leader(body).await.map_err(internal)?)
     }
 
-    async fn install_snapshot(&self, request: Rpc<Streaming<Frame>>) -> Result<Answer<Frame>, Status> {
+    async fn install_snapshot(&self, request: Rpc<Streaming<Frame>>) -> Result<RpcResponse<Frame>, Status> {
         let mut frames = request.into_inner();
         let head = frames
             .message()
@@ -111,28 +115,28 @@ impl RaftService for Service {
             .ok_or_else(|| Status::invalid_argument("an empty snapshot stream"))?;
         let (vote, meta): (Vote, SnapshotMeta) = unpack(&head.body).map_err(internal)?;
         let snapshots = self.member.snapshots.clone();
-        let receiving = Offload::Threads
-            .run("raft-receive", move || snapshots.receive())
+        let temp_file = Offload::Threads
+            .run("raft-receive", move || snapshots.new_temp_snapshot())
             .await
             .map_err(internal)?;
-        let (pieces, queue) = mpsc::channel(PIECES_WAITING);
-        let writing = Offload::Threads.run("raft-receive", move || write_pieces(receiving, queue));
+        let (chunks, queue) = mpsc::channel(CHUNK_QUEUE_CAPACITY);
+        let writing = Offload::Threads.run("raft-receive", move || write_chunks(temp_file, queue));
         let feeding = async move {
             loop {
-                let next = tokio::time::timeout(PIECE_TIMEOUT, frames.message())
+                let next = tokio::time::timeout(CHUNK_TIMEOUT, frames.message())
                     .await
                     .map_err(|_| Status::deadline_exceeded("the snapshot stream has stalled"))??;
-                let Some(piece) = next else { return Ok::<(), Status>(()) };
-                if pieces.send(piece.body).await.is_err() {
-                    // The writer has given up and says why.
+                let Some(chunk) = next else { return Ok::<(), Status>(()) };
+                if chunks.send(chunk.body).await.is_err() {
+                    // The writer has failed, and its result carries the error.
                     return Ok(());
                 }
             }
         };
         let (fed, written) = futures::join!(feeding, writing);
         fed?;
-        let (found, snapshot) = written.map_err(internal)?;
-        if found != meta {
+        let (received_meta, snapshot) = written.map_err(internal)?;
+        if received_meta != meta {
             return Err(Status::invalid_argument("the snapshot does not match its announcement"));
         }
         tracing::info!(bytes = snapshot.bytes(), "snapshot received");
@@ -143,15 +147,15 @@ impl RaftService for Service {
         frame(&installing.await.map_err(internal)?)
     }
 
-    async fn attend(&self, _: Rpc<AttendRequest>) -> Result<Answer<Self::AttendStream>, Status> {
+    async fn attend(&self, _: Rpc<AttendRequest>) -> Result<RpcResponse<Self::AttendStream>, Status> {
         let shutdown = self.shutdown.clone();
-        let end = async move { shutdown.requested().await };
-        Ok(Answer::new(
-            futures::stream::pending().take_until(Box::pin(end)).boxed(),
+        let stopped = async move { shutdown.requested().await };
+        Ok(RpcResponse::new(
+            futures::stream::pending().take_until(Box::pin(stopped)).boxed(),
         ))
     }
 
-    async fn confirm_loss(&self, request: Rpc<ConfirmLossRequest>) -> Result<Answer<ConfirmLossResponse>, Status> {
+    async fn confirm_loss(&self, request: Rpc<ConfirmLossRequest>) -> Result<RpcResponse<ConfirmLossResponse>, Status> {
         let request = request.into_inner();
         let leader = request
             .leader
@@ -159,26 +163,26 @@ impl RaftService for Service {
         let outcome = self
             .member
             .watch
-            .confirm(vote_in(&leader), request.last.map(log_id_in))
+            .confirm_leader_exit(vote_from_proto(&leader), request.last.map(log_id_from_proto))
             .await;
-        Ok(Answer::new(ConfirmLossResponse {
+        Ok(RpcResponse::new(ConfirmLossResponse {
             confirmed: outcome.is_ok(),
             reason: outcome.err().unwrap_or_default().to_owned(),
         }))
     }
 }
 
-/// Takes pieces until their sender is gone, then checks the whole. A stream that broke off leaves an unfinished file, which
-/// the check refuses.
-fn write_pieces(
-    mut receiving: Receiving,
-    mut pieces: mpsc::Receiver<bytes::Bytes>,
+/// Writes chunks until the channel closes, then verifies the file. An interrupted stream leaves an incomplete file,
+/// which fails verification.
+fn write_chunks(
+    mut temp_file: TempSnapshot,
+    mut chunks: mpsc::Receiver<bytes::Bytes>,
 ) -> io::Result<(SnapshotMeta, crate::snapshot::SnapshotFile)> {
-    while let Some(piece) = pieces.blocking_recv() {
-        if receiving.bytes() + piece.len() as u64 > SNAPSHOT_BYTES_MAX {
+    while let Some(chunk) = chunks.blocking_recv() {
+        if temp_file.bytes() + chunk.len() as u64 > SNAPSHOT_BYTES_MAX {
             return Err(io::Error::other("the snapshot is larger than this node accepts"));
         }
-        receiving.write(&piece)?;
+        temp_file.write(&chunk)?;
     }
-    receiving.finish()
+    temp_file.finish()
 }

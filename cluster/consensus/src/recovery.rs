@@ -1,105 +1,109 @@
-//! What is left to do when a majority, or everything, is lost.
+//! Disaster recovery after the loss of a majority or of all nodes.
 //!
-//! Both ways end in the same: a state and a membership of one node, written as this node's current snapshot, with a log position
-//! after everything that is in its log. They are for a node that does not run. Killed anywhere before the snapshot takes its
-//! place, nothing has changed; killed after it, all has.
+//! Both procedures run on a stopped node. They write the state, with a single-node membership, as the node's current
+//! snapshot, at a log position after every entry in its log. The change is atomic: a crash before the snapshot is
+//! renamed into place changes nothing, and after the rename the change is complete.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use conclave_catalog::{ClusterState, NodeId, NodePorts};
-use conclave_net::{Authorities, Credentials, MemberKeys, NodeIdentity, new_key_and_request};
+use conclave_cluster_state::{ClusterState, Command, NodeId, NodePorts, Proposal, RequestId, Response};
+use conclave_net::{CaBundle, Credentials, MemberKeys, NodeIdentity, new_key_and_request};
 use conclave_runtime::clock;
 use conclave_wal::{Disk, Options, OsDisk};
 use openraft::storage::RaftLogStorage;
 use openraft::{BasicNode, EntryPayload, Membership};
 
-use crate::founding::{identity_dir, pending, refuse_second_identity};
-use crate::generations::Signed;
+use crate::bootstrap::{ensure_no_identity, identity_dir, pending_proposal};
+use crate::key_generations::NodeCertificates;
 use crate::log_store::LogStore;
 use crate::offload::Offload;
 use crate::snapshot::SnapshotStore;
 use crate::types::{LogId, SnapshotMeta, StoredMembership, Vote};
-use crate::wire::log_id_in;
-use crate::{Backup, ConsensusError, life};
+use crate::wire::log_id_from_proto;
+use crate::{Backup, ConsensusError, incarnation};
 
-/// What recovering left.
+/// Result of recovering a node as a single-node cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Recovered {
-    /// The node that goes on.
+pub struct RecoveredCluster {
+    /// The surviving node.
     pub node: NodeId,
-    /// The names of the nodes that were given up.
-    pub given_up: Vec<String>,
-    /// The last entry of the log that was taken over.
+    /// Names of the nodes that were removed.
+    pub removed_nodes: Vec<String>,
+    /// Index of the last Raft log entry included in the recovered state.
     pub index: u64,
 }
 
-/// What restoring made.
+/// Result of restoring a cluster from a backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Restored {
-    /// Identity of the cluster.
+pub struct RestoredCluster {
     pub cluster_id: String,
-    /// This node's number in it.
+    /// This node's ID in the restored cluster.
     pub node: NodeId,
-    /// The names of the nodes of the lost cluster.
-    pub given_up: Vec<String>,
-    /// The CA's certificate (PEM), which clients have already.
+    /// Names of the nodes of the lost cluster.
+    pub removed_nodes: Vec<String>,
+    /// The CA certificate (PEM), which clients already have.
     pub ca_certificate: String,
 }
 
-/// Makes this node a cluster of its own, with what it holds: everything in its log counts as committed, for the majority that
-/// would know better is lost. The node must not be running, and the others must never start again: they would be a second
-/// cluster of the same name.
+/// Turns this node into a single-node cluster with its local data. Every entry in its Raft log is treated as committed,
+/// because the majority that could decide otherwise is lost.
+///
+/// The node must be stopped. The other nodes must never start again, because they would form a second cluster with the
+/// same ID.
 ///
 /// # Errors
-/// When the node has no identity, its files cannot be read, or it was never a full member.
-pub async fn recover_alone(data_dir: &Path, peer_address: &str) -> Result<Recovered, ConsensusError> {
+/// Fails if the node has no identity, its files cannot be read, or it was never a full member.
+pub async fn recover_single_node(data_dir: &Path, peer_address: &str) -> Result<RecoveredCluster, ConsensusError> {
     let identity = NodeIdentity::load(&identity_dir(data_dir))?;
     let me = NodeId(identity.node_id);
-    let storage = Stores::open(data_dir.join("raft")).await?;
-    let (mut state, applied) = storage.whole_state()?;
-    let given_up = names(&state, Some(me));
+    let storage = OfflineStorage::open(data_dir.join("raft")).await?;
+    let (mut state, applied) = storage.replay_all()?;
+    let removed_nodes = node_names(&state, Some(me));
     let index = applied.map_or(0, |applied| applied.index);
-    if !state.carry_on_alone(me, index) {
+    if !state.force_single_node(me, index) {
         return Err(ConsensusError::Setup(format!(
             "the state in {} does not list this node as a member: it never caught up, or was removed; use another \
              node",
             data_dir.display()
         )));
     }
-    refuse_other_address(&state, me, peer_address)?;
-    storage.become_alone(me, peer_address, applied, state).await?;
-    Ok(Recovered {
+    check_address(&state, me, peer_address)?;
+    storage
+        .write_single_node_snapshot(me, peer_address, applied, state)
+        .await?;
+    Ok(RecoveredCluster {
         node: me,
-        given_up,
+        removed_nodes,
         index,
     })
 }
 
-/// The replicated state of a node that does not run.
+/// The replicated state of a stopped node.
 pub struct StoppedNode {
     me: NodeId,
-    storage: Stores,
+    storage: OfflineStorage,
     state: ClusterState,
     applied: Option<LogId>,
 }
 
 impl StoppedNode {
-    /// Reads all that the node holds, committed or not.
+    /// Loads the node's state, including uncommitted entries.
     ///
     /// # Errors
-    /// When the node has no identity, or its files cannot be read.
+    /// Fails if the node has no identity or its files cannot be read.
     pub async fn open(data_dir: &Path) -> Result<Self, ConsensusError> {
         let identity = NodeIdentity::load(&identity_dir(data_dir))?;
-        let storage = Stores::open(data_dir.join("raft")).await?;
-        let (mut state, mut applied) = storage.whole_state()?;
+        let storage = OfflineStorage::open(data_dir.join("raft")).await?;
+        let (mut state, mut applied) = storage.replay_all()?;
         if applied.is_none()
-            && let Some(founding) = pending(data_dir)?
+            && let Some(bootstrap_proposal) = pending_proposal(data_dir)?
         {
-            // It was never started: the first start would have written this as its log's first entry.
-            let first = log_id_in(conclave_proto::consensus::LogId { term: 1, index: 1 });
-            let _registered = state.apply(first.index, founding);
+            // The node has never been started, so this applies the bootstrap proposal that its first start would have
+            // committed.
+            let first = log_id_from_proto(conclave_proto::consensus::LogId { term: 1, index: 1 });
+            let _registered = state.apply(first.index, bootstrap_proposal);
             applied = Some(first);
         }
         Ok(Self {
@@ -110,62 +114,85 @@ impl StoppedNode {
         })
     }
 
-    /// The state.
     pub fn state(&self) -> &ClusterState {
         &self.state
     }
 
-    /// The names of the other nodes.
-    pub fn others(&self) -> Vec<String> {
-        names(&self.state, Some(self.me))
+    /// Removes all files and their previous versions. Nothing is stored until [`Self::recover_with_database`] is
+    /// called.
+    pub fn forget_files(&mut self) {
+        self.state.clear_files();
     }
 
-    /// Makes this node a cluster of its own, as [`recover_alone`] does, with a database that was brought back from a backup.
+    /// Applies a command as the next log entry. Nothing is stored until [`Self::recover_with_database`] is called.
     ///
     /// # Errors
-    /// When its files cannot be written, or it was never a full member.
-    pub async fn go_on_with_database(
+    /// [`ConsensusError::Rejected`] if the state machine rejects the command.
+    pub fn apply(&mut self, command: Command) -> Result<(), ConsensusError> {
+        let (term, index) = self
+            .applied
+            .map_or((1, 1), |last| (last.leader_id.term, last.index + 1));
+        self.applied = Some(log_id_from_proto(conclave_proto::consensus::LogId { term, index }));
+        let proposal = Proposal::new(RequestId(uuid::Uuid::now_v7()), clock::now(), command);
+        match self.state.apply(index, proposal) {
+            Response::Refused(rejection) => Err(ConsensusError::Rejected(rejection)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the names of the other nodes.
+    pub fn other_nodes(&self) -> Vec<String> {
+        node_names(&self.state, Some(self.me))
+    }
+
+    /// Turns this node into a single-node cluster like [`recover_single_node`], and records that its database was
+    /// restored from a backup.
+    ///
+    /// # Errors
+    /// Fails if the node's files cannot be written, or it was never a full member.
+    pub async fn recover_with_database(
         mut self,
         peer_address: &str,
         system_id: String,
         timeline: u32,
-    ) -> Result<Recovered, ConsensusError> {
-        let given_up = self.others();
+    ) -> Result<RecoveredCluster, ConsensusError> {
+        let removed_nodes = self.other_nodes();
         let index = self.applied.map_or(0, |applied| applied.index);
-        if !self.state.carry_on_alone(self.me, index) {
+        if !self.state.force_single_node(self.me, index) {
             return Err(ConsensusError::Setup(
                 "this node's state does not list it as a member: it never caught up, or was removed; use another node"
                     .into(),
             ));
         }
-        refuse_other_address(&self.state, self.me, peer_address)?;
+        check_address(&self.state, self.me, peer_address)?;
         self.state.database_restored(self.me, system_id, timeline);
         self.storage
-            .become_alone(self.me, peer_address, self.applied, self.state)
+            .write_single_node_snapshot(self.me, peer_address, self.applied, self.state)
             .await?;
-        Ok(Recovered {
+        Ok(RecoveredCluster {
             node: self.me,
-            given_up,
+            removed_nodes,
             index,
         })
     }
 }
 
-/// Brings a lost cluster back on a new node from a backup. The CA and its certificate stay; the nodes are gone, and others join
-/// by tokens. Start the node's manager afterwards.
+/// Restores a lost cluster from a backup onto a new node. The CA and its certificate are kept. The old nodes are
+/// removed, and new nodes join with tokens. Start the node's manager afterwards.
 ///
 /// # Errors
-/// When the node belongs to a cluster already, or files cannot be written.
+/// Fails if the node already belongs to a cluster, or the files cannot be written.
 pub async fn restore(
     data_dir: &Path,
     node_name: &str,
     address: &str,
     ports: NodePorts,
     backup: Backup,
-) -> Result<Restored, ConsensusError> {
-    refuse_second_identity(data_dir)?;
+) -> Result<RestoredCluster, ConsensusError> {
+    ensure_no_identity(data_dir)?;
     let raft_dir = data_dir.join("raft");
-    // Left by a restore that was interrupted: without an identity nobody has used it.
+    // An interrupted restore may have left this directory. The node has no identity, so it has never used the
+    // directory.
     match std::fs::remove_dir_all(&raft_dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             return Err(ConsensusError::storage("clear the Raft directory")(error));
@@ -173,48 +200,51 @@ pub async fn restore(
         _ => {}
     }
     let cluster_key = backup.cluster_key()?;
-    let (about, mut state) = (backup.about, backup.state);
-    let given_up = names(&state, None);
-    let me = state.bring_back(
-        about.index,
+    let (metadata, mut state) = (backup.about, backup.state);
+    let removed_nodes = node_names(&state, None);
+    let me = state.restore_on_new_node(
+        metadata.index,
         node_name.to_owned(),
         address.to_owned(),
         ports.clone(),
         clock::now(),
     );
-    life::begin(&mut state, about.index);
+    incarnation::start_new(&mut state, metadata.index);
     let (key_pem, request) = new_key_and_request(node_name)?;
-    let signed = Signed::new(&cluster_key, &state, me, &request)?;
-    let ca_certificate = signed.authorities;
+    let certificates = NodeCertificates::new(&cluster_key, &state, me, &request)?;
+    let ca_certificate = certificates.trusted_cas;
     let identity = NodeIdentity {
-        cluster_id: about.cluster_id.clone(),
+        cluster_id: metadata.cluster_id.clone(),
         node_id: me.0,
         name: node_name.to_owned(),
-        credentials: Credentials::new(signed.served, key_pem.clone(), &ca_certificate)?,
-        member_keys: MemberKeys::new(signed.generations, signed.member, key_pem)?,
+        credentials: Credentials::new(certificates.client_facing, key_pem.clone(), &ca_certificate)?,
+        member_keys: MemberKeys::new(certificates.generations, certificates.member, key_pem)?,
         generation: state.certificate_generation(),
-        authorities: Authorities::new(&ca_certificate)?,
+        ca_bundle: CaBundle::new(&ca_certificate)?,
         cluster_key,
     };
-    let applied = log_id_in(conclave_proto::consensus::LogId {
-        term: about.term,
-        index: about.index,
+    let applied = log_id_from_proto(conclave_proto::consensus::LogId {
+        term: metadata.term,
+        index: metadata.index,
     });
     let peer_address = format!("{address}:{}", ports.peer);
-    let storage = Stores::open(raft_dir).await?;
-    storage.become_alone(me, &peer_address, Some(applied), state).await?;
-    // Last: a node with an identity has all of the rest.
+    let storage = OfflineStorage::open(raft_dir).await?;
+    storage
+        .write_single_node_snapshot(me, &peer_address, Some(applied), state)
+        .await?;
+    // The identity is stored last, so that its presence implies a complete restore.
     identity.store(&identity_dir(data_dir))?;
-    Ok(Restored {
-        cluster_id: about.cluster_id,
+    Ok(RestoredCluster {
+        cluster_id: metadata.cluster_id,
         node: me,
-        given_up,
+        removed_nodes,
         ca_certificate,
     })
 }
 
-/// A copied configuration names another node's address: this one would never be found.
-fn refuse_other_address(state: &ClusterState, me: NodeId, peer_address: &str) -> Result<(), ConsensusError> {
+/// Checks that the configured address is the one registered for this node. A configuration copied from another node
+/// would make this node unreachable.
+fn check_address(state: &ClusterState, me: NodeId, peer_address: &str) -> Result<(), ConsensusError> {
     let address = peer_address
         .rsplit_once(':')
         .map_or(peer_address, |(address, _)| address);
@@ -227,19 +257,19 @@ fn refuse_other_address(state: &ClusterState, me: NodeId, peer_address: &str) ->
     }
 }
 
-fn names(state: &ClusterState, but: Option<NodeId>) -> Vec<String> {
-    let others = state.nodes().values().filter(|node| Some(node.id) != but);
-    others.map(|node| node.name.clone()).collect()
+fn node_names(state: &ClusterState, except: Option<NodeId>) -> Vec<String> {
+    let other_nodes = state.nodes().values().filter(|node| Some(node.id) != except);
+    other_nodes.map(|node| node.name.clone()).collect()
 }
 
-/// The raft folder of a node that does not run.
-struct Stores {
+/// The Raft storage of a stopped node.
+struct OfflineStorage {
     log: LogStore,
     snapshots: SnapshotStore,
     current: Option<(SnapshotMeta, ClusterState)>,
 }
 
-impl Stores {
+impl OfflineStorage {
     async fn open(dir: PathBuf) -> Result<Self, ConsensusError> {
         let opening = Offload::Threads.run("raft-open", move || {
             let disk: Arc<dyn Disk> = Arc::new(OsDisk);
@@ -252,19 +282,19 @@ impl Stores {
                 current,
             })
         });
-        opening.await.map_err(ConsensusError::opening)
+        opening.await.map_err(ConsensusError::from_open_error)
     }
 
-    /// The snapshot with all of the log after it, committed or not.
-    fn whole_state(&self) -> Result<(ClusterState, Option<LogId>), ConsensusError> {
+    /// Returns the state after applying all log entries to the snapshot, whether or not they are committed.
+    fn replay_all(&self) -> Result<(ClusterState, Option<LogId>), ConsensusError> {
         let (meta, mut state) = self.current.clone().unwrap_or_default();
         let mut applied = meta.last_log_id;
         for entry in self.log.all_entries() {
             if Some(entry.log_id.index) <= applied.map(|applied| applied.index) {
                 continue;
             }
-            if let EntryPayload::Normal(packed) = &entry.payload {
-                let applied = packed.apply(&mut state, entry.log_id.leader_id.term, entry.log_id.index);
+            if let EntryPayload::Normal(proposal) = &entry.payload {
+                let applied = proposal.apply(&mut state, entry.log_id.leader_id.term, entry.log_id.index);
                 applied.map_err(ConsensusError::storage("read the raft log"))?;
             }
             applied = Some(entry.log_id);
@@ -272,7 +302,7 @@ impl Stores {
         Ok((state, applied))
     }
 
-    async fn become_alone(
+    async fn write_single_node_snapshot(
         mut self,
         me: NodeId,
         peer_address: &str,
@@ -280,11 +310,11 @@ impl Stores {
         state: ClusterState,
     ) -> Result<(), ConsensusError> {
         let term = applied.map_or(1, |applied| applied.leader_id.term.max(1));
-        let last = log_id_in(conclave_proto::consensus::LogId {
+        let last = log_id_from_proto(conclave_proto::consensus::LogId {
             term,
             index: applied.map_or(1, |applied| applied.index + 1),
         });
-        // A term below that of the log would let this node give out numbers again that have been given.
+        // The vote's term must not be lower than the log's, or this node could reuse log IDs.
         if self.log.vote().is_none_or(|vote| vote.leader_id.term < term) {
             let vote = Vote::new(term, me.0);
             let saving = self.log.save_vote(&vote).await;

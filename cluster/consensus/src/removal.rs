@@ -1,29 +1,36 @@
-//! Taking a node out. Voters and cohort change by a majority of those before, so one has to be left.
+//! Removes a node from the cluster. Changing the Raft voters or the PostgreSQL quorum members requires a majority of
+//! the old set, so such a majority must remain.
 
-use conclave_catalog::{Command, NodeId, NodeRecord};
+use conclave_cluster_state::{Command, NodeId, NodeRecord};
 
 use crate::{AdminClient, ConsensusError, Inspection};
 
 impl Inspection {
-    fn can_spare(&self, node: NodeId) -> bool {
+    fn can_remove(&self, node: NodeId) -> bool {
         let Some(voters) = &self.voters else { return false };
-        let cohort = self.database.rule.iter().flat_map(|rule| &rule.cohort).copied();
+        let quorum_members = self
+            .database
+            .replication_config
+            .iter()
+            .flat_map(|config| &config.quorum_members)
+            .copied();
         let stays = |id: &&NodeId| **id != node && self.nodes.iter().any(|other| other.id == **id && other.alive);
-        let bears_it = |group: &[NodeId]| {
+        let keeps_majority = |group: &[NodeId]| {
             group.len() == 1 || !group.contains(&node) || group.iter().filter(stays).count() > group.len() / 2
         };
-        bears_it(voters) && bears_it(&cohort.collect::<Vec<_>>())
+        keeps_majority(voters) && keeps_majority(&quorum_members.collect::<Vec<_>>())
     }
 }
 
 impl AdminClient {
-    /// Takes a node out, once the cluster has got over the last one.
+    /// Removes a node, after waiting until the cluster can tolerate its loss, for example after a previous removal.
     ///
     /// # Errors
-    /// [`ConsensusError::Setup`] when no majority would be left; a refusal for the primary's node and the last one.
+    /// [`ConsensusError::Setup`] if no majority would remain. The state machine rejects the removal of the primary's
+    /// node and of the last node.
     pub async fn remove(&self, node: &NodeRecord) -> Result<(), ConsensusError> {
         match self
-            .wait(|seen| seen.is_primary(node.id) || seen.can_spare(node.id))
+            .poll_until(|inspection| inspection.is_primary(node.id) || inspection.can_remove(node.id))
             .await
         {
             Ok(_) => self.propose(Command::RemoveNode(node.id)).await.map(drop),

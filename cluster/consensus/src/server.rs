@@ -1,8 +1,9 @@
-//! What other nodes may ask of this one, on port 8300: the membership service, and what goes beside it.
+//! The gRPC server on port 8300: the membership service, and the router that combines it with the Raft and operator
+//! services.
 
 use std::sync::Arc;
 
-use conclave_catalog::{Proposal, Response};
+use conclave_cluster_state::{Proposal, Response};
 use conclave_net::NodeIdentity;
 use conclave_proto::consensus::membership_server::{Membership, MembershipServer};
 use conclave_proto::consensus::propose_response::Outcome;
@@ -18,31 +19,31 @@ use futures::stream::BoxStream;
 use openraft::ReadPolicy;
 use serde::Serialize;
 use tokio::sync::Semaphore;
-use tonic::{Request as Rpc, Response as Answer, Status, Streaming};
+use tonic::{Request as Rpc, Response as RpcResponse, Status, Streaming};
 
 use crate::backup::BackupSource;
-use crate::calls::Forwarded;
+use crate::encoding::{EncodedProposal, pack};
 use crate::handle::ReportSource;
 use crate::member::Member;
 use crate::network::MESSAGE_BYTES_MAX;
 use crate::operator::OperatorService;
-use crate::packed::{Packed, pack};
+use crate::rpc::ProposeOutcome;
 use crate::{Consensus, ConsensusError};
 
-/// Proposals of one stream that are under way at once; further ones wait in the connection.
-const PROPOSALS_IN_FLIGHT: usize = 1024;
+/// Maximum number of concurrent proposals per stream. Further proposals wait in the connection's buffers.
+const MAX_PROPOSALS_IN_FLIGHT: usize = 1024;
 
 pub(crate) struct Service {
     pub(crate) member: Member,
     pub(crate) identity: NodeIdentity,
-    /// Ends the streams that have no end of their own.
+    /// Closes long-lived streams at shutdown.
     pub(crate) shutdown: Shutdown,
     pub(crate) report: ReportSource,
-    /// Turns for joins with tokens that this node doesn't know.
-    pub(crate) strangers: Semaphore,
+    /// Limits concurrent join requests whose token this node does not know.
+    pub(crate) unknown_token_permits: Semaphore,
 }
 
-/// The services as a router that the manager serves on port 8300, together with the services of other crates.
+/// Builds the router that the manager serves on port 8300, together with the services of other crates.
 pub(crate) fn router(service: Service) -> axum::Router {
     let operator = OperatorServer::new(OperatorService {
         consensus: service.member.consensus.clone(),
@@ -68,8 +69,8 @@ pub(crate) fn internal(error: impl std::fmt::Display) -> Status {
     Status::internal(error.to_string())
 }
 
-pub(crate) fn frame<T: Serialize>(value: &T) -> Result<Answer<Frame>, Status> {
-    Ok(Answer::new(Frame {
+pub(crate) fn frame<T: Serialize>(value: &T) -> Result<RpcResponse<Frame>, Status> {
+    Ok(RpcResponse::new(Frame {
         body: pack(value).map_err(internal)?.into(),
     }))
 }
@@ -78,13 +79,13 @@ pub(crate) fn frame<T: Serialize>(value: &T) -> Result<Answer<Frame>, Status> {
 impl Membership for Service {
     type ProposeStream = BoxStream<'static, Result<ProposeResponse, Status>>;
 
-    async fn join(&self, request: Rpc<JoinRequest>) -> Result<Answer<JoinResponse>, Status> {
+    async fn join(&self, request: Rpc<JoinRequest>) -> Result<RpcResponse<JoinResponse>, Status> {
         let request = request.into_inner();
         let name = request.node_name.clone();
         match self.admit(request).await {
-            Ok(answer) => {
-                tracing::info!(node = answer.node_id, name, "node admitted");
-                Ok(Answer::new(answer))
+            Ok(response) => {
+                tracing::info!(node = response.node_id, name, "node admitted");
+                Ok(RpcResponse::new(response))
             }
             Err(status) => {
                 tracing::warn!(name, reason = status.message(), "join refused");
@@ -93,61 +94,64 @@ impl Membership for Service {
         }
     }
 
-    async fn propose(&self, request: Rpc<Streaming<ProposeRequest>>) -> Result<Answer<Self::ProposeStream>, Status> {
+    async fn propose(
+        &self,
+        request: Rpc<Streaming<ProposeRequest>>,
+    ) -> Result<RpcResponse<Self::ProposeStream>, Status> {
         let consensus = self.member.consensus.clone();
-        let answers = request
+        let responses = request
             .into_inner()
-            // A broken stream ends here; its proposals in flight are finished, and nobody hears of it.
+            // A broken stream ends here. Proposals in flight still complete, but their responses are lost.
             .take_while(|request| std::future::ready(request.is_ok()))
             .filter_map(|request| std::future::ready(request.ok()))
-            .map(move |request| answer_proposal(consensus.clone(), request))
-            .buffer_unordered(PROPOSALS_IN_FLIGHT);
+            .map(move |request| handle_proposal(consensus.clone(), request))
+            .buffer_unordered(MAX_PROPOSALS_IN_FLIGHT);
         let shutdown = self.shutdown.clone();
-        let end = async move { shutdown.requested().await };
-        Ok(Answer::new(answers.take_until(Box::pin(end)).boxed()))
+        let stopped = async move { shutdown.requested().await };
+        Ok(RpcResponse::new(responses.take_until(Box::pin(stopped)).boxed()))
     }
 
-    async fn read_index(&self, _: Rpc<ReadIndexRequest>) -> Result<Answer<ReadIndexResponse>, Status> {
+    async fn read_index(&self, _: Rpc<ReadIndexRequest>) -> Result<RpcResponse<ReadIndexResponse>, Status> {
         let linearizer = self
             .member
             .raft
             .get_read_linearizer(ReadPolicy::ReadIndex)
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(Answer::new(ReadIndexResponse {
+        Ok(RpcResponse::new(ReadIndexResponse {
             index: linearizer.read_log_id().index(),
         }))
     }
 
-    async fn report(&self, _: Rpc<ReportRequest>) -> Result<Answer<Frame>, Status> {
+    async fn report(&self, _: Rpc<ReportRequest>) -> Result<RpcResponse<Frame>, Status> {
         let body = serde_json::to_vec(&(self.report)()).map_err(internal)?;
-        Ok(Answer::new(Frame { body: body.into() }))
+        Ok(RpcResponse::new(Frame { body: body.into() }))
     }
 }
 
-async fn answer_proposal(consensus: Consensus, request: ProposeRequest) -> Result<ProposeResponse, Status> {
-    let mut proposal = Packed(request.proposal);
-    let forwarded = if request.to_leader_only {
-        consensus.propose_here(proposal).await
+async fn handle_proposal(consensus: Consensus, request: ProposeRequest) -> Result<ProposeResponse, Status> {
+    let mut proposal = EncodedProposal(request.proposal);
+    let result = if request.to_leader_only {
+        consensus.propose_as_leader(proposal).await
     } else {
-        // Whoever comes from outside does not know how far the log is.
-        let opened = proposal
-            .open()
+        // An external client does not know the applied index, so this node fills it in.
+        let decoded = proposal
+            .decode()
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        if opened.after.is_none() {
+        if decoded.after.is_none() {
             let after = consensus.applied();
-            proposal = Packed::new(&Proposal { after, ..opened }).map_err(internal)?;
+            proposal = EncodedProposal::new(&Proposal { after, ..decoded }).map_err(internal)?;
         }
-        match consensus.propose_packed(&proposal).await {
-            Ok(response) => Forwarded::Applied(response),
-            Err(ConsensusError::Refused(refusal)) => Forwarded::Applied(Response::Refused(refusal)),
-            Err(error) => Forwarded::Failed(error.to_string()),
+        match consensus.propose_encoded(&proposal).await {
+            Ok(response) => ProposeOutcome::Applied(response),
+            Err(ConsensusError::Rejected(rejection)) => ProposeOutcome::Applied(Response::Refused(rejection)),
+            Err(error) => ProposeOutcome::Failed(error.to_string()),
         }
     };
-    let outcome = match forwarded {
-        Forwarded::Applied(response) => Outcome::Applied(pack(&response).map_err(internal)?.into()),
-        Forwarded::NotLeader => Outcome::NotLeader(true),
-        Forwarded::Failed(why) => Outcome::Failed(why),
+    let outcome = match result {
+        ProposeOutcome::Applied(response) => Outcome::Applied(pack(&response).map_err(internal)?.into()),
+        ProposeOutcome::NotLeader => Outcome::NotLeader(true),
+        ProposeOutcome::Failed(reason) => Outcome::Failed(reason),
     };
     Ok(ProposeResponse {
         id: request.id,

@@ -1,13 +1,14 @@
-//! The replicated state.
+//! The Raft state machine.
 //!
-//! It lives in memory; a snapshot on disk and the log after it rebuild it. It is made of persistent maps: a snapshot is
-//! written from a clone that shares them, away from the apply path, and readers get theirs without waiting.
+//! The state is kept in memory and is rebuilt from the snapshot on disk and the log entries after it. It consists of
+//! persistent maps, so clones are cheap: a snapshot is written from a clone outside the apply path, and readers get
+//! their own clone without waiting.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-use conclave_catalog::{ClusterState, Response};
+use conclave_cluster_state::{ClusterState, Response};
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
@@ -15,14 +16,14 @@ use tokio::sync::watch;
 
 use crate::offload::Offload;
 use crate::snapshot::{Snapshot, SnapshotFile, SnapshotStore};
-use crate::timings::Spent;
+use crate::timings::DurationStats;
 use crate::types::{Group, LogId, SnapshotMeta, StoredMembership};
 
-/// Raft with this state machine.
+/// The openraft handle for this state machine.
 pub(crate) type Raft = openraft::Raft<Group, StateMachine>;
 
-/// What readers watch.
-pub(crate) type Published = watch::Receiver<Arc<ClusterState>>;
+/// Watch channel on which readers receive the latest state.
+pub(crate) type StateReceiver = watch::Receiver<Arc<ClusterState>>;
 
 pub(crate) struct StateMachine {
     state: ClusterState,
@@ -31,18 +32,18 @@ pub(crate) struct StateMachine {
     snapshots: SnapshotStore,
     offload: Offload,
     published: watch::Sender<Arc<ClusterState>>,
-    /// What applying took.
-    spent: Spent,
+    /// Time spent applying entries.
+    apply_stats: DurationStats,
 }
 
 impl StateMachine {
-    /// The state as of the current snapshot; empty when there is none.
+    /// Creates the state machine from the current snapshot, or with an empty state if there is none.
     pub(crate) fn new(
         snapshots: SnapshotStore,
         current: Option<(SnapshotMeta, ClusterState)>,
         offload: Offload,
-        spent: Spent,
-    ) -> (Self, Published) {
+        apply_stats: DurationStats,
+    ) -> (Self, StateReceiver) {
         let (published, watcher) = watch::channel(Arc::default());
         let mut machine = Self {
             state: ClusterState::default(),
@@ -51,15 +52,15 @@ impl StateMachine {
             snapshots,
             offload,
             published,
-            spent,
+            apply_stats,
         };
         if let Some((meta, state)) = current {
-            machine.become_snapshot(&meta, state);
+            machine.reset_to_snapshot(&meta, state);
         }
         (machine, watcher)
     }
 
-    fn become_snapshot(&mut self, meta: &SnapshotMeta, state: ClusterState) {
+    fn reset_to_snapshot(&mut self, meta: &SnapshotMeta, state: ClusterState) {
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.state = state;
@@ -73,7 +74,7 @@ impl StateMachine {
 
 impl RaftStateMachine<Group> for StateMachine {
     type SnapshotData = SnapshotFile;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = StateSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         Ok((self.applied, self.membership.clone()))
@@ -83,18 +84,19 @@ impl RaftStateMachine<Group> for StateMachine {
     where
         Strm: Stream<Item = Result<EntryResponder<Group>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut answers = Vec::new();
-        let mut begun = None;
+        let mut responses = Vec::new();
+        let mut started = None;
         while let Some((entry, responder)) = entries.try_next().await? {
-            // The stream may wait for its first entry.
-            begun.get_or_insert_with(Instant::now);
+            // The timer starts here because the stream may wait for its first entry.
+            started.get_or_insert_with(Instant::now);
             #[cfg(test)]
             crate::simulation::applied(&entry);
-            let answer = match entry.payload {
+            let response = match entry.payload {
                 EntryPayload::Blank => Response::Done,
-                // A proposal that cannot be opened stops this node: to skip it would make its state another one.
-                EntryPayload::Normal(packed) => {
-                    packed.apply(&mut self.state, entry.log_id.leader_id.term, entry.log_id.index)?
+                // A proposal that cannot be decoded stops this node, because skipping it would make the state diverge
+                // from the other nodes.
+                EntryPayload::Normal(proposal) => {
+                    proposal.apply(&mut self.state, entry.log_id.leader_id.term, entry.log_id.index)?
                 }
                 EntryPayload::Membership(membership) => {
                     self.membership = StoredMembership::new(Some(entry.log_id), membership);
@@ -103,22 +105,22 @@ impl RaftStateMachine<Group> for StateMachine {
             };
             self.applied = Some(entry.log_id);
             if let Some(responder) = responder {
-                answers.push((responder, answer));
+                responses.push((responder, response));
             }
         }
-        // Published before it is answered: whoever proposed finds the change in the state.
+        // The state is published before the responses are sent, so that a proposer sees its own change.
         self.publish();
-        if let Some(begun) = begun {
-            self.spent.add(begun.elapsed());
+        if let Some(started) = started {
+            self.apply_stats.add(started.elapsed());
         }
-        for (responder, answer) in answers {
-            responder.send(answer);
+        for (responder, response) in responses {
+            responder.send(response);
         }
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder {
+    async fn get_snapshot_builder(&mut self) -> StateSnapshotBuilder {
+        StateSnapshotBuilder {
             meta: SnapshotMeta {
                 last_log_id: self.applied,
                 last_membership: self.membership.clone(),
@@ -130,12 +132,12 @@ impl RaftStateMachine<Group> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
-        let (snapshots, about) = (self.snapshots.clone(), meta.clone());
+        let (snapshots, snapshot_meta) = (self.snapshots.clone(), meta.clone());
         let state = self
             .offload
-            .run("raft-install", move || snapshots.install(&about, snapshot))
+            .run("raft-install", move || snapshots.install(&snapshot_meta, snapshot))
             .await?;
-        self.become_snapshot(meta, state);
+        self.reset_to_snapshot(meta, state);
         Ok(())
     }
 
@@ -144,20 +146,20 @@ impl RaftStateMachine<Group> for StateMachine {
     }
 }
 
-/// Writes a state as it was at one moment, on a thread of its own.
-pub(crate) struct Builder {
+/// Writes a point-in-time clone of the state as a snapshot, on a dedicated thread.
+pub(crate) struct StateSnapshotBuilder {
     meta: SnapshotMeta,
     state: ClusterState,
     snapshots: SnapshotStore,
     offload: Offload,
 }
 
-impl RaftSnapshotBuilder<Group> for Builder {
+impl RaftSnapshotBuilder<Group> for StateSnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let (snapshots, meta) = (self.snapshots.clone(), self.meta.clone());
-        // Taken, so that the maps are let go of as soon as they are written.
+        // The state is moved out so that its maps are freed as soon as they have been written.
         let state = std::mem::take(&mut self.state);
         self.offload
             .run("raft-snapshot", move || snapshots.build(&meta, &state))

@@ -1,18 +1,18 @@
-//! openraft's types as this group uses them.
+//! The openraft type configuration and aliases for its types.
 
-use conclave_catalog::Response;
+use conclave_cluster_state::Response;
 use openraft::impls::leader_id_std;
 
 #[cfg(not(test))]
 type Runtime = openraft::TokioRuntime;
-/// In tests chance has a seed.
+/// Tests use a deterministic runtime with seeded random numbers.
 #[cfg(test)]
 type Runtime = crate::simulation::SimRuntime;
 
 openraft::declare_raft_types!(
-    /// One leader a term (the standard Raft mode), so that a term alone names a leader.
+    /// The openraft type configuration. It uses standard Raft with one leader per term, so a term identifies a leader.
     pub(crate) Group:
-        D = crate::packed::Packed,
+        D = crate::encoding::EncodedProposal,
         R = Response,
         LeaderId = leader_id_std::LeaderId<Self::Term, Self::NodeId>,
         AsyncRuntime = Runtime,
@@ -24,6 +24,6 @@ pub(crate) type Vote = openraft::type_config::alias::VoteOf<Group>;
 pub(crate) type Entry = openraft::type_config::alias::EntryOf<Group>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Group>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Group>;
-/// What changes with a node's role and its leader, and not with each entry.
+/// Watch channel of the metrics that change with a node's role or leader, but not with every entry.
 pub(crate) type ServerMetrics =
     openraft::type_config::alias::WatchReceiverOf<Group, openraft::metrics::RaftServerMetrics<Group>>;

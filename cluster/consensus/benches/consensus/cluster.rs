@@ -1,4 +1,4 @@
-//! A group of node processes.
+//! Starts and controls a cluster of node processes.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use conclave_catalog::NodePorts;
-use conclave_consensus::{AdminClient, FoundOptions, JoinOptions, found, identity_dir, join};
+use conclave_cluster_state::NodePorts;
+use conclave_consensus::{AdminClient, BootstrapOptions, JoinOptions, bootstrap_cluster, identity_dir, join};
 use conclave_net::{NodeIdentity, PeerConnector};
 use conclave_proto::consensus::membership_client::MembershipClient;
 use conclave_proto::consensus::propose_response::Outcome as Proposed;
@@ -26,13 +26,13 @@ pub(crate) struct Cluster {
     pub(crate) nodes: BTreeMap<u64, Node>,
 }
 
-/// A node's process and the line to it.
+/// A node process and the stdin and stdout pipes that control it.
 pub(crate) struct Node {
     dir: PathBuf,
     pub(crate) port: u16,
     child: Child,
-    line: Mutex<(ChildStdin, BufReader<std::process::ChildStdout>)>,
-    /// What the node itself needed from its first line to the end of its start.
+    pipes: Mutex<(ChildStdin, BufReader<std::process::ChildStdout>)>,
+    /// Startup time as measured by the node itself, from the start of its `main`.
     pub(crate) started_ms: f64,
 }
 
@@ -51,7 +51,7 @@ fn ports(peer: u16) -> NodePorts {
 impl Node {
     pub(crate) fn start(dir: PathBuf, port: u16) -> anyhow::Result<Self> {
         let mut child = Process::new(std::env::current_exe()?)
-            .args([crate::NODE, &dir.display().to_string(), ADDRESS, &port.to_string()])
+            .args([crate::NODE_FLAG, &dir.display().to_string(), ADDRESS, &port.to_string()])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
@@ -64,22 +64,22 @@ impl Node {
             dir,
             port,
             child,
-            line: Mutex::new((stdin, stdout)),
+            pipes: Mutex::new((stdin, stdout)),
             started_ms: first["started_ms"].as_f64().unwrap_or(f64::NAN),
         })
     }
 
-    /// Asks and waits for the answer. Blocks.
-    pub(crate) fn ask(&self, words: &str) -> anyhow::Result<Value> {
-        let mut line = self.line.lock().expect("no panic while asking");
-        writeln!(line.0, "{words}")?;
-        line.0.flush()?;
-        let mut answer = String::new();
-        line.1.read_line(&mut answer)?;
-        let answer: Value = serde_json::from_str(&answer)?;
-        match answer.get("error") {
-            Some(error) => anyhow::bail!("{words}: {error}"),
-            None => Ok(answer),
+    /// Sends a command to the node and blocks until it responds.
+    pub(crate) fn send_command(&self, command: &str) -> anyhow::Result<Value> {
+        let mut pipes = self.pipes.lock().expect("the pipe lock is not poisoned");
+        writeln!(pipes.0, "{command}")?;
+        pipes.0.flush()?;
+        let mut response = String::new();
+        pipes.1.read_line(&mut response)?;
+        let response: Value = serde_json::from_str(&response)?;
+        match response.get("error") {
+            Some(error) => anyhow::bail!("{command}: {error}"),
+            None => Ok(response),
         }
     }
 
@@ -92,7 +92,7 @@ impl Node {
         Ok(nix::sys::signal::kill(pid, signal)?)
     }
 
-    /// SIGKILL, and the process is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(crate) fn kill(&mut self) -> anyhow::Result<()> {
         self.child.kill()?;
         self.child.wait()?;
@@ -112,8 +112,8 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // Gone already, or goes now.
-        let _gone = self.child.kill();
+        // Errors are ignored because the process may have exited already.
+        let _already_gone = self.child.kill();
         let _reaped = self.child.wait();
     }
 }
@@ -121,7 +121,7 @@ impl Drop for Node {
 impl Cluster {
     pub(crate) async fn start(root: &Path, size: usize) -> anyhow::Result<Self> {
         let (dir, port) = (root.join("1"), free_port());
-        found(&FoundOptions {
+        bootstrap_cluster(&BootstrapOptions {
             data_dir: dir.clone(),
             node_name: "node1".into(),
             address: ADDRESS.into(),
@@ -132,27 +132,27 @@ impl Cluster {
             nodes: BTreeMap::from([(1, Node::start(dir, port)?)]),
         };
         for _ in 1..size {
-            cluster.grow(root).await?;
+            cluster.add_node(root).await?;
         }
         cluster
-            .wait_for("all votes", |status| {
+            .wait_for("all nodes become voters", |status| {
                 status["voters"] == size && status["quorum"] == true
             })
             .await?;
         Ok(cluster)
     }
 
-    /// Lets one more node join; its number.
-    pub(crate) async fn grow(&mut self, root: &Path) -> anyhow::Result<u64> {
+    /// Joins one more node to the cluster and returns its ID.
+    pub(crate) async fn add_node(&mut self, root: &Path) -> anyhow::Result<u64> {
         let number = self.nodes.len() as u64 + 1;
         let (dir, port) = (root.join(number.to_string()), free_port());
         let first = &self.nodes[&1];
         let admin = first.admin()?;
-        let end = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + Duration::from_secs(20);
         let token = loop {
             match admin.create_join_token(Duration::from_secs(600)).await {
                 Ok(token) => break token,
-                Err(error) if Instant::now() > end => return Err(error.into()),
+                Err(error) if Instant::now() > deadline => return Err(error.into()),
                 Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         };
@@ -169,80 +169,83 @@ impl Cluster {
         Ok(identity.node_id)
     }
 
-    pub(crate) async fn wait_for(&self, what: &str, good: impl Fn(&Value) -> bool) -> anyhow::Result<()> {
-        let end = Instant::now() + Duration::from_secs(60);
+    pub(crate) async fn wait_for(&self, description: &str, predicate: impl Fn(&Value) -> bool) -> anyhow::Result<()> {
+        let deadline = Instant::now() + Duration::from_secs(60);
         loop {
-            let statuses: Vec<_> = self.nodes.values().map(|node| node.ask("status")).collect();
-            if statuses.iter().all(|status| status.as_ref().is_ok_and(&good)) {
+            let statuses: Vec<_> = self.nodes.values().map(|node| node.send_command("status")).collect();
+            if statuses.iter().all(|status| status.as_ref().is_ok_and(&predicate)) {
                 return Ok(());
             }
-            anyhow::ensure!(Instant::now() < end, "{what}: not within a minute: {statuses:?}");
+            anyhow::ensure!(
+                Instant::now() < deadline,
+                "{description}: not within a minute: {statuses:?}"
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// The leader that leads and knows it.
+    /// Waits until a node reports that it is the leader, and returns its ID.
     pub(crate) async fn leader(&self) -> anyhow::Result<u64> {
-        let end = Instant::now() + Duration::from_secs(20);
-        while Instant::now() < end {
+        let deadline = Instant::now() + Duration::from_secs(20);
+        while Instant::now() < deadline {
             for (number, node) in &self.nodes {
-                if node.ask("status")?["leads"] == true {
+                if node.send_command("status")?["leads"] == true {
                     return Ok(*number);
                 }
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        anyhow::bail!("no node leads")
+        anyhow::bail!("no leader was elected")
     }
 
     pub(crate) fn identity_of(&self, node: u64) -> anyhow::Result<NodeIdentity> {
         Ok(NodeIdentity::load(&identity_dir(&self.nodes[&node].dir))?)
     }
 
-    /// Clients of one node.
-    pub(crate) fn target(&self, node: u64) -> anyhow::Result<Remote> {
-        Ok(Remote {
+    /// Returns a load target whose clients connect to `node`.
+    pub(crate) fn target(&self, node: u64) -> anyhow::Result<GrpcTarget> {
+        Ok(GrpcTarget {
             identity: self.identity_of(node)?,
             port: self.nodes[&node].port,
         })
     }
 
-    /// Clients of a node that does not lead.
-    pub(crate) fn transport(&self, leader: u64) -> anyhow::Result<Transport> {
+    /// Returns a transport-only load target whose clients connect to a follower.
+    pub(crate) fn transport(&self, leader: u64) -> anyhow::Result<TransportTarget> {
         let follower = self.nodes.keys().find(|node| **node != leader);
         let follower = *follower.context("a follower")?;
-        Ok(Transport {
+        Ok(TransportTarget {
             identity: self.identity_of(follower)?,
             port: self.nodes[&follower].port,
         })
     }
 
-    pub(crate) async fn load_inside(&self, node: u64, load: &Load) -> anyhow::Result<Outcome> {
-        let words = format!("load {}", serde_json::to_string(load)?);
-        let answer = tokio::task::block_in_place(|| self.nodes[&node].ask(&words))?;
-        Ok(serde_json::from_value(answer)?)
+    pub(crate) async fn run_load_in_process(&self, node: u64, load: &Load) -> anyhow::Result<Outcome> {
+        let command = format!("load {}", serde_json::to_string(load)?);
+        let response = tokio::task::block_in_place(|| self.nodes[&node].send_command(&command))?;
+        Ok(serde_json::from_value(response)?)
     }
 
     pub(crate) fn stop(self) {
         for node in self.nodes.values() {
-            let mut line = node.line.lock().expect("no panic while asking");
-            // It may be gone already.
-            let _gone = writeln!(line.0, "stop").and_then(|()| line.0.flush());
+            let mut pipes = node.pipes.lock().expect("the pipe lock is not poisoned");
+            // The node may have exited already.
+            let _already_gone = writeln!(pipes.0, "stop").and_then(|()| pipes.0.flush());
         }
         std::thread::sleep(Duration::from_millis(500));
     }
 }
 
-/// Clients over gRPC.
-pub(crate) struct Remote {
+/// Load target whose clients propose over gRPC.
+pub(crate) struct GrpcTarget {
     identity: NodeIdentity,
     port: u16,
 }
 
 #[async_trait::async_trait]
-impl Target for Remote {
+impl Target for GrpcTarget {
     async fn client(&self) -> anyhow::Result<Arc<dyn Client>> {
-        Ok(Arc::new(RemoteClient(AdminClient::new(
+        Ok(Arc::new(GrpcClient(AdminClient::new(
             self.identity.clone(),
             ADDRESS,
             self.port,
@@ -250,18 +253,19 @@ impl Target for Remote {
     }
 }
 
-pub(crate) struct RemoteClient(pub(crate) AdminClient);
+pub(crate) struct GrpcClient(pub(crate) AdminClient);
 
 #[async_trait::async_trait]
-impl Client for RemoteClient {
+impl Client for GrpcClient {
     async fn put(&self, key: String, value: String) -> anyhow::Result<()> {
         self.0.propose(put(&key, value)).await?;
         Ok(())
     }
 }
 
-/// Clients of a follower, which says at once that it does not lead: what the connections alone allow, with nothing written.
-pub(crate) struct Transport {
+/// Load target that measures the transport alone. Its clients call a follower, which immediately responds "not leader"
+/// and writes nothing.
+pub(crate) struct TransportTarget {
     identity: NodeIdentity,
     port: u16,
 }
@@ -269,30 +273,33 @@ pub(crate) struct Transport {
 struct TransportClient(tokio::sync::Mutex<(mpsc::Sender<ProposeRequest>, tonic::Streaming<ProposeResponse>)>);
 
 #[async_trait::async_trait]
-impl Target for Transport {
+impl Target for TransportTarget {
     async fn client(&self) -> anyhow::Result<Arc<dyn Client>> {
         let channel = PeerConnector::new(&self.identity)?.channel(self.identity.node_id, ADDRESS, self.port)?;
         let (requests, stream) = mpsc::channel(1);
-        let answers = MembershipClient::new(channel)
+        let responses = MembershipClient::new(channel)
             .propose(ReceiverStream::new(stream))
             .await?
             .into_inner();
-        Ok(Arc::new(TransportClient((requests, answers).into())))
+        Ok(Arc::new(TransportClient((requests, responses).into())))
     }
 }
 
 #[async_trait::async_trait]
 impl Client for TransportClient {
     async fn put(&self, key: String, value: String) -> anyhow::Result<()> {
-        let (requests, answers) = &mut *self.0.lock().await;
+        let (requests, responses) = &mut *self.0.lock().await;
         let request = ProposeRequest {
             id: 1,
             proposal: (key + &value).into_bytes().into(),
             to_leader_only: true,
         };
         requests.send(request).await?;
-        let answer = answers.message().await?.context("the stream has ended")?;
-        anyhow::ensure!(matches!(answer.outcome, Some(Proposed::NotLeader(_))), "it leads");
+        let response = responses.message().await?.context("the stream has ended")?;
+        anyhow::ensure!(
+            matches!(response.outcome, Some(Proposed::NotLeader(_))),
+            "expected a follower, but the node is the leader"
+        );
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Three members of Debian's etcd at its defaults, with TLS on both sides, and a client of its gRPC API.
+//! Runs three members of Debian's etcd with default settings and mutual TLS, and provides a client for its gRPC API.
 
 use std::path::Path;
 use std::process::{Child, Command as Process, Stdio};
@@ -12,7 +12,7 @@ use tonic::transport::Channel;
 use crate::cluster::{ADDRESS, free_port};
 use crate::load::{Client, Target};
 
-/// `etcdserverpb.PutRequest`, as far as it is used (etcd's rpc.proto).
+/// The fields of `etcdserverpb.PutRequest` (etcd's rpc.proto) that the benchmark uses.
 #[derive(Clone, PartialEq, prost::Message)]
 struct PutRequest {
     #[prost(bytes = "vec", tag = "1")]
@@ -21,11 +21,11 @@ struct PutRequest {
     value: Vec<u8>,
 }
 
-/// `etcdserverpb.PutResponse`: that there is one is all that counts.
+/// `etcdserverpb.PutResponse`. The benchmark ignores its fields.
 #[derive(Clone, PartialEq, prost::Message)]
 struct PutResponse {}
 
-/// `etcdserverpb.StatusResponse`, as far as it is used.
+/// The fields of `etcdserverpb.StatusResponse` that the benchmark uses.
 #[derive(Clone, PartialEq, prost::Message)]
 struct StatusResponse {
     #[prost(string, tag = "2")]
@@ -66,20 +66,21 @@ where
 }
 
 impl Etcd {
-    /// All members show the certificate of one node: they listen on one address, and the client knows its name.
+    /// Starts the members. They all present the same node certificate, because they share one address and the client
+    /// verifies that node's name.
     pub(crate) async fn start(root: &Path, identity: &NodeIdentity) -> anyhow::Result<Self> {
         std::fs::create_dir_all(root)?;
         let file = |name: &str, text: &str| {
             let path = root.join(name);
             std::fs::write(&path, text).map(|()| path.display().to_string())
         };
-        let ca = file("ca.pem", &identity.authorities.pem())?;
+        let ca = file("ca.pem", &identity.ca_bundle.pem())?;
         let certificate = file("node.pem", &identity.credentials.certificate_pem())?;
         let key = file("node.key", &identity.credentials.key_pem())?;
         let peers: Vec<u16> = (0..3).map(|_| free_port()).collect();
         let client_ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
         let url = |port: &u16| format!("https://{ADDRESS}:{port}");
-        let all = peers
+        let initial_cluster = peers
             .iter()
             .enumerate()
             .map(|(number, port)| format!("m{number}={}", url(port)))
@@ -95,7 +96,7 @@ impl Etcd {
                 .args(["--advertise-client-urls", &url(&client_ports[number])])
                 .args(["--listen-peer-urls", &url(&peers[number])])
                 .args(["--initial-advertise-peer-urls", &url(&peers[number])])
-                .args(["--initial-cluster", &all, "--initial-cluster-state", "new"])
+                .args(["--initial-cluster", &initial_cluster, "--initial-cluster-state", "new"])
                 .args([
                     "--client-cert-auth",
                     "--trusted-ca-file",
@@ -120,14 +121,14 @@ impl Etcd {
             node: identity.node_id,
             version: String::new(),
         };
-        let end = Instant::now() + Duration::from_secs(30);
+        let deadline = Instant::now() + Duration::from_secs(30);
         loop {
             match etcd.target().await {
                 Ok(target) => {
                     etcd.version = target.version;
                     return Ok(etcd);
                 }
-                Err(error) if Instant::now() > end => return Err(error.context(format!("see {}", root.display()))),
+                Err(error) if Instant::now() > deadline => return Err(error.context(format!("see {}", root.display()))),
                 Err(_) => tokio::time::sleep(Duration::from_millis(200)).await,
             }
         }
@@ -137,13 +138,13 @@ impl Etcd {
         &self.version
     }
 
-    /// The leader's client port.
-    pub(crate) async fn target(&self) -> anyhow::Result<Leader> {
+    /// Finds the leader and returns a load target for its client port.
+    pub(crate) async fn target(&self) -> anyhow::Result<LeaderTarget> {
         for port in &self.client_ports {
             let channel = self.connector.channel(self.node, ADDRESS, *port)?;
             let status: StatusResponse = call(channel, "/etcdserverpb.Maintenance/Status", StatusRequest {}).await?;
             if status.leader != 0 && status.header.is_some_and(|header| header.member == status.leader) {
-                return Ok(Leader {
+                return Ok(LeaderTarget {
                     connector: self.connector.clone(),
                     node: self.node,
                     port: *port,
@@ -151,22 +152,22 @@ impl Etcd {
                 });
             }
         }
-        anyhow::bail!("no member of etcd leads")
+        anyhow::bail!("etcd has no leader")
     }
 }
 
 impl Drop for Etcd {
     fn drop(&mut self) {
         for member in &mut self.members {
-            // Gone already, or goes now.
-            let _gone = member.kill();
+            // Errors are ignored because the process may have exited already.
+            let _already_gone = member.kill();
             let _reaped = member.wait();
         }
     }
 }
 
-/// Clients of the leader.
-pub(crate) struct Leader {
+/// Load target whose clients connect to the etcd leader.
+pub(crate) struct LeaderTarget {
     connector: PeerConnector,
     node: u64,
     port: u16,
@@ -174,7 +175,7 @@ pub(crate) struct Leader {
 }
 
 #[async_trait::async_trait]
-impl Target for Leader {
+impl Target for LeaderTarget {
     async fn client(&self) -> anyhow::Result<Arc<dyn Client>> {
         Ok(Arc::new(EtcdClient(
             self.connector.channel(self.node, ADDRESS, self.port)?,

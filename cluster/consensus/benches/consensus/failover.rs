@@ -1,4 +1,4 @@
-//! How long the group is without a leader, and what it costs when nothing happens.
+//! Measures failover time, leadership transfers, idle resource usage and stability under load.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -9,11 +9,11 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::Options;
-use crate::cluster::{Cluster, RemoteClient};
+use crate::cluster::{Cluster, GrpcClient};
 use crate::load::{Client, quantile};
 
-/// Between trials the group settles.
-const SETTLE: Duration = Duration::from_millis(700);
+/// Delay that lets the group stabilize between trials.
+const SETTLE_TIME: Duration = Duration::from_millis(700);
 
 pub(crate) fn summary(mut times: Vec<f64>) -> Value {
     times.sort_by(f64::total_cmp);
@@ -27,56 +27,57 @@ pub(crate) fn summary(mut times: Vec<f64>) -> Value {
     })
 }
 
-/// From now until a survivor has accepted a write.
-async fn until_accepted(client: &RemoteClient, since: Instant, number: usize) -> anyhow::Result<f64> {
+/// Writes through a surviving node and returns the milliseconds from `since` until the write was accepted.
+async fn time_until_write_accepted(client: &GrpcClient, since: Instant, number: usize) -> anyhow::Result<f64> {
     client.put(format!("trial-{number}"), "x".into()).await?;
     Ok(since.elapsed().as_secs_f64() * 1000.0)
 }
 
-/// SIGKILL to the leader; the write goes to a survivor.
-pub(crate) async fn kills(cluster: &mut Cluster, trials: usize) -> anyhow::Result<Value> {
+/// Measures failover after SIGKILL to the leader, by writing through a surviving node.
+pub(crate) async fn bench_leader_kill(cluster: &mut Cluster, trials: usize) -> anyhow::Result<Value> {
     let mut times = Vec::new();
     for number in 0..trials {
         let leader = cluster.leader().await?;
         let survivor = *cluster.nodes.keys().find(|node| **node != leader).expect("three nodes");
-        let client = RemoteClient(cluster.nodes[&survivor].admin()?);
+        let client = GrpcClient(cluster.nodes[&survivor].admin()?);
         client.put("before".into(), "x".into()).await?;
         let killed = Instant::now();
         cluster.nodes.get_mut(&leader).expect("the leader").kill()?;
-        times.push(until_accepted(&client, killed, number).await?);
-        tokio::time::sleep(SETTLE).await;
+        times.push(time_until_write_accepted(&client, killed, number).await?);
+        tokio::time::sleep(SETTLE_TIME).await;
         cluster.nodes.get_mut(&leader).expect("the leader").restart()?;
         cluster
             .wait_for("the killed node's return", |status| status["quorum"] == true)
             .await?;
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(SETTLE_TIME).await;
     }
     Ok(summary(times))
 }
 
-/// SIGSTOP to the leader: its connections stay and say nothing.
-pub(crate) async fn freezes(cluster: &Cluster, trials: usize) -> anyhow::Result<Value> {
+/// Measures failover after SIGSTOP to the leader, which leaves its connections open but unresponsive.
+pub(crate) async fn bench_leader_freeze(cluster: &Cluster, trials: usize) -> anyhow::Result<Value> {
     let mut times = Vec::new();
     for number in 0..trials {
         let leader = cluster.leader().await?;
         let survivor = *cluster.nodes.keys().find(|node| **node != leader).expect("three nodes");
-        let client = RemoteClient(cluster.nodes[&survivor].admin()?);
+        let client = GrpcClient(cluster.nodes[&survivor].admin()?);
         client.put("before".into(), "x".into()).await?;
         let frozen = Instant::now();
         cluster.nodes[&leader].signal(Signal::SIGSTOP)?;
-        let outcome = until_accepted(&client, frozen, number).await;
+        let outcome = time_until_write_accepted(&client, frozen, number).await;
         cluster.nodes[&leader].signal(Signal::SIGCONT)?;
         times.push(outcome?);
         cluster
             .wait_for("the frozen node's return", |status| status["quorum"] == true)
             .await?;
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(SETTLE_TIME).await;
     }
     Ok(summary(times))
 }
 
-/// Planned hand-overs while clients of every node write: the longest time that a client waited, and failed writes.
-pub(crate) async fn transfers(cluster: &Cluster, trials: usize) -> anyhow::Result<Value> {
+/// Transfers leadership while clients write through every node. Reports the longest write latency and the number of
+/// failed writes.
+pub(crate) async fn bench_leader_transfer(cluster: &Cluster, trials: usize) -> anyhow::Result<Value> {
     let (mut pauses, mut calls, mut missed) = (Vec::new(), Vec::new(), 0);
     let failed = Arc::new(AtomicUsize::new(0));
     for _ in 0..trials {
@@ -85,23 +86,24 @@ pub(crate) async fn transfers(cluster: &Cluster, trials: usize) -> anyhow::Resul
         let stop = Arc::new(AtomicBool::new(false));
         let mut writers = Vec::new();
         for (number, node) in &cluster.nodes {
-            let client = RemoteClient(node.admin()?);
+            let client = GrpcClient(node.admin()?);
             let (stop, failed, number) = (Arc::clone(&stop), Arc::clone(&failed), *number);
             writers.push(tokio::spawn(async move {
                 let mut longest = 0.0_f64;
                 while !stop.load(Ordering::Relaxed) {
-                    let asked = Instant::now();
+                    let sent_at = Instant::now();
                     if client.put(format!("writer-{number}"), "x".into()).await.is_err() {
                         failed.fetch_add(1, Ordering::Relaxed);
                     }
-                    longest = longest.max(asked.elapsed().as_secs_f64() * 1000.0);
+                    longest = longest.max(sent_at.elapsed().as_secs_f64() * 1000.0);
                 }
                 longest
             }));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
-        let answer = tokio::task::block_in_place(|| cluster.nodes[&leader].ask(&format!("transfer {next}")))?;
-        calls.push(answer["ms"].as_f64().unwrap_or(f64::NAN));
+        let response =
+            tokio::task::block_in_place(|| cluster.nodes[&leader].send_command(&format!("transfer {next}")))?;
+        calls.push(response["ms"].as_f64().unwrap_or(f64::NAN));
         tokio::time::sleep(Duration::from_millis(150)).await;
         if cluster.leader().await? != next {
             missed += 1;
@@ -112,7 +114,7 @@ pub(crate) async fn transfers(cluster: &Cluster, trials: usize) -> anyhow::Resul
             longest = longest.max(writer.await?);
         }
         pauses.push(longest);
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(SETTLE_TIME).await;
     }
     Ok(json!({
         "longest wait of a write": summary(pauses),
@@ -122,7 +124,7 @@ pub(crate) async fn transfers(cluster: &Cluster, trials: usize) -> anyhow::Resul
     }))
 }
 
-/// User and system time of a process, in seconds.
+/// Returns the user plus system CPU time of a process, in seconds.
 fn cpu_seconds(pid: u32) -> anyhow::Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
@@ -140,7 +142,7 @@ pub(crate) fn resident_mib(pid: u32) -> anyhow::Result<f64> {
     Ok(kib / 1024.0)
 }
 
-/// What the group costs when nobody asks it anything.
+/// Measures the CPU and memory usage of an idle group.
 pub(crate) async fn idle(cluster: &Cluster, time: Duration) -> anyhow::Result<Value> {
     tokio::time::sleep(Duration::from_secs(2)).await;
     let leader = cluster.leader().await?;
@@ -161,11 +163,12 @@ pub(crate) async fn idle(cluster: &Cluster, time: Duration) -> anyhow::Result<Va
     Ok(json!(nodes))
 }
 
-/// Two busy threads per core and a writer that syncs, or what else keeps the machine busy: the group must keep its leader.
+/// Counts elections while the machine is busy; the group must keep its leader. The load is two busy threads per core
+/// and a thread that writes and syncs a file, or external load if `--busy` is given.
 pub(crate) async fn soak(cluster: &Cluster, options: &Options, root: &Path) -> anyhow::Result<Value> {
     let time = Duration::from_secs(options.soak);
     let term = |cluster: &Cluster| -> anyhow::Result<u64> {
-        let terms = cluster.nodes.values().map(|node| node.ask("status"));
+        let terms = cluster.nodes.values().map(|node| node.send_command("status"));
         Ok(terms
             .filter_map(|status| status.ok()?["term"].as_u64())
             .max()
@@ -199,9 +202,9 @@ pub(crate) async fn soak(cluster: &Cluster, options: &Options, root: &Path) -> a
             }
         }));
     }
-    let begin = Instant::now();
+    let started = Instant::now();
     let mut loads = Vec::new();
-    while begin.elapsed() < time {
+    while started.elapsed() < time {
         tokio::time::sleep(Duration::from_secs(1)).await;
         let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
         loads.extend(load.split(' ').next().and_then(|minute| minute.parse::<f64>().ok()));
@@ -209,7 +212,7 @@ pub(crate) async fn soak(cluster: &Cluster, options: &Options, root: &Path) -> a
     loads.sort_by(f64::total_cmp);
     stop.store(true, Ordering::Relaxed);
     for thread in threads {
-        thread.join().expect("the load's thread");
+        thread.join().expect("the load thread does not panic");
     }
     Ok(json!({
         "seconds": time.as_secs(),

@@ -1,36 +1,35 @@
-//! Closed-loop load: each client waits for its answer before it asks again.
+//! Closed-loop load generator: each client waits for a response before it sends the next request.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use conclave_catalog::Command;
-use conclave_catalog::directory::{DirectoryCommand, KvOp, KvWrite};
+use conclave_cluster_state::Command;
+use conclave_cluster_state::consul::{ConsulCommand, KvOp, KvWrite};
 use serde::{Deserialize, Serialize};
 
-/// What is loaded.
+/// A system under test.
 #[async_trait::async_trait]
 pub(crate) trait Target: Send + Sync {
-    /// A client with a connection of its own.
+    /// Creates a client with its own connection.
     async fn client(&self) -> anyhow::Result<Arc<dyn Client>>;
 }
 
-/// One client.
 #[async_trait::async_trait]
 pub(crate) trait Client: Send + Sync {
-    /// Stores a value durably, on a majority.
+    /// Stores a value durably on a majority of the nodes.
     async fn put(&self, key: String, value: String) -> anyhow::Result<()>;
 }
 
-/// A key of Consul's KV, as a client of port 8500 writes it.
+/// Builds the command that a Consul client on port 8500 would cause by writing a KV key.
 pub(crate) fn put(key: &str, value: String) -> Command {
-    Command::Directory(DirectoryCommand::Kv(KvOp::Set(KvWrite {
+    Command::Consul(ConsulCommand::Kv(KvOp::Set(KvWrite {
         key: key.into(),
         value: value.into_bytes().into(),
         flags: 0,
     })))
 }
 
-/// The load.
+/// Parameters of a load run.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Load {
     pub(crate) clients: usize,
@@ -38,7 +37,7 @@ pub(crate) struct Load {
     pub(crate) value_bytes: usize,
 }
 
-/// What came of it. Times in milliseconds.
+/// Result of a load run. Latencies are in milliseconds.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Outcome {
     pub(crate) per_second: f64,
@@ -48,9 +47,9 @@ pub(crate) struct Outcome {
     pub(crate) failed: usize,
 }
 
-/// One cell of the table.
+/// Result of one round for one system and client count.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct Put {
+pub(crate) struct PutMeasurement {
     pub(crate) system: String,
     pub(crate) clients: usize,
     pub(crate) result: Outcome,
@@ -72,8 +71,8 @@ impl std::fmt::Display for Outcome {
     }
 }
 
-/// The value at a share of a sorted list.
-pub(crate) fn quantile(sorted: &[f64], share: f64) -> f64 {
+/// Returns the given quantile of a sorted list.
+pub(crate) fn quantile(sorted: &[f64], fraction: f64) -> f64 {
     if sorted.is_empty() {
         return f64::NAN;
     }
@@ -83,8 +82,8 @@ pub(crate) fn quantile(sorted: &[f64], share: f64) -> f64 {
         clippy::cast_sign_loss,
         clippy::cast_precision_loss
     )]
-    let place = (share * last as f64).ceil() as usize;
-    sorted[place.min(last)]
+    let index = (fraction * last as f64).ceil() as usize;
+    sorted[index.min(last)]
 }
 
 pub(crate) fn outcome(mut times: Vec<f64>, failed: usize, run: Duration) -> Outcome {
@@ -100,7 +99,7 @@ pub(crate) fn outcome(mut times: Vec<f64>, failed: usize, run: Duration) -> Outc
 }
 
 impl Load {
-    /// Connects, warms up for a tenth of the time, then measures.
+    /// Connects the clients, warms up for a tenth of the run time, then measures.
     pub(crate) async fn run(&self, target: &dyn Target) -> anyhow::Result<Outcome> {
         let mut clients = Vec::new();
         for number in 0..self.clients {
@@ -108,8 +107,8 @@ impl Load {
             client.put(format!("warm-up-{number}"), "x".into()).await?;
             clients.push(client);
         }
-        let begin = Instant::now() + self.run / 10;
-        let end = begin + self.run;
+        let measure_from = Instant::now() + self.run / 10;
+        let end = measure_from + self.run;
         let value = "v".repeat(self.value_bytes);
         let running: Vec<_> = clients
             .into_iter()
@@ -117,16 +116,16 @@ impl Load {
             .map(|(number, client)| {
                 let value = value.clone();
                 tokio::spawn(async move {
-                    let (mut times, mut failed, mut turn) = (Vec::new(), 0, 0);
+                    let (mut times, mut failed, mut key_index) = (Vec::new(), 0, 0);
                     while Instant::now() < end {
-                        turn = (turn + 1) % 16;
-                        let asked = Instant::now();
-                        let answer = client.put(format!("key-{number}-{turn}"), value.clone()).await;
-                        if asked < begin {
+                        key_index = (key_index + 1) % 16;
+                        let sent_at = Instant::now();
+                        let result = client.put(format!("key-{number}-{key_index}"), value.clone()).await;
+                        if sent_at < measure_from {
                             continue;
                         }
-                        match answer {
-                            Ok(()) => times.push(asked.elapsed().as_secs_f64() * 1000.0),
+                        match result {
+                            Ok(()) => times.push(sent_at.elapsed().as_secs_f64() * 1000.0),
                             Err(_) => failed += 1,
                         }
                     }

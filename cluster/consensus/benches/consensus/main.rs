@@ -1,19 +1,16 @@
-//! Measures the Raft group on three processes of this machine, beside three etcd members in the same run.
+//! Benchmarks a three-node Raft group on this machine and compares it with three etcd members in the same run.
 //!
-//! `deploy/bench consensus` builds and runs it. Every node is a process of its own with its own folder on the same disk; all
-//! sync their logs; all traffic is TLS in which both sides prove who they are. The clients of both systems are this program,
-//! over gRPC with the same TLS, the same number of connections and the same values.
+//! `deploy/bench consensus` builds and runs it. Each node is a separate process with its own directory on the same
+//! disk. All nodes sync their logs, and all traffic uses mutual TLS. This program is the client of both systems: it
+//! uses gRPC with the same TLS settings, the same number of connections and the same values.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a benchmark stops where something is not as it should be"
-)]
+#![allow(clippy::unwrap_used, reason = "a benchmark should panic on any unexpected error")]
 #![allow(
     clippy::disallowed_methods,
-    reason = "the benchmark's own tasks; it is no part of the product"
+    reason = "the benchmark spawns its own tasks and is not part of the product"
 )]
 
-mod blocking;
+mod blocking_queries;
 mod cluster;
 mod etcd;
 mod failover;
@@ -30,7 +27,7 @@ use serde_json::json;
 
 use crate::cluster::Cluster;
 use crate::etcd::Etcd;
-use crate::load::{Load, Put, Target};
+use crate::load::{Load, PutMeasurement, Target};
 use crate::report::Report;
 
 #[global_allocator]
@@ -82,13 +79,13 @@ pub(crate) struct Options {
     bench: bool,
 }
 
-/// How a node process is called by the benchmark itself.
-const NODE: &str = "--conclave-node";
+/// First argument with which the benchmark re-executes itself as a node process.
+const NODE_FLAG: &str = "--conclave-node";
 
 fn main() -> anyhow::Result<()> {
     conclave_net::install_crypto_provider();
     let arguments: Vec<String> = std::env::args().collect();
-    if arguments.get(1).is_some_and(|argument| argument == NODE) {
+    if arguments.get(1).is_some_and(|argument| argument == NODE_FLAG) {
         return node::main(&arguments[2..]);
     }
     let options = Options::parse();
@@ -99,42 +96,54 @@ fn main() -> anyhow::Result<()> {
 async fn measure(options: &Options) -> anyhow::Result<()> {
     let parent = options.dir.clone().unwrap_or_else(std::env::temp_dir);
     let root = tempfile::Builder::new().prefix("consensus-bench").tempdir_in(parent)?;
-    let wanted =
+    let is_selected =
         |part: &str| options.parts.iter().any(|name| name == part) || (options.parts.is_empty() && part != "soak");
     let mut report = Report::new();
     if ["put", "failover", "freeze", "transfer", "idle", "blocking", "soak"]
         .iter()
-        .any(|part| wanted(part))
+        .any(|part| is_selected(part))
     {
         let mut cluster = Cluster::start(&root.path().join("conclave"), 3).await?;
-        if wanted("idle") {
+        if is_selected("idle") {
             report.add("idle", failover::idle(&cluster, Duration::from_secs(30)).await?);
         }
-        if wanted("put") {
-            puts(options, &cluster, root.path(), &mut report).await?;
+        if is_selected("put") {
+            bench_puts(options, &cluster, root.path(), &mut report).await?;
         }
-        // What serves the queries goes on to run: after what is measured of a member without it.
-        if wanted("blocking") {
-            let result = blocking::queries(&cluster, options.queries, options.trials).await?;
+        // The API server keeps running once started, so this part runs after those that measure a member without it.
+        if is_selected("blocking") {
+            let result = blocking_queries::bench_queries(&cluster, options.queries, options.trials).await?;
             report.add("blocking queries", result);
         }
-        if wanted("transfer") {
-            report.add("transfer", failover::transfers(&cluster, options.trials).await?);
+        if is_selected("transfer") {
+            report.add(
+                "transfer",
+                failover::bench_leader_transfer(&cluster, options.trials).await?,
+            );
         }
-        if wanted("failover") {
-            report.add("leader killed", failover::kills(&mut cluster, options.trials).await?);
+        if is_selected("failover") {
+            report.add(
+                "leader killed",
+                failover::bench_leader_kill(&mut cluster, options.trials).await?,
+            );
         }
-        if wanted("freeze") {
-            report.add("leader frozen", failover::freezes(&cluster, options.trials).await?);
+        if is_selected("freeze") {
+            report.add(
+                "leader frozen",
+                failover::bench_leader_freeze(&cluster, options.trials).await?,
+            );
         }
-        if wanted("soak") {
+        if is_selected("soak") {
             let result = failover::soak(&cluster, options, root.path()).await?;
             report.add("soak", result);
         }
         cluster.stop();
     }
-    if wanted("state") {
-        report.add("large state", state::large(options, &root.path().join("state")).await?);
+    if is_selected("state") {
+        report.add(
+            "large state",
+            state::bench_large_state(options, &root.path().join("state")).await?,
+        );
     }
     report.print();
     if let Some(file) = &options.json {
@@ -143,7 +152,12 @@ async fn measure(options: &Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn puts(options: &Options, cluster: &Cluster, root: &std::path::Path, report: &mut Report) -> anyhow::Result<()> {
+async fn bench_puts(
+    options: &Options,
+    cluster: &Cluster,
+    root: &std::path::Path,
+    report: &mut Report,
+) -> anyhow::Result<()> {
     let etcd = if options.no_etcd {
         None
     } else {
@@ -157,24 +171,24 @@ async fn puts(options: &Options, cluster: &Cluster, root: &std::path::Path, repo
                 run,
                 value_bytes: 256,
             };
-            let mut cells = Vec::new();
+            let mut results = Vec::new();
             let leader = cluster.leader().await?;
-            cells.push(("conclave, gRPC + mTLS", load.run(&cluster.target(leader)?).await?));
-            cells.push((
+            results.push(("conclave, gRPC + mTLS", load.run(&cluster.target(leader)?).await?));
+            results.push((
                 "conclave, in the leader's process",
-                cluster.load_inside(leader, &load).await?,
+                cluster.run_load_in_process(leader, &load).await?,
             ));
-            cells.push((
+            results.push((
                 "gRPC + mTLS alone, nothing written",
                 load.run(&cluster.transport(leader)?).await?,
             ));
             if let Some(etcd) = &etcd {
                 let target: Box<dyn Target> = Box::new(etcd.target().await?);
-                cells.push(("etcd, gRPC + mTLS", load.run(&*target).await?));
+                results.push(("etcd, gRPC + mTLS", load.run(&*target).await?));
             }
-            for (system, result) in cells {
+            for (system, result) in results {
                 eprintln!("{system}, {clients} clients, round {round}: {result}");
-                report.put(Put {
+                report.put(PutMeasurement {
                     system: system.into(),
                     clients,
                     result,

@@ -1,14 +1,15 @@
-//! One node of the group as a process: it obeys lines on its standard input and answers each with a line of JSON.
+//! Runs one node of the group as a process. It reads one command per line from stdin and responds to each with a line
+//! of JSON.
 
 use std::io::{BufRead, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use conclave_catalog::files::{
+use conclave_cluster_state::files::{
     ContentHash, Entry, Expected, FileEntry, FilePath, FilesCommand, Layout, Modified, Step,
 };
-use conclave_catalog::{Command, NodeId};
+use conclave_cluster_state::{Command, NodeId};
 use conclave_consensus::{Consensus, Profile, StartOptions, identity_dir, start};
 use conclave_consul_api::{ConsulApi, ConsulApiOptions};
 use conclave_net::{NodeIdentity, ServerTls, bind, serve};
@@ -17,15 +18,15 @@ use serde_json::{Value, json};
 
 use crate::load::{Client, Load, Target, put};
 
-/// Entries of one proposal when the state is filled.
-const FILES_A_PROPOSAL: usize = 1000;
+/// Number of files per proposal when filling the state.
+const FILES_PER_PROPOSAL: usize = 1000;
 
-/// `folder address port`.
+/// Runs the node. The arguments are the data directory, address and port.
 pub(crate) fn main(arguments: &[String]) -> anyhow::Result<()> {
-    let [folder, address, port] = arguments else {
-        anyhow::bail!("a node needs folder, address and port");
+    let [dir, address, port] = arguments else {
+        anyhow::bail!("a node needs a directory, an address and a port");
     };
-    let begin = Instant::now();
+    let started = Instant::now();
     if std::env::var_os("RUST_LOG").is_some() {
         tracing_subscriber::fmt()
             .with_writer(std::io::stderr)
@@ -33,17 +34,17 @@ pub(crate) fn main(arguments: &[String]) -> anyhow::Result<()> {
             .init();
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(workers())
+        .worker_threads(worker_threads())
         .enable_all()
         .build()?;
     let tasks = Tasks::new("node");
-    let identity = NodeIdentity::load(&identity_dir(&PathBuf::from(folder)))?;
-    let own = identity.clone();
+    let identity = NodeIdentity::load(&identity_dir(&PathBuf::from(dir)))?;
+    let api_identity = identity.clone();
     let (consensus, tasks) = runtime.block_on(async {
         let tls = ServerTls::for_peers_and_joiners(&identity)?;
         let listener = bind(format!("{address}:{port}").parse()?).await?;
         let options = StartOptions {
-            data_dir: folder.into(),
+            data_dir: dir.into(),
             identity,
             peer_address: format!("{address}:{port}"),
             profile: Profile::Lan,
@@ -53,21 +54,21 @@ pub(crate) fn main(arguments: &[String]) -> anyhow::Result<()> {
         serve(&tasks, "peers", listener, tls, routes.into_router());
         anyhow::Ok((consensus, tasks))
     })?;
-    say(&json!({ "started_ms": begin.elapsed().as_secs_f64() * 1000.0 }));
+    print_response(&json!({ "started_ms": started.elapsed().as_secs_f64() * 1000.0 }));
     for line in std::io::stdin().lock().lines() {
         let words: Vec<String> = line?.split(' ').map(str::to_owned).collect();
         if words[0] == "stop" {
             break;
         }
-        let obeyed = async {
+        let running = async {
             match words[0].as_str() {
-                "api" => serve_api(&consensus, &own, address, &tasks).await,
-                _ => obey(&consensus, &words).await,
+                "api" => serve_api(&consensus, &api_identity, address, &tasks).await,
+                _ => run_command(&consensus, &words).await,
             }
         };
-        match runtime.block_on(obeyed) {
-            Ok(answer) => say(&answer),
-            Err(error) => say(&json!({ "error": error.to_string() })),
+        match runtime.block_on(running) {
+            Ok(response) => print_response(&response),
+            Err(error) => print_response(&json!({ "error": error.to_string() })),
         }
     }
     runtime.block_on(async {
@@ -77,14 +78,14 @@ pub(crate) fn main(arguments: &[String]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Serves the HTTP API from now on; the answer names the port.
+/// Starts the HTTP API in the background and returns its port.
 async fn serve_api(
     consensus: &Consensus,
     identity: &NodeIdentity,
     address: &str,
     tasks: &Tasks,
 ) -> anyhow::Result<Value> {
-    // Its calls to the leader are renewals, of which there are none here.
+    // The API calls the leader only for renewals, and the benchmark makes none.
     let (api, _renewals) = ConsulApi::start(ConsulApiOptions::new(identity.clone()), consensus, tasks)?;
     let listener = bind(format!("{address}:0").parse()?).await?;
     let port = listener.local_addr()?.port();
@@ -92,19 +93,19 @@ async fn serve_api(
     Ok(json!({ "port": port }))
 }
 
-/// The workers of a node's runtime.
-fn workers() -> usize {
-    let wanted = std::env::var("BENCH_NODE_WORKERS").ok();
-    wanted.and_then(|wanted| wanted.parse().ok()).unwrap_or(2)
+/// Returns the number of worker threads for the node's runtime.
+fn worker_threads() -> usize {
+    let configured = std::env::var("BENCH_NODE_WORKERS").ok();
+    configured.and_then(|configured| configured.parse().ok()).unwrap_or(2)
 }
 
-fn say(answer: &Value) {
+fn print_response(response: &Value) {
     let mut out = std::io::stdout().lock();
-    // The benchmark that reads has ended: so does the node, at its next line.
-    let _ended = writeln!(out, "{answer}").and_then(|()| out.flush());
+    // A write error means that the benchmark has exited. The node then exits when it next reads stdin.
+    let _ended = writeln!(out, "{response}").and_then(|()| out.flush());
 }
 
-async fn obey(consensus: &Consensus, words: &[String]) -> anyhow::Result<Value> {
+async fn run_command(consensus: &Consensus, words: &[String]) -> anyhow::Result<Value> {
     match words[0].as_str() {
         "status" => {
             let leadership = consensus.leadership().borrow().clone();
@@ -115,34 +116,36 @@ async fn obey(consensus: &Consensus, words: &[String]) -> anyhow::Result<Value> 
                 "leads": leadership.is_leader,
                 "quorum": leadership.has_quorum,
                 "voters": consensus.voters().map(|voters| voters.len()),
-                "keys": state.directory().kv().entries().len(),
+                "keys": state.consul().kv().entries().len(),
                 "files": state.files().len(),
             }))
         }
         "load" => {
             let load: Load = serde_json::from_str(&words[1..].join(" "))?;
-            Ok(serde_json::to_value(load.run(&Inside(consensus.clone())).await?)?)
+            Ok(serde_json::to_value(
+                load.run(&InProcessTarget(consensus.clone())).await?,
+            )?)
         }
         "transfer" => {
-            let begin = Instant::now();
+            let started = Instant::now();
             consensus.transfer_leader(NodeId(words[1].parse()?)).await?;
-            Ok(json!({ "ms": begin.elapsed().as_secs_f64() * 1000.0 }))
+            Ok(json!({ "ms": started.elapsed().as_secs_f64() * 1000.0 }))
         }
         "fill" => fill(consensus, words[1].parse()?, words[2].parse()?).await,
-        other => anyhow::bail!("unknown word {other}"),
+        other => anyhow::bail!("unknown command {other}"),
     }
 }
 
-/// Fills the manifest and the keys, many entries a proposal.
+/// Fills the file manifest, with many files per proposal, and the KV store.
 async fn fill(consensus: &Consensus, files: usize, keys: usize) -> anyhow::Result<Value> {
-    let begin = Instant::now();
-    for tree in 0..files / FILES_A_PROPOSAL {
+    let started = Instant::now();
+    for tree in 0..files / FILES_PER_PROPOSAL {
         let root = format!("blueprints/tenant/blueprint-{tree:04}");
-        let entries = (0..FILES_A_PROPOSAL)
+        let entries = (0..FILES_PER_PROPOSAL)
             .map(|number| {
                 let mut content = [0; 32];
-                for (place, byte) in content.iter_mut().enumerate() {
-                    *byte = ((tree * 31 + number * 7 + place * 13) % 256) as u8;
+                for (index, byte) in content.iter_mut().enumerate() {
+                    *byte = ((tree * 31 + number * 7 + index * 13) % 256) as u8;
                 }
                 let entry = Entry::File(FileEntry {
                     content: ContentHash(content),
@@ -172,27 +175,27 @@ async fn fill(consensus: &Consensus, files: usize, keys: usize) -> anyhow::Resul
         let command = put(&key, "v".repeat(100));
         running.spawn(async move { consensus.propose(command).await });
         if running.len() >= 256 {
-            running.join_next().await.expect("some run")??;
+            running.join_next().await.expect("the set is not empty")??;
         }
     }
     while let Some(done) = running.join_next().await {
         done??;
     }
-    Ok(json!({ "seconds": begin.elapsed().as_secs_f64() }))
+    Ok(json!({ "seconds": started.elapsed().as_secs_f64() }))
 }
 
-/// Proposals from within the node's own process.
-struct Inside(Consensus);
+/// Load target that proposes from inside the node's process.
+struct InProcessTarget(Consensus);
 
 #[async_trait::async_trait]
-impl Target for Inside {
+impl Target for InProcessTarget {
     async fn client(&self) -> anyhow::Result<Arc<dyn Client>> {
         Ok(Arc::new(Self(self.0.clone())))
     }
 }
 
 #[async_trait::async_trait]
-impl Client for Inside {
+impl Client for InProcessTarget {
     async fn put(&self, key: String, value: String) -> anyhow::Result<()> {
         self.0.propose(put(&key, value)).await?;
         Ok(())

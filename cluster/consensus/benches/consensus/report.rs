@@ -1,14 +1,14 @@
-//! What was measured, as a table and as JSON.
+//! Formats the benchmark results as a table and as JSON.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use crate::load::Put;
+use crate::load::PutMeasurement;
 
 #[derive(Default)]
 pub(crate) struct Report {
-    puts: Vec<Put>,
+    puts: Vec<PutMeasurement>,
     parts: Map<String, Value>,
     notes: Map<String, Value>,
 }
@@ -32,7 +32,7 @@ impl Report {
         self.parts.insert(part.into(), value);
     }
 
-    pub(crate) fn put(&mut self, put: Put) {
+    pub(crate) fn put(&mut self, put: PutMeasurement) {
         self.puts.push(put);
     }
 
@@ -47,12 +47,12 @@ impl Report {
             );
             println!("| --- | --- | --- | --- | --- | --- |");
         }
-        let mut rows: BTreeMap<(usize, &str), Vec<&Put>> = BTreeMap::new();
+        let mut rows: BTreeMap<(usize, &str), Vec<&PutMeasurement>> = BTreeMap::new();
         for put in &self.puts {
             rows.entry((put.clients, &put.system)).or_default().push(put);
         }
         for ((clients, system), puts) in rows {
-            let sorted = |pick: fn(&Put) -> f64| {
+            let sorted = |pick: fn(&PutMeasurement) -> f64| {
                 let mut values: Vec<f64> = puts.iter().map(|put| pick(put)).collect();
                 values.sort_by(f64::total_cmp);
                 values
@@ -62,17 +62,17 @@ impl Report {
                 sorted(|put| put.result.p50),
                 sorted(|put| put.result.p99),
             );
-            let middle = |values: &[f64]| values[values.len() / 2];
+            let median = |values: &[f64]| values[values.len() / 2];
             let last = puts.len() - 1;
             println!(
                 "| {system} | {clients} | {:.0} ({:.0}–{:.0}) | {:.2} ({:.2}–{:.2}) | {:.2} | {} |",
-                middle(&rate),
+                median(&rate),
                 rate[0],
                 rate[last],
-                middle(&p50),
+                median(&p50),
                 p50[0],
                 p50[last],
-                middle(&p99),
+                median(&p99),
                 puts.iter().map(|put| put.result.failed).sum::<usize>()
             );
         }

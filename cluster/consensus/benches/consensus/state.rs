@@ -1,4 +1,4 @@
-//! A large state: how long a start takes, and what a new member costs those who write.
+//! Benchmarks a large state: startup time, and the effect of a joining node on write latency.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -10,15 +10,15 @@ use crate::cluster::Cluster;
 use crate::failover::resident_mib;
 use crate::load::Load;
 
-pub(crate) async fn large(options: &Options, root: &Path) -> anyhow::Result<Value> {
+pub(crate) async fn bench_large_state(options: &Options, root: &Path) -> anyhow::Result<Value> {
     let mut cluster = Cluster::start(root, 3).await?;
     let leader = cluster.leader().await?;
-    let words = format!("fill {} {}", options.files, options.keys);
-    let filled = tokio::task::block_in_place(|| cluster.nodes[&leader].ask(&words))?;
-    // The compaction writes its snapshot meanwhile.
+    let command = format!("fill {} {}", options.files, options.keys);
+    let filled = tokio::task::block_in_place(|| cluster.nodes[&leader].send_command(&command))?;
+    // Compaction writes a snapshot during this pause.
     tokio::time::sleep(Duration::from_secs(8)).await;
     let memory = resident_mib(cluster.nodes[&leader].pid())?;
-    let disk = folder_mib(&root.join(leader.to_string()))?;
+    let disk = dir_mib(&root.join(leader.to_string()))?;
 
     let mut starts = Vec::new();
     for _ in 0..5 {
@@ -43,7 +43,7 @@ pub(crate) async fn large(options: &Options, root: &Path) -> anyhow::Result<Valu
     let mut rounds = Vec::new();
     for _ in 0..3 {
         let idle = load.run(&cluster.target(leader)?).await?;
-        // As many writes again, from the moment that a new node joins until it has everything.
+        // The same load runs again while a new node joins and catches up.
         let writing = tokio::spawn({
             let target = cluster.target(leader)?;
             let load = Load {
@@ -53,15 +53,15 @@ pub(crate) async fn large(options: &Options, root: &Path) -> anyhow::Result<Valu
             async move { load.run(&target).await }
         });
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let begin = Instant::now();
-        let new = cluster.grow(root).await?;
+        let started = Instant::now();
+        let new = cluster.add_node(root).await?;
         let took = loop {
-            let status = tokio::task::block_in_place(|| cluster.nodes[&new].ask("status"))?;
+            let status = tokio::task::block_in_place(|| cluster.nodes[&new].send_command("status"))?;
             if status["files"] == options.files / 1000 * 1000 {
-                break begin.elapsed().as_secs_f64();
+                break started.elapsed().as_secs_f64();
             }
             anyhow::ensure!(
-                begin.elapsed() < Duration::from_secs(60),
+                started.elapsed() < Duration::from_secs(60),
                 "the new node does not catch up: {status}"
             );
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -86,13 +86,13 @@ pub(crate) async fn large(options: &Options, root: &Path) -> anyhow::Result<Valu
     }))
 }
 
-fn folder_mib(dir: &Path) -> anyhow::Result<f64> {
+fn dir_mib(dir: &Path) -> anyhow::Result<f64> {
     let mut bytes = 0.0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         let metadata = entry.metadata()?;
         if metadata.is_dir() {
-            bytes += folder_mib(&entry.path())? * f64::from(1 << 20);
+            bytes += dir_mib(&entry.path())? * f64::from(1 << 20);
         } else {
             #[allow(clippy::cast_precision_loss)]
             {

@@ -1,4 +1,4 @@
-//! The log in memory: what has not been purged, without a hole.
+//! In-memory copy of the Raft log. It holds all entries that have not been purged, without gaps.
 
 use std::collections::VecDeque;
 use std::io;
@@ -8,34 +8,34 @@ use openraft::EntryPayload;
 
 use crate::types::{Entry, LogId, Vote};
 
-/// What an entry takes besides its payload, about.
-const ENTRY_BYTES: usize = 96;
+/// Approximate memory overhead of an entry, excluding its payload.
+const ENTRY_OVERHEAD_BYTES: usize = 96;
 
 pub(super) struct Cache {
     entries: VecDeque<Entry>,
     bytes: u64,
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
-    /// The committed index that is written down, or on its way.
-    pub(super) noted: Option<LogId>,
+    /// The committed index that has been written to disk or queued for writing.
+    pub(super) persisted_committed: Option<LogId>,
     pub(super) purged: Option<LogId>,
 }
 
-/// How much a log holds.
+/// Size of the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LogSize {
-    /// Entries.
+    /// Number of entries.
     pub(crate) entries: u64,
-    /// Their bytes in memory, about.
+    /// Approximate memory usage of the entries.
     pub(crate) bytes: u64,
 }
 
 fn bytes_of(entry: &Entry) -> u64 {
     let payload = match &entry.payload {
-        EntryPayload::Normal(packed) => packed.0.len(),
+        EntryPayload::Normal(proposal) => proposal.0.len(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,
     };
-    (payload + ENTRY_BYTES) as u64
+    (payload + ENTRY_OVERHEAD_BYTES) as u64
 }
 
 impl Cache {
@@ -45,13 +45,13 @@ impl Cache {
             bytes: 0,
             vote,
             committed,
-            noted: committed,
+            persisted_committed: committed,
             purged,
         }
     }
 
-    /// The index of the first entry, or where it would be.
-    pub(super) fn first(&self) -> u64 {
+    /// Returns the index of the first entry, or the index that it would have if the log is empty.
+    pub(super) fn first_index(&self) -> u64 {
         match (self.entries.front(), self.purged) {
             (Some(entry), _) => entry.log_id.index,
             (None, Some(purged)) => purged.index + 1,
@@ -70,20 +70,21 @@ impl Cache {
         }
     }
 
-    /// Entries in `range`, until they have `bytes_max` bytes; at least one if there is one.
+    /// Returns the entries in `range`, stopping once their size reaches `bytes_max`. At least one entry is returned if
+    /// the range has any.
     pub(super) fn entries(&self, range: impl RangeBounds<u64>, bytes_max: usize) -> Vec<Entry> {
-        let first = self.first();
+        let first_index = self.first_index();
         let from = match range.start_bound() {
             Bound::Included(index) => *index,
             Bound::Excluded(index) => index.saturating_add(1),
-            Bound::Unbounded => first,
+            Bound::Unbounded => first_index,
         };
         let until = match range.end_bound() {
             Bound::Included(index) => index.saturating_add(1),
             Bound::Excluded(index) => *index,
             Bound::Unbounded => u64::MAX,
         };
-        let skipped = usize::try_from(from.saturating_sub(first)).unwrap_or(usize::MAX);
+        let skipped = usize::try_from(from.saturating_sub(first_index)).unwrap_or(usize::MAX);
         let mut bytes = 0;
         self.entries
             .iter()
@@ -97,7 +98,7 @@ impl Cache {
             .collect()
     }
 
-    /// Entries that follow the last one.
+    /// Appends entries. Fails if they do not directly follow the last entry.
     pub(super) fn append(&mut self, entries: impl Iterator<Item = Entry>) -> io::Result<()> {
         for entry in entries {
             if let Some(last) = self.last_log_id()

@@ -1,8 +1,8 @@
-//! The Raft log and vote, on disk.
+//! Durable storage for the Raft log and vote.
 //!
-//! A thread of its own writes ([`writer`]): it drains its queue, writes everything in the order of arrival, syncs once and
-//! then acknowledges all of it. A vote can therefore never overtake an entry. Entries since the last purge are kept in memory
-//! as well ([`cache`]), which is where they are read from; what is on disk is read at the start alone.
+//! A dedicated thread ([`writer`]) drains the write queue, writes everything in arrival order, syncs once and then
+//! acknowledges the entire batch. A vote can therefore never overtake an entry. All entries since the last purge are
+//! also kept in memory ([`cache`]) and are read from there. The files are read only at startup.
 
 mod cache;
 mod writer;
@@ -18,103 +18,105 @@ use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::timings::Spent;
+use crate::timings::DurationStats;
 use crate::types::{Entry, Group, LogId, Vote};
 
 use cache::Cache;
 pub(crate) use cache::LogSize;
 pub(crate) use writer::Writer;
-use writer::{Begun, Write};
+use writer::{Write, WriteTimer};
 
-/// Writes that may wait for the disk. openraft sends few at a time; more than this is a stalled disk.
-const QUEUE: usize = 1024;
-/// One append message carries about this much at most; a larger entry goes alone.
-const APPEND_BYTES: usize = 1 << 20;
+/// Capacity of the write queue. openraft sends few writes at a time, so a full queue means that the disk has stalled.
+const QUEUE_CAPACITY: usize = 1024;
+/// Approximate maximum size of one append message. A larger entry is sent on its own.
+const MAX_APPEND_BYTES: usize = 1 << 20;
 
-/// Cheap to clone; all clones are the same store.
+/// The Raft log store. Cheap to clone; all clones share the same log.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     cache: Arc<RwLock<Cache>>,
     writer: mpsc::Sender<Write>,
-    /// Whose log it is, and where the time goes that its writes as leader take.
-    measured: Option<(u64, Spent)>,
+    /// This node's ID, and the statistics that record its write latency while it is the leader.
+    write_metrics: Option<(u64, DurationStats)>,
 }
 
 impl LogStore {
-    /// Opens or creates the log in `dir`. Blocks. The writer has to be run: by [`Writer::run_on_thread`], or by a simulator.
+    /// Opens or creates the log in `dir`. This function blocks. The caller must run the returned writer, either with
+    /// [`Writer::run_on_thread`] or in the simulator.
     pub(crate) fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> io::Result<(Self, Writer)> {
-        let (sender, queue) = mpsc::channel(QUEUE);
+        let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
         let (writer, cache) = Writer::open(disk, dir, options, queue)?;
         let store = Self {
             cache: Arc::new(RwLock::new(cache)),
             writer: sender,
-            measured: None,
+            write_metrics: None,
         };
         Ok((store, writer))
     }
 
-    /// The same store, which measures what `node` writes through it as leader.
-    pub(crate) fn measured(self, node: u64, spent: Spent) -> Self {
+    /// Returns the same store, set up to record the latency of writes that `node` makes as the leader.
+    pub(crate) fn write_metrics(self, node: u64, stats: DurationStats) -> Self {
         Self {
-            measured: Some((node, spent)),
+            write_metrics: Some((node, stats)),
             ..self
         }
     }
 
-    /// Begins to measure a write, if this node leads: it has the vote then that its followers accept.
-    fn begin(&self) -> Option<Begun> {
-        let (node, spent) = self.measured.as_ref()?;
+    /// Starts timing a write if this node is the leader, which is the case when it has a committed vote for itself.
+    fn start_timer(&self) -> Option<WriteTimer> {
+        let (node, stats) = self.write_metrics.as_ref()?;
         let vote = self.vote()?;
-        let leads = vote.committed && vote.leader_id.voted_for == *node;
-        leads.then(|| Begun::now(spent))
+        let is_leader = vote.committed && vote.leader_id.voted_for == *node;
+        is_leader.then(|| WriteTimer::start(stats))
     }
 
-    /// How much the log holds.
+    /// Returns the number and total size of the entries in the log.
     pub(crate) fn size(&self) -> LogSize {
         self.read(Cache::size)
     }
 
-    /// The index up to which a purge leaves about `entries` entries and at most `bytes` bytes.
+    /// Returns the index up to which to purge so that about `entries` entries and at most `bytes` bytes remain.
     pub(crate) fn purge_point(&self, entries: u64, bytes: u64) -> Option<u64> {
         self.read(|cache| cache.purge_point(entries, bytes))
     }
 
-    /// Writes the committed index down if it has grown since. From time to time, so that an idle node knows it after a
-    /// restart, and so that the last group on disk has something after it (see [`conclave_wal::recovery`]).
-    pub(crate) async fn note_committed(&self) -> io::Result<()> {
-        let (committed, noted) = self.read(|cache| (cache.committed, cache.noted));
+    /// Writes the committed index to disk if it has advanced. This is called periodically, so that an idle node knows
+    /// the index after a restart, and so that another frame follows the last batch on disk (see
+    /// [`conclave_wal::recovery`]).
+    pub(crate) async fn persist_committed(&self) -> io::Result<()> {
+        let (committed, persisted) = self.read(|cache| (cache.committed, cache.persisted_committed));
         match committed {
-            Some(committed) if noted < Some(committed) => {
-                self.change(|cache| cache.noted = Some(committed));
+            Some(committed) if persisted < Some(committed) => {
+                self.change(|cache| cache.persisted_committed = Some(committed));
                 self.enqueue(Write::Committed(committed)).await
             }
             _ => Ok(()),
         }
     }
 
-    /// Everything that has not been purged.
+    /// Returns all entries that have not been purged.
     pub(crate) fn all_entries(&self) -> Vec<Entry> {
         self.read(|cache| cache.entries(.., usize::MAX))
     }
 
-    /// The last vote.
+    /// Returns the last saved vote.
     pub(crate) fn vote(&self) -> Option<Vote> {
         self.read(|cache| cache.vote)
     }
 
-    /// The end of the log.
+    /// Returns the ID of the last entry.
     pub(crate) fn last_log_id(&self) -> Option<LogId> {
         self.read(Cache::last_log_id)
     }
 
-    /// Whether the entry after `previous` is gone.
+    /// Returns whether the entry after `previous` has been purged.
     pub(crate) fn has_purged_after(&self, previous: Option<LogId>) -> bool {
         let next = previous.map_or(0, |previous| previous.index + 1);
         self.read(|cache| cache.purged.is_some_and(|purged| purged.index >= next))
     }
 
-    fn read<T>(&self, look: impl FnOnce(&Cache) -> T) -> T {
-        look(&self.cache.read().unwrap_or_else(PoisonError::into_inner))
+    fn read<T>(&self, reader: impl FnOnce(&Cache) -> T) -> T {
+        reader(&self.cache.read().unwrap_or_else(PoisonError::into_inner))
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut Cache) -> T) -> T {
@@ -128,9 +130,9 @@ impl LogStore {
             .map_err(|_| io::Error::other("the Raft log writer has stopped"))
     }
 
-    async fn write_and_wait(&self, make: impl FnOnce(writer::Done) -> Write) -> io::Result<()> {
+    async fn write_and_wait(&self, build_write: impl FnOnce(writer::Completion) -> Write) -> io::Result<()> {
         let (done, outcome) = oneshot::channel();
-        self.enqueue(make(done)).await?;
+        self.enqueue(build_write(done)).await?;
         outcome
             .await
             .map_err(|_| io::Error::other("the Raft log writer has stopped"))?
@@ -147,14 +149,15 @@ impl RaftLogReader<Group> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        // A replication that was under way when the log was purged still asks for what is gone. openraft sends what it gets
-        // as the successors of `start - 1`: later entries would leave a hole in the member's log. Nothing makes it a
-        // heartbeat, and `network::purged` ends what would send one after the other. An error would end Raft.
+        // A replication stream that was running during a purge may still request purged entries. openraft sends the
+        // result as the successors of `start - 1`, so returning later entries would leave a gap in the member's log. An
+        // error would stop Raft. An empty result turns the request into a heartbeat, and `network::purged` stops a
+        // stream that would repeat it forever.
         Ok(self.read(|cache| {
-            if start < cache.first() {
+            if start < cache.first_index() {
                 Vec::new()
             } else {
-                cache.entries(start..end, APPEND_BYTES)
+                cache.entries(start..end, MAX_APPEND_BYTES)
             }
         }))
     }
@@ -184,8 +187,9 @@ impl RaftLogStorage<Group> for LogStore {
         Ok(())
     }
 
-    /// Written with whatever is written next, or by [`LogStore::note_committed`]: a write of its own would wake the writer
-    /// twice for each group, and what is lost in a crash only shortens the replay.
+    /// Updates the committed index in memory. It is persisted with the next append or by
+    /// [`LogStore::persist_committed`]. A separate write would wake the writer twice per batch, and losing the index in
+    /// a crash only means that fewer entries are replayed at startup.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         self.change(|cache| cache.committed = committed);
         Ok(())
@@ -200,15 +204,15 @@ impl RaftLogStorage<Group> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        // Entries share their bytes: the writer's copy costs a reference.
-        let begun = self.begin();
+        // Entries share their payload bytes, so the writer's copy only increments a reference count.
+        let timer = self.start_timer();
         let entries: Vec<Entry> = entries.into_iter().collect();
         let committed = self.change(|cache| {
             cache.append(entries.iter().cloned())?;
-            cache.noted = cache.committed;
+            cache.persisted_committed = cache.committed;
             io::Result::Ok(cache.committed)
         })?;
-        self.enqueue(Write::Append(entries, committed, callback, begun)).await
+        self.enqueue(Write::Append(entries, committed, callback, timer)).await
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {

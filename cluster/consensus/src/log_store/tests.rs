@@ -1,4 +1,4 @@
-//! The log store against openraft's own suite, and across restarts.
+//! Tests the log store with openraft's storage test suite and across restarts.
 
 use super::*;
 use std::path::PathBuf;
@@ -8,8 +8,8 @@ use openraft::storage::RaftLogStorageExt;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, StorageError};
 
+use crate::encoding::EncodedProposal;
 use crate::offload::Offload;
-use crate::packed::Packed;
 use crate::snapshot::SnapshotStore;
 use crate::state_machine::StateMachine;
 
@@ -20,17 +20,17 @@ impl StoreBuilder<Group, LogStore, StateMachine, tempfile::TempDir> for OnDisk {
         let dir = tempfile::tempdir().unwrap();
         let disk: Arc<dyn Disk> = Arc::new(OsDisk);
         let (snapshots, current) = SnapshotStore::open(Arc::clone(&disk), dir.path(), false).unwrap();
-        // Small segments: the suite crosses their borders.
+        // The segments are small so that the suite crosses segment boundaries.
         let options = Options { segment_bytes: 512 };
         let (log, writer) = LogStore::open(disk, &dir.path().join("log"), options).unwrap();
         writer.run_on_thread().unwrap();
-        let (machine, _) = StateMachine::new(snapshots, current, Offload::Threads, Spent::default());
+        let (machine, _) = StateMachine::new(snapshots, current, Offload::Threads, DurationStats::default());
         Ok((dir, log, machine))
     }
 }
 
 #[tokio::test]
-async fn openrafts_suite() {
+async fn passes_openraft_storage_suite() {
     Suite::test_all(OnDisk).await.unwrap();
 }
 
@@ -43,17 +43,17 @@ fn open(disk: &MemoryDisk) -> LogStore {
 
 fn entry(term: u64, index: u64, size: usize) -> Entry {
     Entry {
-        log_id: crate::wire::log_id_in(conclave_proto::consensus::LogId { term, index }),
-        payload: EntryPayload::Normal(Packed(vec![7; size].into())),
+        log_id: crate::wire::log_id_from_proto(conclave_proto::consensus::LogId { term, index }),
+        payload: EntryPayload::Normal(EncodedProposal(vec![7; size].into())),
     }
 }
 
-async fn all(log: &mut LogStore) -> Vec<Entry> {
+async fn all_entries(log: &mut LogStore) -> Vec<Entry> {
     log.try_get_log_entries(..).await.unwrap()
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_is_there_after_a_power_cut() {
+async fn acknowledged_writes_survive_power_loss() {
     let disk = MemoryDisk::default();
     let mut log = open(&disk);
     let vote = Vote::new_committed(3, 1);
@@ -65,39 +65,43 @@ async fn what_was_acknowledged_is_there_after_a_power_cut() {
     log.purge(entries[9].log_id).await.unwrap();
     disk.crash(true, &mut |_| 0);
     let mut log = open(&disk);
-    let mut wanted: Vec<Entry> = entries[..30].to_vec();
-    wanted.push(entry(4, 30, 10));
+    let mut expected: Vec<Entry> = entries[..30].to_vec();
+    expected.push(entry(4, 30, 10));
     assert_eq!(log.read_vote().await.unwrap(), Some(vote));
-    let found = all(&mut log).await;
-    // The purge itself may be lost; then more is there, not less.
-    assert!(found.ends_with(&wanted[10..]), "{} entries", found.len());
+    let found = all_entries(&mut log).await;
+    // The crash may undo the purge. The log then has more entries, never fewer.
+    assert!(found.ends_with(&expected[10..]), "{} entries", found.len());
 }
 
 #[tokio::test]
-async fn purged_segments_go_and_the_vote_stays() {
+async fn purge_removes_segments_and_keeps_vote() {
     let disk = MemoryDisk::default();
     let mut log = open(&disk);
     log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
     for index in 0..100 {
         log.blocking_append([entry(1, index, 100)]).await.unwrap();
     }
-    let names = || disk.list(std::path::Path::new("/log")).unwrap().len();
-    let before = names();
+    let segment_count = || disk.list(std::path::Path::new("/log")).unwrap().len();
+    let before = segment_count();
     log.purge(entry(1, 95, 0).log_id).await.unwrap();
-    assert!(before > 5 && names() <= 2, "{before} segments, then {}", names());
+    assert!(
+        before > 5 && segment_count() <= 2,
+        "{before} segments, then {}",
+        segment_count()
+    );
     drop(log);
     let mut log = open(&disk);
     assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new_committed(1, 1)));
     let state = log.get_log_state().await.unwrap();
     assert_eq!(state.last_purged_log_id, Some(entry(1, 95, 0).log_id));
-    assert_eq!(all(&mut log).await.len(), 4);
+    assert_eq!(all_entries(&mut log).await.len(), 4);
 }
 
 #[tokio::test]
-async fn a_read_for_an_append_is_bounded_and_never_empty() {
+async fn limited_read_is_bounded_and_never_empty() {
     let disk = MemoryDisk::default();
     let mut log = open(&disk);
-    let large = APPEND_BYTES + 1;
+    let large = MAX_APPEND_BYTES + 1;
     log.blocking_append([entry(1, 0, large), entry(1, 1, 10), entry(1, 2, large)])
         .await
         .unwrap();
@@ -107,7 +111,7 @@ async fn a_read_for_an_append_is_bounded_and_never_empty() {
 }
 
 #[tokio::test]
-async fn a_read_for_an_append_has_no_hole_in_front() {
+async fn limited_read_from_purged_index_is_empty() {
     let disk = MemoryDisk::default();
     let mut log = open(&disk);
     let entries: Vec<Entry> = (0..10).map(|index| entry(1, index, 10)).collect();

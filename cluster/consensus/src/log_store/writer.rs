@@ -1,7 +1,7 @@
-//! The one writer of the log: its frames, what they mean, and how they are read back.
+//! The single writer of the Raft log: the frame types, how they are written, and how they are replayed at startup.
 //!
-//! Every segment begins with the vote, the purge point and the committed index that hold at its beginning, so that older
-//! segments can go as soon as all of their entries have been purged.
+//! Every segment starts with the current vote, purge point and committed index, so an older segment can be deleted as
+//! soon as all of its entries have been purged.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -17,63 +17,65 @@ use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
 use super::cache::Cache;
-use crate::timings::Spent;
+use crate::timings::DurationStats;
 use crate::types::{Entry, Group, LogId, Vote};
-use crate::wire::{entry_in, entry_out, log_id_in, log_id_out, vote_in, vote_out};
+use crate::wire::{
+    entry_from_proto, entry_to_proto, log_id_from_proto, log_id_to_proto, vote_from_proto, vote_to_proto,
+};
 
-/// Each kept segment with the highest index in it, oldest first, the current one last.
+/// The number and highest entry index of each retained segment, oldest first. The last one is the current segment.
 type Segments = VecDeque<(u64, Option<u64>)>;
 
-/// Kinds of frames. Numbers are never given a second meaning.
+/// Frame types. A number must never be reused with a different meaning.
 mod kind {
-    /// [`super::proto::LogEntry`]. It replaces what was at its index and after it.
+    /// A [`super::proto::LogEntry`]. It replaces any entries at or after its index.
     pub(super) const ENTRY: u8 = 1;
-    /// [`super::proto::VoteId`].
+    /// A [`super::proto::VoteId`].
     pub(super) const VOTE: u8 = 2;
-    /// [`super::proto::LogId`], or nothing at all.
+    /// A [`super::proto::LogId`] with the last committed entry.
     pub(super) const COMMITTED: u8 = 3;
-    /// [`super::proto::Matched`]: entries after it are gone.
+    /// A [`super::proto::Matched`]. All entries after it are deleted.
     pub(super) const TRUNCATED: u8 = 4;
-    /// [`super::proto::LogId`]: entries up to it are gone.
+    /// A [`super::proto::LogId`]. All entries up to and including it are deleted.
     pub(super) const PURGED: u8 = 5;
 }
 
-/// Tells whoever waits that a write is on disk, or is not.
-pub(super) type Done = oneshot::Sender<Result<(), String>>;
+/// Channel that reports whether a write reached the disk.
+pub(super) type Completion = oneshot::Sender<Result<(), String>>;
 
-/// A write whose time is measured until it is on disk.
-pub(super) struct Begun {
-    at: Instant,
-    spent: Spent,
+/// Timer that measures how long a write takes to reach the disk.
+pub(super) struct WriteTimer {
+    started: Instant,
+    stats: DurationStats,
 }
 
-impl Begun {
-    pub(super) fn now(spent: &Spent) -> Self {
+impl WriteTimer {
+    pub(super) fn start(stats: &DurationStats) -> Self {
         Self {
-            at: Instant::now(),
-            spent: spent.clone(),
+            started: Instant::now(),
+            stats: stats.clone(),
         }
     }
 
-    fn end(self) {
-        self.spent.add(self.at.elapsed());
+    fn stop(self) {
+        self.stats.add(self.started.elapsed());
     }
 }
 
-/// A change of the log.
+/// A queued change to the log.
 pub(super) enum Write {
-    /// With the committed index as it was then.
-    Append(Vec<Entry>, Option<LogId>, IOFlushed<Group>, Option<Begun>),
-    Vote(Vote, Done),
-    /// May be lost: it only shortens the replay after a restart.
+    /// New entries, with the committed index at the time of the append.
+    Append(Vec<Entry>, Option<LogId>, IOFlushed<Group>, Option<WriteTimer>),
+    Vote(Vote, Completion),
+    /// The committed index. It is not synced, because losing it only means that fewer entries are replayed at startup.
     Committed(LogId),
-    Truncate(Option<LogId>, Done),
-    Purge(LogId, Done),
+    Truncate(Option<LogId>, Completion),
+    Purge(LogId, Completion),
 }
 
-/// What every segment begins with.
+/// The state that is written at the start of every segment.
 #[derive(Default, Clone, Copy)]
-struct Head {
+struct SegmentHeader {
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
@@ -82,12 +84,12 @@ struct Head {
 pub(crate) struct Writer {
     wal: Wal,
     queue: mpsc::Receiver<Write>,
-    head: Head,
+    header: SegmentHeader,
     segments: Segments,
     scratch: Vec<u8>,
 }
 
-/// Writes that are in the file and not yet acknowledged.
+/// Writes that are in the file but have not been acknowledged yet.
 pub(crate) struct Batch {
     writes: Vec<Write>,
     outcome: Result<(), String>,
@@ -111,40 +113,40 @@ impl Writer {
                 "a crash left an incomplete entry at the end of the Raft log; it has been truncated"
             );
         }
-        let (cache, head, mut segments) = replay.finish()?;
+        let (cache, header, mut segments) = replay.finish()?;
         if segments.back().is_none_or(|(number, _)| *number != wal.segment()) {
             segments.push_back((wal.segment(), None));
         }
         let writer = Self {
             wal,
             queue,
-            head,
+            header,
             segments,
             scratch: Vec::new(),
         };
         Ok((writer, cache))
     }
 
-    /// Runs until every handle on the store is gone.
+    /// Starts the writer thread, which runs until all handles to the store are dropped.
     pub(crate) fn run_on_thread(mut self) -> io::Result<()> {
         std::thread::Builder::new().name("raft-log".into()).spawn(move || {
             while let Some(first) = self.queue.blocking_recv() {
-                let mut group = self.write(first);
-                self.sync(&mut group);
-                self.acknowledge(group);
+                let mut batch = self.write(first);
+                self.sync(&mut batch);
+                self.acknowledge(batch);
                 self.rotate_if_full();
             }
         })?;
         Ok(())
     }
 
-    /// The next write to come; `None` when every handle is gone. For a simulator's writer.
+    /// Waits for the next write, or returns `None` once all handles are dropped. The simulator's writer uses this.
     #[cfg(test)]
     pub(crate) async fn next(&mut self) -> Option<Pending> {
         self.queue.recv().await.map(Pending)
     }
 
-    /// Writes `first` and all that waits behind it to the file.
+    /// Writes `first` and all other queued writes to the file, without syncing.
     fn write(&mut self, first: Write) -> Batch {
         let mut writes = vec![first];
         while let Ok(next) = self.queue.try_recv() {
@@ -167,32 +169,32 @@ impl Writer {
         }
     }
 
-    /// Makes the group durable, if anything in it has to be.
-    fn sync(&mut self, group: &mut Batch) {
-        if group.outcome.is_ok() && group.needs_sync {
-            group.outcome = self.wal.sync().map_err(|error| describe(&io::Error::from(error)));
+    /// Syncs the batch if any of its writes must be durable.
+    fn sync(&mut self, batch: &mut Batch) {
+        if batch.outcome.is_ok() && batch.needs_sync {
+            batch.outcome = self.wal.sync().map_err(|error| describe(&io::Error::from(error)));
         }
     }
 
-    fn acknowledge(&mut self, group: Batch) {
-        let outcome = group.outcome;
+    fn acknowledge(&mut self, batch: Batch) {
+        let outcome = batch.outcome;
         if let Err(error) = &outcome {
             tracing::error!(%error, "failed to write the Raft log; this node cannot vote or acknowledge entries");
         }
-        for write in group.writes {
+        for write in batch.writes {
             match write {
-                Write::Append(_, _, flushed, begun) => {
-                    if let (Some(begun), Ok(())) = (begun, &outcome) {
-                        begun.end();
+                Write::Append(_, _, flushed, timer) => {
+                    if let (Some(timer), Ok(())) = (timer, &outcome) {
+                        timer.stop();
                     }
                     flushed.io_completed(outcome.clone().map_err(io::Error::other));
                 }
                 Write::Vote(_, done) | Write::Truncate(_, done) => {
-                    // Nobody waits any more when the node is stopping.
+                    // The receiver is gone if the node is shutting down.
                     let _stopping = done.send(outcome.clone());
                 }
                 Write::Purge(_, done) => {
-                    self.release();
+                    self.remove_purged_segments();
                     let _stopping = done.send(outcome.clone());
                 }
                 Write::Committed(_) => {}
@@ -203,38 +205,38 @@ impl Writer {
     fn append(&mut self, write: &Write) -> io::Result<()> {
         match write {
             Write::Append(entries, committed, ..) => {
-                if let Some(committed) = committed.filter(|committed| self.head.committed < Some(*committed)) {
-                    self.head.committed = Some(committed);
-                    self.put(kind::COMMITTED, &log_id_out(committed))?;
+                if let Some(committed) = committed.filter(|committed| self.header.committed < Some(*committed)) {
+                    self.header.committed = Some(committed);
+                    self.append_frame(kind::COMMITTED, &log_id_to_proto(committed))?;
                 }
                 for entry in entries {
-                    self.put(kind::ENTRY, &entry_out(entry.clone())?)?;
+                    self.append_frame(kind::ENTRY, &entry_to_proto(entry.clone())?)?;
                     if let Some((_, highest)) = self.segments.back_mut() {
                         *highest = (*highest).max(Some(entry.log_id.index));
                     }
                 }
             }
             Write::Vote(vote, _) => {
-                self.head.vote = Some(*vote);
-                self.put(kind::VOTE, &vote_out(vote))?;
+                self.header.vote = Some(*vote);
+                self.append_frame(kind::VOTE, &vote_to_proto(vote))?;
             }
             Write::Committed(committed) => {
-                self.head.committed = Some(*committed);
-                self.put(kind::COMMITTED, &log_id_out(*committed))?;
+                self.header.committed = Some(*committed);
+                self.append_frame(kind::COMMITTED, &log_id_to_proto(*committed))?;
             }
             Write::Truncate(last, _) => {
-                let last = last.map(log_id_out);
-                self.put(kind::TRUNCATED, &proto::Matched { last })?;
+                let last = last.map(log_id_to_proto);
+                self.append_frame(kind::TRUNCATED, &proto::Matched { last })?;
             }
             Write::Purge(log_id, _) => {
-                self.head.purged = self.head.purged.max(Some(*log_id));
-                self.put(kind::PURGED, &log_id_out(*log_id))?;
+                self.header.purged = self.header.purged.max(Some(*log_id));
+                self.append_frame(kind::PURGED, &log_id_to_proto(*log_id))?;
             }
         }
         Ok(())
     }
 
-    fn put(&mut self, kind: u8, message: &impl Message) -> io::Result<()> {
+    fn append_frame(&mut self, kind: u8, message: &impl Message) -> io::Result<()> {
         self.scratch.clear();
         message.encode(&mut self.scratch).map_err(io::Error::other)?;
         Ok(self.wal.append(kind, &self.scratch)?)
@@ -245,7 +247,7 @@ impl Writer {
             return;
         }
         if let Err(error) = self.rotate() {
-            // The log has poisoned itself: the next write is refused, and Raft hears of it there.
+            // The `Wal` is now poisoned, so the next write fails and reports the error to Raft.
             tracing::error!(error = describe(&error), "failed to start a new Raft log segment");
         }
     }
@@ -253,23 +255,23 @@ impl Writer {
     fn rotate(&mut self) -> io::Result<()> {
         self.wal.rotate()?;
         self.segments.push_back((self.wal.segment(), None));
-        let head = self.head;
-        if let Some(vote) = head.vote {
-            self.put(kind::VOTE, &vote_out(&vote))?;
+        let header = self.header;
+        if let Some(vote) = header.vote {
+            self.append_frame(kind::VOTE, &vote_to_proto(&vote))?;
         }
-        if let Some(purged) = head.purged {
-            self.put(kind::PURGED, &log_id_out(purged))?;
+        if let Some(purged) = header.purged {
+            self.append_frame(kind::PURGED, &log_id_to_proto(purged))?;
         }
-        if let Some(committed) = head.committed {
-            self.put(kind::COMMITTED, &log_id_out(committed))?;
+        if let Some(committed) = header.committed {
+            self.append_frame(kind::COMMITTED, &log_id_to_proto(committed))?;
         }
         self.wal.sync()?;
         Ok(())
     }
 
-    /// Gives back the segments whose entries have all been purged.
-    fn release(&mut self) {
-        let Some(purged) = self.head.purged else { return };
+    /// Deletes the segments whose entries have all been purged.
+    fn remove_purged_segments(&mut self) {
+        let Some(purged) = self.header.purged else { return };
         while self.segments.len() > 1
             && self
                 .segments
@@ -289,7 +291,7 @@ impl Writer {
     }
 }
 
-/// A write that has been taken out of the queue.
+/// A write that has been taken from the queue.
 #[cfg(test)]
 pub(crate) struct Pending(Write);
 
@@ -299,17 +301,17 @@ impl Writer {
         self.write(first.0)
     }
 
-    pub(crate) fn sync_pending(&mut self, group: &mut Batch) {
-        self.sync(group);
+    pub(crate) fn sync_pending(&mut self, batch: &mut Batch) {
+        self.sync(batch);
     }
 
-    pub(crate) fn acknowledge_pending(&mut self, group: Batch) {
-        self.acknowledge(group);
+    pub(crate) fn acknowledge_pending(&mut self, batch: Batch) {
+        self.acknowledge(batch);
         self.rotate_if_full();
     }
 }
 
-/// An error with its causes.
+/// Formats an error with its chain of causes.
 fn describe(error: &io::Error) -> String {
     let mut text = error.to_string();
     let mut next = error.get_ref().and_then(|inner| inner.source());
@@ -320,11 +322,11 @@ fn describe(error: &io::Error) -> String {
     text
 }
 
-/// The frames of a log, put together again.
+/// Rebuilds the log from its frames at startup.
 #[derive(Default)]
 struct Replay {
     entries: BTreeMap<u64, Entry>,
-    head: Head,
+    header: SegmentHeader,
     segments: Segments,
 }
 
@@ -336,7 +338,7 @@ impl Replay {
         let payload = Bytes::from(frame.payload);
         match frame.kind {
             kind::ENTRY => {
-                let entry = entry_in(proto::LogEntry::decode(payload).map_err(damaged)?)?;
+                let entry = entry_from_proto(proto::LogEntry::decode(payload).map_err(damaged)?)?;
                 let index = entry.log_id.index;
                 self.entries.split_off(&index);
                 self.entries.insert(index, entry);
@@ -344,36 +346,36 @@ impl Replay {
                     *highest = (*highest).max(Some(index));
                 }
             }
-            kind::VOTE => self.head.vote = Some(vote_in(&proto::VoteId::decode(payload).map_err(damaged)?)),
+            kind::VOTE => self.header.vote = Some(vote_from_proto(&proto::VoteId::decode(payload).map_err(damaged)?)),
             kind::COMMITTED => {
-                self.head.committed = Some(log_id_in(proto::LogId::decode(payload).map_err(damaged)?));
+                self.header.committed = Some(log_id_from_proto(proto::LogId::decode(payload).map_err(damaged)?));
             }
             kind::TRUNCATED => {
                 let last = proto::Matched::decode(payload).map_err(damaged)?.last;
                 self.entries.split_off(&last.map_or(0, |last| last.index + 1));
             }
             kind::PURGED => {
-                let purged = log_id_in(proto::LogId::decode(payload).map_err(damaged)?);
-                self.head.purged = self.head.purged.max(Some(purged));
+                let purged = log_id_from_proto(proto::LogId::decode(payload).map_err(damaged)?);
+                self.header.purged = self.header.purged.max(Some(purged));
             }
             unknown => return Err(damaged(format!("a frame of unknown kind {unknown}"))),
         }
         Ok(())
     }
 
-    fn finish(mut self) -> io::Result<(Cache, Head, Segments)> {
-        if let Some(purged) = self.head.purged {
+    fn finish(mut self) -> io::Result<(Cache, SegmentHeader, Segments)> {
+        if let Some(purged) = self.header.purged {
             self.entries = self.entries.split_off(&(purged.index + 1));
         }
-        let mut cache = Cache::new(self.head.vote, self.head.committed, self.head.purged);
-        // Refuses a hole: an entry that is missing in the middle must never look like the end of the log.
+        let mut cache = Cache::new(self.header.vote, self.header.committed, self.header.purged);
+        // `append` rejects gaps. A missing entry in the middle must never be mistaken for the end of the log.
         cache.append(self.entries.into_values()).map_err(damaged)?;
         if let (Some(first), None) = (cache.entries(.., 1).first(), cache.purged)
             && first.log_id.index > 0
         {
             return Err(damaged(format!("the log begins at entry {}", first.log_id.index)));
         }
-        Ok((cache, self.head, self.segments))
+        Ok((cache, self.header, self.segments))
     }
 }
 

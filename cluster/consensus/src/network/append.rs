@@ -1,4 +1,4 @@
-//! Appends to one member: a stream of requests, and their answers in the same order.
+//! Pipelined appends to one member: a stream of requests, and a stream of responses in the same order.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,44 +15,45 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use tokio::sync::oneshot;
 use tonic::transport::Channel;
 
-use super::purged::Stuck;
+use super::purged::StuckFlag;
 use super::unreachable;
-use crate::timings::Spent;
+use crate::timings::DurationStats;
 use crate::types::Group;
-use crate::wire::{append_out, result_in};
+use crate::wire::{append_to_proto, result_from_proto};
 
-/// A member that leaves a request unanswered for this long is not writing: longer than a slow sync, shorter than HTTP/2's
-/// own verdict on a connection that nothing comes through.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Connecting, and the stream's first answer header.
+/// Timeout for the response to an append, after which the member is assumed not to be writing. It is longer than a slow
+/// sync and shorter than HTTP/2's own timeout for a dead connection.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for connecting and receiving the stream's response headers.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a failure to connect is kept back. openraft waits within the requests, which are read only after the connection: without this
-/// it asks a member that is gone hundreds of times a second.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// The same where the member refuses this node, which no haste will change.
-const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+/// Delay before a connection failure is reported. openraft applies its backoff inside the request stream, which is only
+/// polled after connecting. Without this delay it would retry a dead member hundreds of times a second.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The same delay for when the member rejects this node, which a faster retry would not fix.
+const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub(super) type Answers<'s> = BoxStream<'s, Result<StreamAppendResult<Group>, RPCError<Group>>>;
+pub(super) type AppendResponses<'s> = BoxStream<'s, Result<StreamAppendResult<Group>, RPCError<Group>>>;
 
 pub(super) async fn stream<'s, S>(
     mut client: RaftClient<Channel>,
     input: S,
-    stuck: Stuck,
-    spent: Spent,
+    stuck: StuckFlag,
+    stats: DurationStats,
     _: RPCOption,
-) -> Result<Answers<'s>, RPCError<Group>>
+) -> Result<AppendResponses<'s>, RPCError<Group>>
 where
     S: Stream<Item = AppendEntriesRequest<Group>> + OptionalSend + Unpin + 'static,
 {
-    let unanswered = Unanswered::default();
-    let asked = unanswered.clone();
+    let in_flight = InFlight::default();
+    let send_times = in_flight.clone();
     let (open, closed) = oneshot::channel();
-    // A request that cannot be encoded ends the stream; openraft begins another one and meets the same, loudly.
-    // The connection would keep reading requests after the answers have been given up, and openraft's next stream waits for
-    // a lock that its last one holds while it is read: the requests end with the answers.
+    // A request that cannot be encoded ends the stream. openraft then opens a new stream, which logs the same error.
+    //
+    // The request stream must end when the response stream is dropped. Otherwise the connection would keep polling it,
+    // and it holds a lock that openraft's next stream waits for.
     let requests = input
         .take_until(closed)
-        .map(append_out)
+        .map(append_to_proto)
         .take_while(|request| {
             if let Err(error) = request {
                 tracing::error!(%error, "failed to encode an append request; this is a bug");
@@ -61,22 +62,22 @@ where
         })
         .filter_map(|request| std::future::ready(request.ok()))
         .inspect(move |_: &AppendRequest| {
-            asked.lock().push_back(Instant::now());
+            send_times.lock().push_back(Instant::now());
         });
     let opening = tokio::time::timeout(OPEN_TIMEOUT, client.append_stream(requests));
-    let answers = match opening.await {
+    let responses = match opening.await {
         Ok(Ok(response)) => response.into_inner(),
         Ok(Err(status)) => {
-            let is_refused = status.code() == tonic::Code::PermissionDenied;
-            tokio::time::sleep(if is_refused { REFUSED_PAUSE } else { RETRY_PAUSE }).await;
+            let is_rejected = status.code() == tonic::Code::PermissionDenied;
+            tokio::time::sleep(if is_rejected { REJECTED_RETRY_DELAY } else { RETRY_DELAY }).await;
             return Err(unreachable(status.message()).into());
         }
         Err(_) => return Err(unreachable("timed out opening the append stream").into()),
     };
-    let state = Some(Progress {
-        answers,
-        unanswered,
-        spent,
+    let state = Some(StreamState {
+        responses,
+        in_flight,
+        stats,
         stuck,
         _open: open,
     });
@@ -84,54 +85,54 @@ where
         let mut progress = state?;
         match progress.next().await {
             Ok(Some(Ok(last))) => Some((Ok(Ok(last)), Some(progress))),
-            // openraft stops at these: so does the stream.
-            Ok(Some(Err(refused))) => Some((Ok(Err(refused)), None)),
+            // openraft stops after a conflict or a higher vote, so the stream ends too.
+            Ok(Some(Err(rejected))) => Some((Ok(Err(rejected)), None)),
             Ok(None) => None,
             Err(error) => Some((Err(error.into()), None)),
         }
     })))
 }
 
-/// When the requests went out that have no answer yet.
+/// Send times of the requests that have no response yet.
 #[derive(Clone, Default)]
-struct Unanswered(Arc<Mutex<VecDeque<Instant>>>);
+struct InFlight(Arc<Mutex<VecDeque<Instant>>>);
 
-impl Unanswered {
+impl InFlight {
     fn lock(&self) -> MutexGuard<'_, VecDeque<Instant>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-struct Progress {
-    answers: tonic::Streaming<conclave_proto::consensus::AppendResponse>,
-    unanswered: Unanswered,
-    spent: Spent,
-    stuck: Stuck,
-    /// Ends the requests when it is dropped.
+struct StreamState {
+    responses: tonic::Streaming<conclave_proto::consensus::AppendResponse>,
+    in_flight: InFlight,
+    stats: DurationStats,
+    stuck: StuckFlag,
+    /// Ends the request stream when dropped.
     _open: oneshot::Sender<()>,
 }
 
-impl Progress {
+impl StreamState {
     async fn next(&mut self) -> Result<Option<StreamAppendResult<Group>>, Unreachable<Group>> {
         loop {
-            let waiting = !self.unanswered.lock().is_empty();
-            let Ok(answer) = tokio::time::timeout(ANSWER_TIMEOUT, self.answers.message()).await else {
+            let waiting = !self.in_flight.lock().is_empty();
+            let Ok(response) = tokio::time::timeout(RESPONSE_TIMEOUT, self.responses.message()).await else {
                 if waiting {
                     return Err(unreachable(format!(
                         "an append request timed out after {} ms",
-                        ANSWER_TIMEOUT.as_millis()
+                        RESPONSE_TIMEOUT.as_millis()
                     )));
                 }
-                // Nothing was asked: silence is all right.
+                // No request is in flight, so the timeout is not an error.
                 continue;
             };
-            let Some(answer) = answer.map_err(|status| unreachable(status.message()))? else {
+            let Some(response) = response.map_err(|status| unreachable(status.message()))? else {
                 return self.stuck.check().map(|()| None);
             };
-            if let Some(sent) = self.unanswered.lock().pop_front() {
-                self.spent.add(sent.elapsed());
+            if let Some(sent) = self.in_flight.lock().pop_front() {
+                self.stats.add(sent.elapsed());
             }
-            return result_in(answer).map(Some).map_err(unreachable);
+            return result_from_proto(response).map(Some).map_err(unreachable);
         }
     }
 }
@@ -149,23 +150,23 @@ mod tests {
     use super::*;
     use crate::types::Vote;
 
-    const DEADLINE: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
 
-    /// A member that takes appends and answers none.
+    /// Starts a mock member that accepts appends and never responds.
     #[allow(clippy::disallowed_methods, reason = "the server ends with the test's runtime")]
-    async fn silent_member() -> RaftClient<Channel> {
-        let silence = |request: Request| async move {
+    async fn unresponsive_member() -> RaftClient<Channel> {
+        let never_respond = |request: Request| async move {
             let taken = request.into_body().into_data_stream().map(|_| None::<Bytes>);
-            let answers = taken
+            let responses = taken
                 .chain(stream::pending())
                 .filter_map(std::future::ready)
                 .map(Ok::<_, std::io::Error>);
             Response::builder()
                 .header("content-type", "application/grpc")
-                .body(Body::from_stream(answers))
+                .body(Body::from_stream(responses))
                 .unwrap()
         };
-        let routes = axum::Router::new().route("/conclave.consensus.v1.Raft/AppendStream", post(silence));
+        let routes = axum::Router::new().route("/conclave.consensus.v1.Raft/AppendStream", post(never_respond));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let server = tonic::transport::Server::builder().add_routes(routes.into());
@@ -173,9 +174,10 @@ mod tests {
         RaftClient::connect(format!("http://{address}")).await.unwrap()
     }
 
-    /// openraft's requests hold a lock that its next stream needs: they must go when nobody waits for answers any more.
+    /// openraft's request stream holds a lock that its next stream needs, so it must be dropped together with the
+    /// response stream.
     #[tokio::test]
-    async fn the_requests_end_when_the_answers_are_given_up() {
+    async fn dropping_responses_drops_request_stream() {
         let append = AppendEntriesRequest {
             vote: Vote::new_committed(1, 1),
             prev_log_id: None,
@@ -184,18 +186,18 @@ mod tests {
         };
         let (held, released) = oneshot::channel::<()>();
         let requests = stream::iter([append]).chain(stream::pending()).inspect(move |_| {
-            let _as_long_as_the_stream = &held;
+            let _held_until_stream_ends = &held;
         });
         let option = RPCOption::new(Duration::from_millis(75));
-        let answers = super::stream(
-            silent_member().await,
+        let responses = super::stream(
+            unresponsive_member().await,
             requests,
-            Stuck::default(),
-            Spent::default(),
+            StuckFlag::default(),
+            DurationStats::default(),
             option,
         );
-        drop(answers.await.unwrap());
-        let outcome = tokio::time::timeout(DEADLINE, released).await;
+        drop(responses.await.unwrap());
+        let outcome = tokio::time::timeout(TIMEOUT, released).await;
         assert!(outcome.expect("the requests are dropped").is_err());
     }
 }

@@ -1,8 +1,8 @@
-//! Heartbeats to one member, over a stream that stands.
+//! Sends heartbeats to one member over a persistent stream.
 //!
-//! openraft makes a stream for each heartbeat. On the wire that would be a call with its headers, routing and tasks at both ends,
-//! a dozen times a second for each member: most of what an idle leader does. So what comes through those streams goes out through
-//! one that stays open.
+//! openraft creates a new stream for each heartbeat. Mapping each to an RPC would cost headers, routing and tasks on
+//! both nodes a dozen times a second per member, which would be most of an idle leader's work. All heartbeats therefore
+//! share one gRPC stream that stays open.
 
 use std::time::{Duration, Instant};
 
@@ -16,90 +16,96 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
-use super::append::Answers;
+use super::append::AppendResponses;
 use super::unreachable;
-use crate::timings::Spent;
+use crate::timings::DurationStats;
 use crate::types::Group;
-use crate::wire::{append_out, result_in};
+use crate::wire::{append_to_proto, result_from_proto};
 
-/// A heartbeat is answered before the next is sent.
-const WAITING: usize = 1;
-/// For opening the stream, and for each answer. openraft waits for a heartbeat interval; this bounds what it would leave behind.
+/// Capacity of the request queue. Each heartbeat gets its response before the next is sent.
+const QUEUE_CAPACITY: usize = 1;
+/// Timeout for opening the stream and for each response. openraft itself waits for one heartbeat interval; this timeout
+/// bounds any work left running after that.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A stream of heartbeats that stands. All that was sent through it has been answered.
-pub(super) struct Standing {
+/// An open heartbeat stream. Every request sent on it has received its response.
+pub(super) struct HeartbeatStream {
     requests: mpsc::Sender<AppendRequest>,
-    answers: tonic::Streaming<AppendResponse>,
+    responses: tonic::Streaming<AppendResponse>,
 }
 
-impl Standing {
+impl HeartbeatStream {
     async fn open(mut client: RaftClient<Channel>) -> Result<Self, Unreachable<Group>> {
-        let (requests, stream) = mpsc::channel(WAITING);
+        let (requests, stream) = mpsc::channel(QUEUE_CAPACITY);
         let opening = client.append_stream(ReceiverStream::new(stream));
-        let answers = tokio::time::timeout(TIMEOUT, opening)
+        let responses = tokio::time::timeout(TIMEOUT, opening)
             .await
             .map_err(|_| unreachable("timed out opening the heartbeat stream"))?
             .map_err(|status| unreachable(status.message()))?
             .into_inner();
-        Ok(Self { requests, answers })
+        Ok(Self { requests, responses })
     }
 
-    async fn beat(&mut self, request: AppendRequest) -> Result<StreamAppendResult<Group>, Unreachable<Group>> {
-        let ended = || unreachable("the heartbeat stream was closed");
-        self.requests.send(request).await.map_err(|_| ended())?;
-        let answer = tokio::time::timeout(TIMEOUT, self.answers.message())
+    async fn send_heartbeat(
+        &mut self,
+        request: AppendRequest,
+    ) -> Result<StreamAppendResult<Group>, Unreachable<Group>> {
+        let closed = || unreachable("the heartbeat stream was closed");
+        self.requests.send(request).await.map_err(|_| closed())?;
+        let response = tokio::time::timeout(TIMEOUT, self.responses.message())
             .await
             .map_err(|_| unreachable("a heartbeat timed out"))?
             .map_err(|status| unreachable(status.message()))?
-            .ok_or_else(ended)?;
-        result_in(answer).map_err(unreachable)
+            .ok_or_else(closed)?;
+        result_from_proto(response).map_err(unreachable)
     }
 }
 
-/// Sends what comes from `input` through the stream in `standing`, which is opened when there is none, and left there for the next.
+/// Sends the requests from `input` over the stream in `cached`. A stream is opened if there is none, and is left in
+/// `cached` for the next call.
 pub(super) fn stream<'s, S>(
-    standing: &'s mut Option<Standing>,
+    cached: &'s mut Option<HeartbeatStream>,
     client: RaftClient<Channel>,
     input: S,
-    spent: Spent,
-) -> Answers<'s>
+    stats: DurationStats,
+) -> AppendResponses<'s>
 where
     S: Stream<Item = AppendEntriesRequest<Group>> + OptionalSend + Unpin + 'static,
 {
-    let state = Some((standing, client, input, spent));
+    let state = Some((cached, client, input, stats));
     Box::pin(futures::stream::unfold(state, |state| async {
-        let (standing, client, mut input, spent) = state?;
+        let (cached, client, mut input, stats) = state?;
         let request = input.next().await?;
-        let began = Instant::now();
-        match send(standing, &client, request).await {
+        let started = Instant::now();
+        match send(cached, &client, request).await {
             Ok(Ok(last)) => {
-                spent.add(began.elapsed());
-                Some((Ok(Ok(last)), Some((standing, client, input, spent))))
+                stats.add(started.elapsed());
+                Some((Ok(Ok(last)), Some((cached, client, input, stats))))
             }
-            // openraft stops at these: so does the stream.
-            Ok(Err(refused)) => Some((Ok(Err(refused)), None)),
+            // openraft stops after a conflict or a higher vote, so the stream ends too.
+            Ok(Err(rejected)) => Some((Ok(Err(rejected)), None)),
             Err(error) => Some((Err(RPCError::from(error)), None)),
         }
     }))
 }
 
 async fn send(
-    standing: &mut Option<Standing>,
+    cached: &mut Option<HeartbeatStream>,
     client: &RaftClient<Channel>,
     request: AppendEntriesRequest<Group>,
 ) -> Result<StreamAppendResult<Group>, Unreachable<Group>> {
-    let request = append_out(request).map_err(unreachable)?;
-    // Taken out of its place: whoever stops waiting leaves an answer under way that would be taken for that of the next heartbeat.
-    if let Some(mut open) = standing.take()
-        && let Ok(answer) = open.beat(request.clone()).await
+    let request = append_to_proto(request).map_err(unreachable)?;
+    // The stream is taken out of `cached` while in use. If this future is cancelled, the stream is dropped, so that a
+    // late response cannot be mistaken for that of the next heartbeat.
+    if let Some(mut open) = cached.take()
+        && let Ok(response) = open.send_heartbeat(request.clone()).await
     {
-        *standing = answer.is_ok().then_some(open);
-        return Ok(answer);
+        *cached = response.is_ok().then_some(open);
+        return Ok(response);
     }
-    // A member that has been away knows nothing of the stream that stood.
-    let mut open = Standing::open(client.clone()).await?;
-    let answer = open.beat(request).await?;
-    *standing = answer.is_ok().then_some(open);
-    Ok(answer)
+    // There is no stream, or the cached one has failed, for example because the member was down.
+    let mut open = HeartbeatStream::open(client.clone()).await?;
+    let response = open.send_heartbeat(request).await?;
+    *cached = response.is_ok().then_some(open);
+    Ok(response)
 }

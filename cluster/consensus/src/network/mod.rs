@@ -1,8 +1,7 @@
-//! Raft's messages to the other members.
+//! Sends Raft messages to the other members.
 //!
-//! Appends go through one stream per member without waiting for their answers ([`append`]), heartbeats through another
-//! ([`heartbeats`]); snapshots go from the file into
-//! a stream of frames ([`snapshot`]).
+//! Appends are pipelined over one stream per member ([`append`]), and heartbeats use a second stream ([`heartbeats`]).
+//! Snapshots are streamed from their file in frames ([`snapshot`]).
 
 mod append;
 mod heartbeats;
@@ -30,48 +29,49 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tonic::transport::Channel;
 
+use crate::encoding::{pack, unpack};
 use crate::log_store::LogStore;
-use crate::packed::{pack, unpack};
 use crate::snapshot::{Snapshot, SnapshotFile};
-use crate::timings::{Spent, Timings};
+use crate::timings::{DurationStats, Timings};
 use crate::types::{Group, Vote};
-use crate::wire::{append_out, response_in};
+use crate::wire::{append_to_proto, response_from_proto};
 
-/// Above what one append may carry: [`crate::log_store`] cuts them at 1 MiB, or after the first entry.
+/// Maximum gRPC message size. It exceeds the size of an append, which [`crate::log_store`] limits to about 1 MiB or a
+/// single entry.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// Traffic of different urgency does not share a connection: a heartbeat never waits behind a large append.
+/// Each traffic class has its own connection, so that a heartbeat never waits behind a large append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Lane {
+pub(crate) enum TrafficClass {
     Log,
     Heartbeat,
     Snapshot,
-    Calls,
+    Rpc,
 }
 
-/// A member, its address, and what for.
-type Destination = (u64, String, Lane);
+/// Key of the channel cache: member ID, address and traffic class.
+type ChannelKey = (u64, String, TrafficClass);
 
-/// Channels to the other members, made once and shared.
+/// Cache of gRPC channels to the other members.
 #[derive(Clone)]
-pub(crate) struct Channels {
+pub(crate) struct ChannelCache {
     connector: PeerConnector,
-    made: Arc<Mutex<HashMap<Destination, Channel>>>,
+    cache: Arc<Mutex<HashMap<ChannelKey, Channel>>>,
 }
 
-impl Channels {
+impl ChannelCache {
     pub(crate) fn new(connector: PeerConnector) -> Self {
         Self {
             connector,
-            made: Arc::default(),
+            cache: Arc::default(),
         }
     }
 
-    /// `address` is `host:port`.
-    pub(crate) fn get(&self, node: u64, address: &str, lane: Lane) -> Result<Channel, conclave_net::NetError> {
-        let mut made = self.made.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = (node, address.to_owned(), lane);
-        if let Some(channel) = made.get(&key) {
+    /// Returns the cached channel, creating it if necessary. `address` is `host:port`.
+    pub(crate) fn get(&self, node: u64, address: &str, class: TrafficClass) -> Result<Channel, conclave_net::NetError> {
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let key = (node, address.to_owned(), class);
+        if let Some(channel) = cache.get(&key) {
             return Ok(channel.clone());
         }
         let malformed = || conclave_net::NetError::Connect {
@@ -82,83 +82,83 @@ impl Channels {
         let channel = self
             .connector
             .channel(node, host, port.parse().map_err(|_| malformed())?)?;
-        made.insert(key, channel.clone());
+        cache.insert(key, channel.clone());
         Ok(channel)
     }
 }
 
-/// Raft's way to the other members.
-pub(crate) struct Links {
-    pub(crate) channels: Channels,
-    /// What is sent comes from here.
+/// Creates openraft's network clients for the other members.
+pub(crate) struct GrpcNetwork {
+    pub(crate) channels: ChannelCache,
+    /// The Raft log from which entries are sent.
     pub(crate) log: LogStore,
     pub(crate) timings: Timings,
 }
 
-impl RaftNetworkFactory<Group> for Links {
-    type Network = Link;
+impl RaftNetworkFactory<Group> for GrpcNetwork {
+    type Network = GrpcLink;
 
-    async fn new_client(&mut self, target: u64, node: &BasicNode) -> Link {
-        self.link(target, node, Lane::Log)
+    async fn new_client(&mut self, target: u64, node: &BasicNode) -> GrpcLink {
+        self.link(target, node, TrafficClass::Log)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, node: &BasicNode) -> Link {
-        self.link(target, node, Lane::Heartbeat)
+    async fn new_heartbeat_client(&mut self, target: u64, node: &BasicNode) -> GrpcLink {
+        self.link(target, node, TrafficClass::Heartbeat)
     }
 
-    async fn new_snapshot_client(&mut self, target: u64, node: &BasicNode) -> Link {
-        self.link(target, node, Lane::Snapshot)
+    async fn new_snapshot_client(&mut self, target: u64, node: &BasicNode) -> GrpcLink {
+        self.link(target, node, TrafficClass::Snapshot)
     }
 }
 
-impl Links {
-    fn link(&self, target: u64, node: &BasicNode, lane: Lane) -> Link {
+impl GrpcNetwork {
+    fn link(&self, target: u64, node: &BasicNode, class: TrafficClass) -> GrpcLink {
         let channel = self
             .channels
-            .get(target, &node.addr, lane)
+            .get(target, &node.addr, class)
             .map_err(|error| error.to_string());
         let client = channel.map(|channel| {
             RaftClient::new(channel)
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX)
         });
-        let spent = match lane {
-            Lane::Heartbeat => &self.timings.heartbeat,
-            Lane::Log | Lane::Snapshot | Lane::Calls => &self.timings.append,
+        let stats = match class {
+            TrafficClass::Heartbeat => &self.timings.heartbeat,
+            TrafficClass::Log | TrafficClass::Snapshot | TrafficClass::Rpc => &self.timings.append,
         };
-        Link {
+        GrpcLink {
             client,
-            lane,
+            class,
             heartbeats: None,
             log: self.log.clone(),
-            spent: spent.clone(),
+            stats: stats.clone(),
         }
     }
 }
 
-/// One lane to one member.
-pub(crate) struct Link {
+/// Client for one traffic class to one member.
+pub(crate) struct GrpcLink {
     client: Result<RaftClient<Channel>, String>,
-    lane: Lane,
-    /// The stream that the heartbeats go through, while it stands.
-    heartbeats: Option<heartbeats::Standing>,
+    class: TrafficClass,
+    /// The heartbeat stream, while it is open.
+    heartbeats: Option<heartbeats::HeartbeatStream>,
     log: LogStore,
-    /// What its appends take.
-    spent: Spent,
+    /// Latency statistics for this client's appends or heartbeats.
+    stats: DurationStats,
 }
 
-fn unreachable(why: impl ToString) -> Unreachable<Group> {
-    Unreachable::from_string(why)
+fn unreachable(reason: impl ToString) -> Unreachable<Group> {
+    Unreachable::from_string(reason)
 }
 
-impl Link {
+impl GrpcLink {
     fn client(&mut self) -> Result<&mut RaftClient<Channel>, Unreachable<Group>> {
-        self.client.as_mut().map_err(|why| unreachable(&*why))
+        self.client.as_mut().map_err(|reason| unreachable(&*reason))
     }
 
-    /// Sends `body` with `call` and reads the answer within `limit`. Everything that fails is "unreachable": openraft
-    /// then waits before the next try.
-    async fn exchange<B, A, F, Fut>(&mut self, body: &B, limit: Duration, call: F) -> Result<A, RPCError<Group>>
+    /// Sends `body` with `call` and decodes the response, within `timeout`. Every failure is reported as `Unreachable`,
+    /// so that openraft backs off before it retries.
+    async fn exchange<B, A, F, Fut>(&mut self, body: &B, timeout: Duration, call: F) -> Result<A, RPCError<Group>>
     where
         B: Serialize,
         A: DeserializeOwned,
@@ -169,24 +169,24 @@ impl Link {
             body: pack(body).map_err(unreachable)?.into(),
         };
         let client = self.client()?.clone();
-        let answer = within(limit, call(client, frame)).await?;
-        Ok(unpack(&answer.body).map_err(unreachable)?)
+        let response = call_with_timeout(timeout, call(client, frame)).await?;
+        Ok(unpack(&response.body).map_err(unreachable)?)
     }
 }
 
-/// The answer to a call, if it comes in time.
-async fn within<A>(
-    limit: Duration,
+/// Awaits the response to an RPC, with a timeout.
+async fn call_with_timeout<A>(
+    timeout: Duration,
     call: impl Future<Output = Result<tonic::Response<A>, tonic::Status>>,
 ) -> Result<A, Unreachable<Group>> {
-    let answer = tokio::time::timeout(limit, call)
+    let response = tokio::time::timeout(timeout, call)
         .await
-        .map_err(|_| unreachable(format!("timed out after {} ms", limit.as_millis())))?
+        .map_err(|_| unreachable(format!("timed out after {} ms", timeout.as_millis())))?
         .map_err(|status| unreachable(status.message()))?;
-    Ok(answer.into_inner())
+    Ok(response.into_inner())
 }
 
-impl RaftNetworkV2<Group> for Link {
+impl RaftNetworkV2<Group> for GrpcLink {
     type SnapshotData = SnapshotFile;
 
     async fn append_entries(
@@ -194,10 +194,10 @@ impl RaftNetworkV2<Group> for Link {
         rpc: AppendEntriesRequest<Group>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Group>, RPCError<Group>> {
-        let request = append_out(rpc).map_err(unreachable)?;
+        let request = append_to_proto(rpc).map_err(unreachable)?;
         let mut client = self.client()?.clone();
-        let answer = within(option.hard_ttl(), client.append(request)).await?;
-        Ok(response_in(answer).map_err(unreachable)?)
+        let response = call_with_timeout(option.hard_ttl(), client.append(request)).await?;
+        Ok(response_from_proto(response).map_err(unreachable)?)
     }
 
     fn stream_append<'s, S>(
@@ -209,13 +209,13 @@ impl RaftNetworkV2<Group> for Link {
         S: Stream<Item = AppendEntriesRequest<Group>> + OptionalSend + Unpin + 'static,
     {
         let client = self.client().cloned();
-        let (log, spent) = (self.log.clone(), self.spent.clone());
-        if self.lane == Lane::Heartbeat {
-            let standing = &mut self.heartbeats;
-            return Box::pin(async move { Ok(heartbeats::stream(standing, client?, input, spent)) });
+        let (log, stats) = (self.log.clone(), self.stats.clone());
+        if self.class == TrafficClass::Heartbeat {
+            let heartbeat_stream = &mut self.heartbeats;
+            return Box::pin(async move { Ok(heartbeats::stream(heartbeat_stream, client?, input, stats)) });
         }
         let (input, stuck) = purged::until_stuck(input, move |previous| log.has_purged_after(previous));
-        Box::pin(async move { append::stream(client?, input, stuck, spent, option).await })
+        Box::pin(async move { append::stream(client?, input, stuck, stats, option).await })
     }
 
     async fn vote(

@@ -1,10 +1,10 @@
-//! Ends a stream of appends that cannot go on.
+//! Aborts an append stream that is stuck because its entries have been purged.
 //!
-//! openraft keeps entries that a stream of appends is about to send. But a failure of the stream before, when it is reported
-//! late, lets them go, and the stream that has begun meanwhile reads nothing where they were. openraft turns what it reads
-//! into an append without entries, again and again, and looks for no other work as long as it believes that there are more:
-//! a member that got a snapshot in the meantime would never get what follows it. After an error openraft begins anew, from
-//! what the member has by then.
+//! openraft does not purge entries that an append stream is about to send. However, if the failure of the previous
+//! stream is reported late, it releases them, and the new stream reads an empty range. openraft then sends empty
+//! appends in a loop and does no other work for that member while it assumes that more entries remain. A member that
+//! has received a snapshot in the meantime would never get the entries after it. An error makes openraft restart
+//! replication from the member's current position.
 
 use std::future;
 use std::sync::Arc;
@@ -16,12 +16,12 @@ use openraft::raft::AppendEntriesRequest;
 
 use crate::types::{Group, LogId};
 
-/// Whether a stream was ended.
+/// Flag that is set when a stream has been aborted as stuck.
 #[derive(Clone, Default)]
-pub(crate) struct Stuck(Arc<AtomicBool>);
+pub(crate) struct StuckFlag(Arc<AtomicBool>);
 
-impl Stuck {
-    /// What its answers end with.
+impl StuckFlag {
+    /// Returns the result with which the response stream ends: an error if the stream was stuck.
     pub(crate) fn check(&self) -> Result<(), Unreachable<Group>> {
         if self.0.load(Ordering::Relaxed) {
             return Err(super::unreachable("the entries to append have been purged"));
@@ -30,25 +30,25 @@ impl Stuck {
     }
 }
 
-/// Ends `requests` at the second append without entries behind which `is_purged` finds the log gone. One alone is a heartbeat
-/// to a member that waits for a snapshot.
+/// Ends `requests` at the second consecutive empty append whose next entry has been purged according to `is_purged`. A
+/// single such append is a normal heartbeat to a member that is waiting for a snapshot.
 pub(crate) fn until_stuck<S>(
     requests: S,
     is_purged: impl Fn(Option<LogId>) -> bool + Send + 'static,
 ) -> (
     impl Stream<Item = AppendEntriesRequest<Group>> + Send + Unpin + 'static,
-    Stuck,
+    StuckFlag,
 )
 where
     S: Stream<Item = AppendEntriesRequest<Group>> + Send + Unpin + 'static,
 {
-    let stuck = Stuck::default();
+    let stuck = StuckFlag::default();
     let flag = stuck.clone();
-    let mut before = false;
+    let mut was_stalled = false;
     let requests = requests.take_while(move |request| {
-        let nothing = request.entries.is_empty() && is_purged(request.prev_log_id);
-        let ends = nothing && before;
-        before = nothing;
+        let is_stalled = request.entries.is_empty() && is_purged(request.prev_log_id);
+        let ends = is_stalled && was_stalled;
+        was_stalled = is_stalled;
         if ends {
             flag.0.store(true, Ordering::Relaxed);
         }
@@ -63,10 +63,10 @@ mod tests {
     use conclave_proto::consensus as proto;
 
     use crate::types::{Entry, Vote};
-    use crate::wire::log_id_in;
+    use crate::wire::log_id_from_proto;
 
     fn log_id(index: u64) -> LogId {
-        log_id_in(proto::LogId { term: 1, index })
+        log_id_from_proto(proto::LogId { term: 1, index })
     }
 
     fn append(previous: u64, entries: u64) -> AppendEntriesRequest<Group> {
@@ -82,7 +82,7 @@ mod tests {
         }
     }
 
-    /// How many of the requests go out when the log is purged up to 50, and whether an error follows.
+    /// Returns how many of the requests are sent when the log is purged up to index 50, and whether an error follows.
     async fn sent(requests: Vec<AppendEntriesRequest<Group>>) -> (usize, bool) {
         let is_purged = |previous: Option<LogId>| previous.is_none_or(|previous| previous.index < 50);
         let (stream, stuck) = until_stuck(futures::stream::iter(requests), is_purged);
@@ -90,13 +90,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_ends_where_it_would_repeat_itself_for_ever() {
+    async fn stream_ends_on_repeated_empty_appends_after_purge() {
         assert_eq!(sent(vec![append(39, 0), append(39, 0), append(39, 0)]).await, (1, true));
         assert_eq!(sent(vec![append(37, 2), append(39, 0), append(39, 0)]).await, (2, true));
     }
 
     #[tokio::test]
-    async fn a_stream_goes_on_where_there_is_more() {
+    async fn stream_continues_when_not_stuck() {
         assert_eq!(sent(vec![append(39, 0)]).await, (1, false));
         assert_eq!(
             sent(vec![append(50, 0), append(50, 0), append(50, 0)]).await,

@@ -1,4 +1,5 @@
-//! A snapshot on its way to a member: read piece by piece on a thread, sent as frames, never whole in memory.
+//! Sends a snapshot to a member. A thread reads the file in chunks and sends them as frames, so the snapshot is never
+//! fully in memory.
 
 use std::io;
 use std::sync::Arc;
@@ -15,19 +16,18 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
 use super::unreachable;
-use crate::packed::{pack, unpack};
+use crate::encoding::{pack, unpack};
 use crate::snapshot::{Snapshot, SnapshotFile};
 use crate::types::{Group, Vote};
 
-/// A frame of the stream.
+/// Size of one frame.
 const FRAME_BYTES: usize = 256 << 10;
-/// Frames read ahead.
+/// Number of frames that are read ahead.
 const FRAMES_AHEAD: usize = 4;
-/// Between two frames the sender rests this long: a snapshot takes no more than a share of the connection's and the
-/// processor's time from proposals. At most 128 MiB/s.
-const PAUSE: Duration = Duration::from_millis(2);
-/// A receiver that takes nothing for this long, or does not install the whole in this time, is given up.
-const STALL: Duration = Duration::from_secs(30);
+/// Delay between frames, which limits the rate to 128 MiB/s. This leaves bandwidth and CPU time for proposals.
+const FRAME_DELAY: Duration = Duration::from_millis(2);
+/// The transfer fails if the receiver accepts no frame for this long, or takes this long to install the snapshot.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn send(
     mut client: RaftClient<Channel>,
@@ -35,7 +35,7 @@ pub(super) async fn send(
     snapshot: Snapshot,
     cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
 ) -> Result<SnapshotResponse<Group>, StreamingError<Group>> {
-    let head = pack(&(vote, &snapshot.meta)).map_err(unreachable)?;
+    let header = pack(&(vote, &snapshot.meta)).map_err(unreachable)?;
     let (frames, stream) = mpsc::channel(FRAMES_AHEAD);
     let sent = Arc::new(AtomicU64::new(0));
     let file = snapshot.snapshot;
@@ -44,44 +44,49 @@ pub(super) async fn send(
     std::thread::Builder::new()
         .name("raft-snapshot-out".into())
         .spawn(move || {
-            // The stream tells what the receiver missed; here it only ends.
-            if let Err(error) = read(&file, head, &frames, &progress) {
+            // After a read error the stream just ends. The receiver detects the missing data and fails the RPC.
+            if let Err(error) = read_frames(&file, header, &frames, &progress) {
                 tracing::warn!(%error, "failed to read the whole snapshot");
             }
         })
         .map_err(unreachable)?;
     let sending = client.install_snapshot(ReceiverStream::new(stream));
-    let answer = tokio::select! {
+    let response = tokio::select! {
         biased;
         closed = cancel => return Err(closed.into()),
-        answer = sending => answer,
-        () = stalled(&sent) => return Err(unreachable("the peer rejected the snapshot").into()),
+        response = sending => response,
+        () = wait_for_stall(&sent) => return Err(unreachable("the snapshot transfer stalled").into()),
     };
-    let frame = answer.map_err(|status| unreachable(status.message()))?;
+    let frame = response.map_err(|status| unreachable(status.message()))?;
     tracing::info!(bytes, "snapshot sent");
     Ok(unpack(&frame.into_inner().body).map_err(unreachable)?)
 }
 
-fn read(file: &SnapshotFile, head: Vec<u8>, frames: &mpsc::Sender<Frame>, progress: &AtomicU64) -> io::Result<()> {
+fn read_frames(
+    file: &SnapshotFile,
+    header: Vec<u8>,
+    frames: &mpsc::Sender<Frame>,
+    progress: &AtomicU64,
+) -> io::Result<()> {
     let mut offset = 0;
-    let mut next = head;
+    let mut next = header;
     while !next.is_empty() {
         if frames.blocking_send(Frame { body: next.into() }).is_err() {
             return Ok(());
         }
         progress.fetch_add(1, Ordering::Relaxed);
-        next = file.piece(offset, FRAME_BYTES)?;
+        next = file.chunk(offset, FRAME_BYTES)?;
         offset += next.len() as u64;
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(FRAME_DELAY);
     }
     Ok(())
 }
 
-/// Resolves when the count has stood still for too long.
-async fn stalled(count: &AtomicU64) {
+/// Returns once `count` has not changed for [`STALL_TIMEOUT`].
+async fn wait_for_stall(count: &AtomicU64) {
     let mut last = count.load(Ordering::Relaxed);
     loop {
-        tokio::time::sleep(STALL).await;
+        tokio::time::sleep(STALL_TIMEOUT).await;
         let now = count.load(Ordering::Relaxed);
         if now == last {
             return;

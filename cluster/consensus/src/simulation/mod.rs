@@ -1,20 +1,24 @@
-//! The whole member (log, snapshots, state machine, membership, watch over the leader, the handle's way of proposing and
-//! reading) on simulated disks, clocks and network, from one seed.
+//! Deterministic simulation of complete members (log, snapshots, state machine, membership, leader watch, and the
+//! handle's proposals and reads) on simulated disks, clocks and network.
 //!
-//! One thread, virtual time, every random number from the seed: a seed gives the same run each time
-//! ([`tests::a_seed_gives_the_same_run`] proves it on traces). A run has a faulty phase and a healing phase. What must hold:
-//! one leader a term; no index with two entries; reads and writes of each key linearizable; everything acknowledged applied;
-//! after the healing one state everywhere, within bounded time.
+//! A run uses one thread and virtual time, and derives every random number from its seed, so a seed always produces the
+//! same run ([`tests::same_seed_produces_same_trace`] checks this). A run has a fault injection phase and a healing
+//! phase. It checks these invariants:
+//! - Each term has at most one leader.
+//! - No index is applied with two different entries.
+//! - The reads and writes of each key are linearizable.
+//! - Every acknowledged proposal is applied.
+//! - After healing, all nodes reach the same state within a time limit.
 //!
-//! `CONCLAVE_SEEDS=100000 cargo test --release -p conclave-consensus --lib simulation` runs more seeds;
-//! `CONCLAVE_SEED=42` runs one, with its story on standard error.
+//! `CONCLAVE_SEEDS=100000 cargo test --release -p conclave-consensus --lib
+//! simulation` runs more seeds. `CONCLAVE_SEED=42` runs one seed and prints its events to stderr.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "the simulated nodes' messages have no owner: they fly"
+    reason = "simulated messages are delivered by detached tasks"
 )]
 
-mod history;
+mod linearizability;
 mod network;
 mod node;
 mod runtime;
@@ -31,7 +35,7 @@ mod tests {
 
     use super::scenario::{Outcome, run_seed};
 
-    fn setting(name: &str) -> Option<u64> {
+    fn env_number(name: &str) -> Option<u64> {
         std::env::var(name).ok()?.parse().ok()
     }
 
@@ -45,8 +49,8 @@ mod tests {
         );
     }
 
-    /// What has to happen in some run: a simulation that never gets there proves nothing.
-    const SOMETIMES: [&str; 10] = [
+    /// Events that must occur in at least one run, to show that the simulation covers them.
+    const REQUIRED_EVENTS: [&str; 10] = [
         "leader elected",
         "started an election because the leader's process exited",
         "log truncated",
@@ -59,7 +63,7 @@ mod tests {
         "write of unknown outcome",
     ];
 
-    /// What came of many runs.
+    /// Aggregated results of many runs.
     #[derive(Default)]
     struct Tally {
         counters: BTreeMap<&'static str, u64>,
@@ -75,15 +79,15 @@ mod tests {
         }
     }
 
-    /// A worker says after so many seeds how far it is.
-    const PROGRESS: usize = 1000;
+    /// Number of seeds between a worker's progress messages.
+    const PROGRESS_INTERVAL: usize = 1000;
 
-    /// Goes on after a seed that fails: a long run is to find all that there is.
-    fn run_share(seeds: impl Iterator<Item = u64>) -> Tally {
+    /// Runs the given seeds. It continues after a failure, so that a long run finds all failing seeds.
+    fn run_seeds(seeds: impl Iterator<Item = u64>) -> Tally {
         let mut tally = Tally::default();
         for (done, seed) in seeds.enumerate() {
-            if done > 0 && done % PROGRESS == 0 {
-                eprintln!("{done} seeds of this worker's are done, up to {seed}");
+            if done > 0 && done % PROGRESS_INTERVAL == 0 {
+                eprintln!("this worker has finished {done} seeds, up to {seed}");
             }
             let outcome = panic::catch_unwind(|| run_seed(seed, false)).unwrap_or_else(|_| Outcome {
                 seed,
@@ -104,8 +108,8 @@ mod tests {
         tally
     }
 
-    /// The replayed seed's events, openraft's among them, as `RUST_LOG` asks for.
-    fn tell_events() {
+    /// Logs the tracing events of the replayed seed, including openraft's, filtered by `RUST_LOG`.
+    fn init_tracing() {
         let filter = tracing_subscriber::EnvFilter::from_default_env();
         let _set_before = tracing_subscriber::fmt()
             .with_env_filter(filter)
@@ -114,33 +118,33 @@ mod tests {
     }
 
     #[test]
-    fn seeds_hold() {
-        if let Some(seed) = setting("CONCLAVE_SEED") {
-            tell_events();
+    fn invariants_hold_for_all_seeds() {
+        if let Some(seed) = env_number("CONCLAVE_SEED") {
+            init_tracing();
             let outcome = run_seed(seed, true);
             eprintln!("{:#?}", outcome.counters);
             return check(&outcome);
         }
-        let first = setting("CONCLAVE_FIRST_SEED").unwrap_or(1);
-        let seeds = setting("CONCLAVE_SEEDS").unwrap_or(250);
-        let workers = setting("CONCLAVE_WORKERS").unwrap_or(2);
-        let began = std::time::Instant::now();
+        let first = env_number("CONCLAVE_FIRST_SEED").unwrap_or(1);
+        let seeds = env_number("CONCLAVE_SEEDS").unwrap_or(250);
+        let workers = env_number("CONCLAVE_WORKERS").unwrap_or(2);
+        let started = std::time::Instant::now();
         let mut tally = Tally::default();
         std::thread::scope(|scope| {
             let running: Vec<_> = (0..workers)
                 .map(|worker| {
-                    scope.spawn(move || run_share((first..first + seeds).filter(|seed| seed % workers == worker)))
+                    scope.spawn(move || run_seeds((first..first + seeds).filter(|seed| seed % workers == worker)))
                 })
                 .collect();
             for worker in running {
-                tally.add(worker.join().expect("a worker ends"));
+                tally.add(worker.join().expect("the worker does not panic"));
             }
         });
         let Tally {
             counters: total,
             failed,
         } = tally;
-        let took = began.elapsed().as_secs_f64();
+        let took = started.elapsed().as_secs_f64();
         eprintln!(
             "{seeds} seeds in {took:.1} s, {:.0} a second: {total:#?}",
             f64::from(u32::try_from(seeds).unwrap_or(u32::MAX)) / took
@@ -151,17 +155,17 @@ mod tests {
             failed.len()
         );
         if seeds >= 100 {
-            for name in SOMETIMES {
-                assert!(total.contains_key(name), "in no run: {name}");
+            for name in REQUIRED_EVENTS {
+                assert!(total.contains_key(name), "event did not occur in any run: {name}");
             }
         }
     }
 
     #[test]
-    fn a_seed_gives_the_same_run() {
-        for seed in 1..=setting("CONCLAVE_TWICE").unwrap_or(5) {
+    fn same_seed_produces_same_trace() {
+        for seed in 1..=env_number("CONCLAVE_TWICE").unwrap_or(5) {
             let (first, second) = (run_seed(seed, false), run_seed(seed, false));
-            assert_eq!(first.trace, second.trace, "seed {seed} gave two runs");
+            assert_eq!(first.trace, second.trace, "seed {seed} produced two different traces");
         }
     }
 }

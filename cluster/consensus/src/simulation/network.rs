@@ -1,4 +1,5 @@
-//! The simulated network: openraft's and the members' own messages, delayed, lost, doubled, cut and held.
+//! The simulated network. It delays, drops, duplicates, partitions and holds back both openraft's messages and the
+//! members' own RPCs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,32 +19,33 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
-use super::world::{Origin, World, below, chance, count, millis, trace};
-use crate::calls::{Forwarded, NoAnswer};
+use super::world::{Origin, World, chance, count, random_below, random_millis, trace};
+use crate::encoding::EncodedProposal;
 use crate::log_store::LogStore;
 use crate::member::Member;
 use crate::network::purged::until_stuck;
-use crate::packed::Packed;
 use crate::peers::{Peer, Peers};
+use crate::rpc::{PeerError, ProposeOutcome};
 use crate::snapshot::{Snapshot, SnapshotFile};
 use crate::types::{Group, LogId, Vote};
 
-/// As the product's own limits for calls.
-const CALL: Duration = Duration::from_millis(1500);
-const ANSWER: Duration = Duration::from_secs(2);
-const PIECE_BYTES: usize = 2048;
+/// RPC timeouts, with the same values as in production.
+const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+const CHUNK_BYTES: usize = 2048;
 
-fn unreachable(why: impl ToString) -> Unreachable<Group> {
-    Unreachable::from_string(why)
+fn unreachable(reason: impl ToString) -> Unreachable<Group> {
+    Unreachable::from_string(reason)
 }
 
 impl World {
-    /// One message from here to there. What is cut never arrives, and nobody hears of it.
-    pub(super) async fn hop(&self, from: Origin, to: u64, kind: &'static str) -> Result<(), NoAnswer> {
-        let (loss, most) = self.weather(|weather| (weather.loss_permille, weather.delay_ms_max));
-        let slow = if chance(20) { most * 5 } else { most };
-        tokio::time::sleep(Duration::from_millis(below(slow + 1))).await;
-        while self.weather(|weather| weather.held.contains(&from.node) || weather.held.contains(&to)) {
+    /// Simulates the delivery of one message. If the link is partitioned, the future never completes, so the sender
+    /// gets no error.
+    pub(super) async fn deliver(&self, from: Origin, to: u64, kind: &'static str) -> Result<(), PeerError> {
+        let (loss, max_delay_ms) = self.conditions(|conditions| (conditions.loss_permille, conditions.delay_ms_max));
+        let delay_limit_ms = if chance(20) { max_delay_ms * 5 } else { max_delay_ms };
+        tokio::time::sleep(Duration::from_millis(random_below(delay_limit_ms + 1))).await;
+        while self.conditions(|conditions| conditions.held.contains(&from.node) || conditions.held.contains(&to)) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         if self.is_cut(from.node, to) || !self.is_current(from) {
@@ -56,31 +58,31 @@ impl World {
         Ok(())
     }
 
-    /// A question and its answer.
-    async fn call<T, F, Fut>(&self, from: Origin, to: u64, kind: &'static str, work: F) -> Result<T, NoAnswer>
+    /// Simulates a request and its response.
+    async fn call<T, F, Fut>(&self, from: Origin, to: u64, kind: &'static str, work: F) -> Result<T, PeerError>
     where
         T: Send + 'static,
         F: Fn(Member) -> Fut,
-        Fut: Future<Output = Result<T, NoAnswer>> + Send + 'static,
+        Fut: Future<Output = Result<T, PeerError>> + Send + 'static,
     {
-        self.hop(from, to, kind).await?;
-        let Some((member, there)) = self.target(to) else {
+        self.deliver(from, to, kind).await?;
+        let Some((member, receiver)) = self.target(to) else {
             return Err("refused".into());
         };
-        if chance(self.weather(|weather| weather.duplicate_permille)) {
-            let again = work(member.clone());
+        if chance(self.conditions(|conditions| conditions.duplicate_permille)) {
+            let duplicate = work(member.clone());
             tokio::spawn(async move {
-                tokio::time::sleep(millis(0, 300)).await;
-                // The second answer has no one to go to.
-                let _unheard = again.await;
+                tokio::time::sleep(random_millis(0, 300)).await;
+                // The response to the duplicate is discarded.
+                let _receiver_dropped = duplicate.await;
             });
         }
-        let answer = work(member).await?;
-        if !self.is_current(there) {
+        let response = work(member).await?;
+        if !self.is_current(receiver) {
             return Err("reset".into());
         }
-        self.hop(there, from.node, kind).await?;
-        Ok(answer)
+        self.deliver(receiver, from.node, kind).await?;
+        Ok(response)
     }
 }
 
@@ -108,15 +110,15 @@ pub(super) struct SimLink {
 }
 
 impl SimLink {
-    async fn ask<T, F, Fut>(&self, kind: &'static str, option: &RPCOption, work: F) -> Result<T, RPCError<Group>>
+    async fn call<T, F, Fut>(&self, kind: &'static str, option: &RPCOption, work: F) -> Result<T, RPCError<Group>>
     where
         T: Send + 'static,
         F: Fn(Member) -> Fut,
-        Fut: Future<Output = Result<T, NoAnswer>> + Send + 'static,
+        Fut: Future<Output = Result<T, PeerError>> + Send + 'static,
     {
         let SimNetwork { world, me, .. } = &self.network;
-        let answer = tokio::time::timeout(option.hard_ttl(), world.call(*me, self.target, kind, work)).await;
-        Ok(answer
+        let response = tokio::time::timeout(option.hard_ttl(), world.call(*me, self.target, kind, work)).await;
+        Ok(response
             .map_err(|_| unreachable("no answer in time"))?
             .map_err(unreachable)?)
     }
@@ -130,18 +132,18 @@ impl RaftNetworkV2<Group> for SimLink {
         rpc: AppendEntriesRequest<Group>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Group>, RPCError<Group>> {
-        self.ask("append", &option, |member| {
+        self.call("append", &option, |member| {
             let rpc = rpc.clone();
             async move {
-                let answer = member
+                let response = member
                     .raft
                     .append_entries(rpc)
                     .await
                     .map_err(|error| error.to_string())?;
-                if answer.is_success() {
-                    member.heard.now();
+                if response.is_success() {
+                    member.leader_contact.record();
                 }
-                Ok(answer)
+                Ok(response)
             }
         })
         .await
@@ -159,19 +161,19 @@ impl RaftNetworkV2<Group> for SimLink {
         let log = self.network.log.clone();
         let (input, stuck) = until_stuck(input, move |previous| log.has_purged_after(previous));
         Box::pin(async move {
-            let opening = tokio::time::timeout(CALL, world.hop(me, to, "open")).await;
+            let opening = tokio::time::timeout(CALL_TIMEOUT, world.deliver(me, to, "open")).await;
             opening.map_err(|_| unreachable("not opened"))?.map_err(unreachable)?;
-            let (member, there) = world.target(to).ok_or_else(|| unreachable("refused"))?;
+            let (member, receiver) = world.target(to).ok_or_else(|| unreachable("refused"))?;
             let (requests, arriving) = mpsc::channel(64);
             let sent = Arc::new(AtomicU64::new(0));
-            let (counter, sky) = (Arc::clone(&sent), world.clone());
+            let (counter, sender_world) = (Arc::clone(&sent), world.clone());
             let (open, closed) = oneshot::channel::<()>();
             let mut input = input.take_until(closed);
-            // In order, as a connection carries them; a lost one breaks it.
+            // Requests are delivered in order, as on a real connection. A lost request breaks the connection.
             tokio::spawn(async move {
                 while let Some(request) = input.next().await {
                     counter.fetch_add(1, Ordering::SeqCst);
-                    if sky.hop(me, to, "stream").await.is_err() || !sky.is_current(there) {
+                    if sender_world.deliver(me, to, "stream").await.is_err() || !sender_world.is_current(receiver) {
                         return;
                     }
                     if requests.send(request).await.is_err() {
@@ -179,35 +181,43 @@ impl RaftNetworkV2<Group> for SimLink {
                     }
                 }
             });
-            let answers = member.raft.stream_append(ReceiverStream::new(arriving)).boxed();
-            let state = Some((answers, 0_u64, open));
-            let heard = member.heard.clone();
+            let responses = member.raft.stream_append(ReceiverStream::new(arriving)).boxed();
+            let state = Some((responses, 0_u64, open));
+            let leader_contact = member.leader_contact.clone();
             let stream = futures::stream::unfold(state, move |state| {
-                let (world, sent, heard, stuck) = (world.clone(), Arc::clone(&sent), heard.clone(), stuck.clone());
+                let (world, sent, leader_contact, stuck) =
+                    (world.clone(), Arc::clone(&sent), leader_contact.clone(), stuck.clone());
                 async move {
-                    let (mut answers, answered, open) = state?;
-                    let answer = loop {
-                        let waiting = sent.load(Ordering::SeqCst) > answered;
-                        match tokio::time::timeout(ANSWER, answers.next()).await {
-                            Ok(_) if !world.is_current(there) => break Err("reset".to_owned()),
-                            // What never arrives, the end of the stream too, ends the connection: its probes fail as well.
-                            Ok(answer) => {
-                                let hop = tokio::time::timeout(ANSWER, world.hop(there, me.node, "streamed"));
-                                break hop.await.unwrap_or_else(|_| Err("lost".to_owned())).map(|()| answer);
+                    let (mut responses, response_count, open) = state?;
+                    let response = loop {
+                        let waiting = sent.load(Ordering::SeqCst) > response_count;
+                        match tokio::time::timeout(RESPONSE_TIMEOUT, responses.next()).await {
+                            Ok(_) if !world.is_current(receiver) => break Err("reset".to_owned()),
+                            // If a response or the end of the stream never arrives, the connection fails, because its
+                            // keepalive probes would fail too.
+                            Ok(response) => {
+                                let deliver = tokio::time::timeout(
+                                    RESPONSE_TIMEOUT,
+                                    world.deliver(receiver, me.node, "streamed"),
+                                );
+                                break deliver
+                                    .await
+                                    .unwrap_or_else(|_| Err("lost".to_owned()))
+                                    .map(|()| response);
                             }
                             Err(_) if waiting => break Err("no answer in time".to_owned()),
-                            Err(_) if !world.is_current(there) => break Err("reset".to_owned()),
-                            // Nothing was asked: silence is all right.
+                            Err(_) if !world.is_current(receiver) => break Err("reset".to_owned()),
+                            // No request is in flight, so the timeout is not an error.
                             Err(_) => {}
                         }
                     };
-                    match answer {
+                    match response {
                         Ok(Some(Ok(result))) => {
-                            let good = result.is_ok();
-                            if good {
-                                heard.now();
+                            let is_success = result.is_ok();
+                            if is_success {
+                                leader_contact.record();
                             }
-                            Some((Ok(result), good.then_some((answers, answered + 1, open))))
+                            Some((Ok(result), is_success.then_some((responses, response_count + 1, open))))
                         }
                         Ok(Some(Err(fatal))) => Some((Err(unreachable(fatal).into()), None)),
                         Ok(None) => match stuck.check() {
@@ -217,7 +227,7 @@ impl RaftNetworkV2<Group> for SimLink {
                                 Some((Err(error.into()), None))
                             }
                         },
-                        Err(why) => Some((Err(unreachable(why).into()), None)),
+                        Err(reason) => Some((Err(unreachable(reason).into()), None)),
                     }
                 }
             });
@@ -230,7 +240,7 @@ impl RaftNetworkV2<Group> for SimLink {
         rpc: VoteRequest<Group>,
         option: RPCOption,
     ) -> Result<VoteResponse<Group>, RPCError<Group>> {
-        self.ask("vote", &option, |member| {
+        self.call("vote", &option, |member| {
             let rpc = rpc.clone();
             async move { member.raft.vote(rpc).await.map_err(|error| error.to_string()) }
         })
@@ -242,7 +252,7 @@ impl RaftNetworkV2<Group> for SimLink {
         rpc: VoteRequest<Group>,
         option: RPCOption,
     ) -> Result<VoteResponse<Group>, RPCError<Group>> {
-        self.ask("pre-vote", &option, |member| {
+        self.call("pre-vote", &option, |member| {
             let rpc = rpc.clone();
             async move { member.raft.pre_vote(rpc).await.map_err(|error| error.to_string()) }
         })
@@ -254,7 +264,7 @@ impl RaftNetworkV2<Group> for SimLink {
         req: TransferLeaderRequest<Group>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Group>, RPCError<Group>> {
-        self.ask("transfer", &option, |member| {
+        self.call("transfer", &option, |member| {
             let req = req.clone();
             async move {
                 let handled = member.raft.handle_transfer_leader(req).await;
@@ -274,36 +284,39 @@ impl RaftNetworkV2<Group> for SimLink {
         let SimNetwork { world, me, .. } = self.network.clone();
         let to = self.target;
         let sending = async move {
-            world.hop(me, to, "snapshot").await?;
-            let (member, there) = world.target(to).ok_or("refused")?;
-            let mut receiving = member.snapshots.receive().map_err(|error| error.to_string())?;
+            world.deliver(me, to, "snapshot").await?;
+            let (member, receiver) = world.target(to).ok_or("refused")?;
+            let mut temp_file = member
+                .snapshots
+                .new_temp_snapshot()
+                .map_err(|error| error.to_string())?;
             let mut offset = 0;
             loop {
-                let piece = snapshot.snapshot.piece(offset, PIECE_BYTES);
-                let piece = piece.map_err(|error| error.to_string())?;
-                if piece.is_empty() {
+                let chunk = snapshot.snapshot.chunk(offset, CHUNK_BYTES);
+                let chunk = chunk.map_err(|error| error.to_string())?;
+                if chunk.is_empty() {
                     break;
                 }
-                world.hop(me, to, "piece").await?;
-                if !world.is_current(there) {
+                world.deliver(me, to, "piece").await?;
+                if !world.is_current(receiver) {
                     return Err("reset".to_owned());
                 }
-                receiving.write(&piece).map_err(|error| error.to_string())?;
-                offset += piece.len() as u64;
+                temp_file.write(&chunk).map_err(|error| error.to_string())?;
+                offset += chunk.len() as u64;
             }
-            let (meta, file) = receiving.finish().map_err(|error| error.to_string())?;
+            let (meta, file) = temp_file.finish().map_err(|error| error.to_string())?;
             let snapshot = Snapshot { meta, snapshot: file };
             let installed = member.raft.install_full_snapshot(vote, snapshot).await;
-            let answer = installed.map_err(|error| error.to_string())?;
+            let response = installed.map_err(|error| error.to_string())?;
             count("snapshot installed");
-            world.hop(there, me.node, "snapshot").await?;
-            Ok(answer)
+            world.deliver(receiver, me.node, "snapshot").await?;
+            Ok(response)
         };
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),
-            answer = tokio::time::timeout(Duration::from_secs(10), sending) => {
-                Ok(answer.map_err(|_| unreachable("the snapshot is not taken"))?.map_err(unreachable)?)
+            response = tokio::time::timeout(Duration::from_secs(10), sending) => {
+                Ok(response.map_err(|_| unreachable("the snapshot is not taken"))?.map_err(unreachable)?)
             }
         }
     }
@@ -311,56 +324,65 @@ impl RaftNetworkV2<Group> for SimLink {
 
 #[async_trait::async_trait]
 impl Peers for SimNetwork {
-    fn channel(&self, _: &Peer) -> Result<Channel, NoAnswer> {
+    fn channel(&self, _: &Peer) -> Result<Channel, PeerError> {
         Err("there are no channels in a simulation".into())
     }
 
-    async fn forward(&self, leader: &Peer, proposal: &Packed) -> Result<Forwarded, NoAnswer> {
+    async fn forward(&self, leader: &Peer, proposal: &EncodedProposal) -> Result<ProposeOutcome, PeerError> {
         let work = |member: Member| {
             let proposal = proposal.clone();
-            async move { Ok(member.consensus.propose_here(proposal).await) }
+            async move { Ok(member.consensus.propose_as_leader(proposal).await) }
         };
-        let answer = tokio::time::timeout(CALL * 2, self.world.call(self.me, leader.id, "forward", work)).await;
-        answer.map_err(|_| "no answer in time".to_owned())?
+        let response =
+            tokio::time::timeout(CALL_TIMEOUT * 2, self.world.call(self.me, leader.id, "forward", work)).await;
+        response.map_err(|_| "no answer in time".to_owned())?
     }
 
-    async fn read_index(&self, leader: &Peer) -> Result<u64, NoAnswer> {
+    async fn read_index(&self, leader: &Peer) -> Result<u64, PeerError> {
         let work = |member: Member| async move {
             let reading = member.raft.get_read_linearizer(openraft::ReadPolicy::ReadIndex).await;
             Ok(reading.map_err(|error| error.to_string())?.read_log_id().index())
         };
-        let answer = tokio::time::timeout(CALL, self.world.call(self.me, leader.id, "read index", work)).await;
-        answer.map_err(|_| "no answer in time".to_owned())?
+        let response =
+            tokio::time::timeout(CALL_TIMEOUT, self.world.call(self.me, leader.id, "read index", work)).await;
+        response.map_err(|_| "no answer in time".to_owned())?
     }
 
-    async fn attend(&self, peer: &Peer) {
-        let Some((_, there)) = self.world.target(peer.id) else {
+    async fn wait_for_disconnect(&self, peer: &Peer) {
+        let Some((_, receiver)) = self.world.target(peer.id) else {
             return;
         };
-        if self.world.hop(self.me, peer.id, "attend").await.is_err() {
+        if self.world.deliver(self.me, peer.id, "attend").await.is_err() {
             return;
         }
-        while self.world.is_current(there) || self.world.is_cut(peer.id, self.me.node) {
+        while self.world.is_current(receiver) || self.world.is_cut(peer.id, self.me.node) {
             tokio::time::sleep(Duration::from_millis(7)).await;
         }
     }
 
-    async fn is_gone(&self, peer: &Peer) -> bool {
+    async fn has_exited(&self, peer: &Peer) -> bool {
         let exchange = async {
-            self.world.hop(self.me, peer.id, "probe").await.ok()?;
-            // The machine answers, also for a process that is gone.
+            self.world.deliver(self.me, peer.id, "probe").await.ok()?;
+            // The peer's machine responds even if the process has exited, unless the return link is partitioned.
             if self.world.is_cut(peer.id, self.me.node) {
                 return None;
             }
             Some(self.world.target(peer.id).is_none())
         };
-        let answer = tokio::time::timeout(Duration::from_millis(100), exchange).await;
-        answer.ok().flatten().unwrap_or(false)
+        let response = tokio::time::timeout(Duration::from_millis(100), exchange).await;
+        response.ok().flatten().unwrap_or(false)
     }
 
-    async fn confirm_loss(&self, peer: &Peer, leader: Vote, last: Option<LogId>) -> Result<(), NoAnswer> {
-        let work = |member: Member| async move { member.watch.confirm(leader, last).await.map_err(str::to_owned) };
-        let answer = tokio::time::timeout(CALL, self.world.call(self.me, peer.id, "confirm loss", work)).await;
-        answer.map_err(|_| "no answer in time".to_owned())?
+    async fn confirm_leader_exit(&self, peer: &Peer, leader: Vote, last: Option<LogId>) -> Result<(), PeerError> {
+        let work = |member: Member| async move {
+            member
+                .watch
+                .confirm_leader_exit(leader, last)
+                .await
+                .map_err(str::to_owned)
+        };
+        let response =
+            tokio::time::timeout(CALL_TIMEOUT, self.world.call(self.me, peer.id, "confirm loss", work)).await;
+        response.map_err(|_| "no answer in time".to_owned())?
     }
 }

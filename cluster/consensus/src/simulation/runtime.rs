@@ -1,8 +1,8 @@
-//! The runtime that openraft gets in tests: tokio's, with everything that tokio leaves to chance put in order.
+//! The runtime that openraft uses in tests: Tokio with its sources of nondeterminism replaced.
 //!
-//! Under a paused clock and on one thread tokio runs tasks in a fixed order, with two exceptions: random numbers, and the
-//! order in which the waiters of a `watch` wake. Both come from here: numbers from a seed that the simulator sets for its
-//! thread, wake-ups in the order of waiting.
+//! With a paused clock and a single thread, Tokio runs tasks in a fixed order, with two exceptions: random numbers, and
+//! the order in which the waiters of a `watch` channel wake. This module derives random numbers from a seed that the
+//! simulator sets for its thread, and wakes waiters in FIFO order.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -20,13 +20,13 @@ thread_local! {
     static SEED: Cell<u64> = const { Cell::new(0x5eed) };
 }
 
-/// Begins this thread's sequence of random numbers.
+/// Seeds this thread's random number generator.
 pub(super) fn set_seed(seed: u64) {
     SEED.set(seed);
 }
 
-/// The next number of this thread's sequence (splitmix64).
-pub(super) fn next_number() -> u64 {
+/// Returns this thread's next random number (splitmix64).
+pub(super) fn next_random() -> u64 {
     let state = SEED.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
     SEED.set(state);
     let mut z = state;
@@ -76,7 +76,7 @@ impl AsyncRuntime for SimRuntime {
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {
-        SmallRng::seed_from_u64(next_number())
+        SmallRng::seed_from_u64(next_random())
     }
 
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
@@ -96,7 +96,7 @@ impl AsyncRuntime for SimRuntime {
     }
 }
 
-/// A watch channel whose waiters wake in the order in which they began to wait.
+/// A watch channel that wakes its waiters in the order in which they started waiting.
 #[derive(Debug)]
 pub(crate) struct OrderedWatch;
 

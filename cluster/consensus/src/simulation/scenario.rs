@@ -1,39 +1,40 @@
-//! A run: a group of three, clients, faults, healing, and the judgement.
+//! One simulation run: bootstraps three nodes, runs clients while injecting faults, heals the faults and checks the
+//! results.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use conclave_catalog::{ClusterState, Command, JoinToken, NodeId, NodePorts, Proposal, Response, TokenId};
+use conclave_cluster_state::{ClusterState, Command, JoinToken, NodeId, NodePorts, Proposal, Response, TokenId};
 use openraft::BasicNode;
 use openraft::async_runtime::WatchReceiver;
 use serde_json::Value;
 
-use super::history::{Action, OPERATIONS_MAX, Operation, is_linearizable};
-use super::world::{World, below, chance, count, millis, reset, results, violation, was_applied};
+use super::linearizability::{Action, OPERATIONS_MAX, Operation, is_linearizable};
+use super::world::{World, chance, count, random_below, random_millis, report_violation, reset, results, was_applied};
 use super::{node, runtime};
-use crate::calls::Forwarded;
+use crate::encoding::EncodedProposal;
 use crate::member::Member;
-use crate::packed::Packed;
+use crate::rpc::ProposeOutcome;
 
 const KEYS: u64 = 3;
 const CLIENTS: u64 = 4;
-const FAULTY_PHASE: Duration = Duration::from_secs(12);
-const HEALING_LIMIT: Duration = Duration::from_secs(60);
-const NODES_EVER_MAX: usize = 5;
+const FAULT_PHASE_DURATION: Duration = Duration::from_secs(12);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_TOTAL_NODES: usize = 5;
 
-/// What came of a run.
+/// Result of a run.
 pub(super) struct Outcome {
     pub(super) seed: u64,
     pub(super) violations: Vec<String>,
     pub(super) counters: BTreeMap<&'static str, u64>,
-    /// A fingerprint of every message, election and applied entry, with their times.
+    /// Hash of every message, election and applied entry, with their times.
     pub(super) trace: u64,
 }
 
-/// What clients have seen so far.
+/// The operations that clients have performed so far.
 #[derive(Default)]
-struct Ledger {
+struct History {
     sequence: u64,
     values: u64,
     keys: BTreeMap<u64, Vec<Operation>>,
@@ -41,38 +42,38 @@ struct Ledger {
 }
 
 #[derive(Clone, Default)]
-struct Book(Arc<Mutex<Ledger>>);
+struct SharedHistory(Arc<Mutex<History>>);
 
-impl Book {
-    fn with<T>(&self, change: impl FnOnce(&mut Ledger) -> T) -> T {
+impl SharedHistory {
+    fn with<T>(&self, change: impl FnOnce(&mut History) -> T) -> T {
         change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     fn begin(&self) -> u64 {
-        self.with(|ledger| {
-            ledger.sequence += 1;
-            ledger.sequence
+        self.with(|recorded| {
+            recorded.sequence += 1;
+            recorded.sequence
         })
     }
 
-    fn end(&self, key: u64, action: Action, began: u64, certain: bool) {
-        self.with(|ledger| {
-            ledger.sequence += 1;
-            let ended = certain.then_some(ledger.sequence);
-            ledger
+    fn end(&self, key: u64, action: Action, started: u64, certain: bool) {
+        self.with(|recorded| {
+            recorded.sequence += 1;
+            let ended = certain.then_some(recorded.sequence);
+            recorded
                 .keys
                 .entry(key)
                 .or_default()
-                .push(Operation { action, began, ended });
+                .push(Operation { action, started, ended });
         });
     }
 
     fn is_full(&self, key: u64) -> bool {
-        self.with(|ledger| ledger.keys.entry(key).or_default().len() >= OPERATIONS_MAX - 10)
+        self.with(|recorded| recorded.keys.entry(key).or_default().len() >= OPERATIONS_MAX - 10)
     }
 }
 
-pub(super) fn run_seed(seed: u64, loud: bool) -> Outcome {
+pub(super) fn run_seed(seed: u64, verbose: bool) -> Outcome {
     runtime::set_seed(seed);
     reset();
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -81,8 +82,8 @@ pub(super) fn run_seed(seed: u64, loud: bool) -> Outcome {
         .build()
         .expect("a runtime");
     runtime.block_on(async {
-        // Time that passes while nothing can be done any more is a deadlock of the simulation itself.
-        let world = World::new(loud);
+        // If virtual time advances while no task can make progress, the simulation itself has deadlocked.
+        let world = World::new(verbose);
         run(&world).await;
     });
     drop(runtime);
@@ -96,30 +97,30 @@ pub(super) fn run_seed(seed: u64, loud: bool) -> Outcome {
 }
 
 async fn run(world: &World) {
-    world.weather(|weather| weather.delay_ms_max = 2);
-    if let Err(why) = found(world).await {
-        return violation(format!("the group was not founded: {why}"));
+    world.conditions(|conditions| conditions.delay_ms_max = 2);
+    if let Err(reason) = bootstrap(world).await {
+        return report_violation(format!("failed to bootstrap the group: {reason}"));
     }
-    let book = Book::default();
-    world.weather(|weather| {
-        weather.loss_permille = below(30);
-        weather.duplicate_permille = below(60);
-        weather.delay_ms_max = 1 + below(15);
+    let recorder = SharedHistory::default();
+    world.conditions(|conditions| {
+        conditions.loss_permille = random_below(30);
+        conditions.duplicate_permille = random_below(60);
+        conditions.delay_ms_max = 1 + random_below(15);
     });
-    let end = world.elapsed() + FAULTY_PHASE;
+    let deadline = world.elapsed() + FAULT_PHASE_DURATION;
     let clients: Vec<_> = (0..CLIENTS)
-        .map(|_| tokio::spawn(client(world.clone(), book.clone(), end)))
+        .map(|_| tokio::spawn(client(world.clone(), recorder.clone(), deadline)))
         .collect();
-    while world.elapsed() < end {
-        tokio::time::sleep(millis(50, 900)).await;
-        fault(world).await;
+    while world.elapsed() < deadline {
+        tokio::time::sleep(random_millis(50, 900)).await;
+        inject_fault(world).await;
     }
     heal(world).await;
     for client in clients {
         client.await.expect("a client does not panic");
     }
-    converge(world, &book).await;
-    judge(&book);
+    converge(world, &recorder).await;
+    check_history(&recorder);
     for (node, _) in world.members() {
         node::crash(world, node);
     }
@@ -133,7 +134,7 @@ async fn propose(member: &Member, command: Command) -> Result<Response, String> 
         .map_err(|error| error.to_string())
 }
 
-/// Registers one more node with the group; its number.
+/// Registers another node with the group and returns its ID.
 async fn register(member: &Member, name: &str) -> Result<u64, String> {
     let token = JoinToken {
         id: TokenId(name.into()),
@@ -154,13 +155,13 @@ async fn register(member: &Member, name: &str) -> Result<u64, String> {
     }
 }
 
-async fn found(world: &World) -> Result<(), String> {
+async fn bootstrap(world: &World) -> Result<(), String> {
     node::start(world, 1).await;
-    let (member, _) = world.target(1).ok_or("node 1 runs")?;
+    let (member, _) = world.target(1).ok_or("node 1 is not running")?;
     let members = BTreeMap::from([(1, BasicNode::new("node1:8300"))]);
     let initialized = member.raft.initialize(members).await;
     initialized.map_err(|error| error.to_string())?;
-    let command = Command::Found {
+    let command = Command::Bootstrap {
         cluster_id: "simulation".into(),
         ca_certificate: String::new(),
         sealed_ca_key: Vec::new(),
@@ -174,93 +175,96 @@ async fn found(world: &World) -> Result<(), String> {
         let id = register(&member, name).await?;
         node::start(world, id).await;
     }
-    let end = world.elapsed() + HEALING_LIMIT;
+    let deadline = world.elapsed() + CONVERGENCE_TIMEOUT;
     while member.consensus.voters().is_none_or(|voters| voters.len() != 3) {
-        if world.elapsed() > end {
-            return Err("three voters in time".into());
+        if world.elapsed() > deadline {
+            return Err("timed out waiting for three voters".into());
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     Ok(())
 }
 
-/// A client: one operation after the other, at whichever node.
-async fn client(world: World, book: Book, end: Duration) {
-    while world.elapsed() < end {
-        tokio::time::sleep(millis(5, 150)).await;
-        let key = below(KEYS);
+/// Runs a client that performs one operation at a time, each on a random node.
+async fn client(world: World, recorder: SharedHistory, deadline: Duration) {
+    while world.elapsed() < deadline {
+        tokio::time::sleep(random_millis(5, 150)).await;
+        let key = random_below(KEYS);
         let members = world.members();
-        if members.is_empty() || book.is_full(key) {
+        if members.is_empty() || recorder.is_full(key) {
             continue;
         }
-        let (_, member) = &members[usize::try_from(below(members.len() as u64)).unwrap_or(0)];
+        let (_, member) = &members[usize::try_from(random_below(members.len() as u64)).unwrap_or(0)];
         if chance(500) {
-            write(&world, &book, member, key).await;
+            write(&world, &recorder, member, key).await;
         } else {
-            read(&world, &book, member, key).await;
+            read(&world, &recorder, member, key).await;
         }
     }
 }
 
-/// Proposes under one request id, at one node and then others, until it is acknowledged or the client gives up.
-async fn write(world: &World, book: &Book, first: &Member, key: u64) -> bool {
-    let value = book.with(|ledger| {
-        ledger.values += 1;
-        ledger.values
+/// Proposes a write and retries it on random nodes with the same request ID, until it is acknowledged or the client
+/// times out.
+async fn write(world: &World, recorder: &SharedHistory, first: &Member, key: u64) -> bool {
+    let value = recorder.with(|recorded| {
+        recorded.values += 1;
+        recorded.values
     });
     let command = Command::PutSetting {
         key: format!("key-{key}"),
         value: Value::from(value),
     };
-    let (request, at) = (first.consensus.stamps)();
+    let (request, at) = (first.consensus.stamp_source)();
     let proposal = Proposal {
         after: first.consensus.applied(),
         ..Proposal::new(request, at, command)
     };
-    let packed = Packed::new(&proposal).expect("a proposal packs");
-    let began = book.begin();
-    let end = world.elapsed() + millis(200, 3000);
+    let encoded = EncodedProposal::new(&proposal).expect("the proposal can be encoded");
+    let started = recorder.begin();
+    let deadline = world.elapsed() + random_millis(200, 3000);
     let mut member = first.clone();
     let mut sent = false;
-    while world.elapsed() < end {
-        let left = end.saturating_sub(world.elapsed());
+    while world.elapsed() < deadline {
+        let remaining = deadline.saturating_sub(world.elapsed());
         sent = true;
         let leader = member.consensus.leadership().borrow().leader;
-        match tokio::time::timeout(left, member.consensus.try_propose(leader, &packed)).await {
-            Ok(Forwarded::Applied(Response::Done)) => {
-                book.end(key, Action::Write(value), began, true);
-                book.with(|ledger| ledger.acknowledged.push(packed.0.to_vec()));
+        match tokio::time::timeout(remaining, member.consensus.try_propose(leader, &encoded)).await {
+            Ok(ProposeOutcome::Applied(Response::Done)) => {
+                recorder.end(key, Action::Write(value), started, true);
+                recorder.with(|recorded| recorded.acknowledged.push(encoded.0.to_vec()));
                 return true;
             }
-            Ok(Forwarded::Applied(other)) => violation(format!("a write was answered with {other:?}")),
-            Ok(Forwarded::NotLeader | Forwarded::Failed(_)) | Err(_) => {}
+            Ok(ProposeOutcome::Applied(other)) => {
+                report_violation(format!("unexpected response to a write: {other:?}"))
+            }
+            Ok(ProposeOutcome::NotLeader | ProposeOutcome::Failed(_)) | Err(_) => {}
         }
-        tokio::time::sleep(millis(5, 60)).await;
+        tokio::time::sleep(random_millis(5, 60)).await;
         let members = world.members();
-        if let Some((_, other)) = members.get(usize::try_from(below(members.len() as u64)).unwrap_or(0)) {
+        if let Some((_, other)) = members.get(usize::try_from(random_below(members.len() as u64)).unwrap_or(0)) {
             member = other.clone();
         }
     }
     if sent {
         count("write of unknown outcome");
-        book.end(key, Action::Write(value), began, false);
+        recorder.end(key, Action::Write(value), started, false);
     }
     false
 }
 
-async fn read(world: &World, book: &Book, member: &Member, key: u64) -> bool {
-    let began = book.begin();
+async fn read(world: &World, recorder: &SharedHistory, member: &Member, key: u64) -> bool {
+    let started = recorder.begin();
     let me = member.consensus.me().0;
     let incarnation = world.node(me, |slot| slot.incarnation);
     let Ok(state) = member.consensus.linearizable().await else {
         return false;
     };
-    // An answer from a node that has ended meanwhile reached nobody.
+    // If the node crashed during the read, no client would have received the response.
     if world.node(me, |slot| slot.incarnation) != incarnation {
         return false;
     }
     let value = value_of(&state, key);
-    book.end(key, Action::Read(value), began, true);
+    recorder.end(key, Action::Read(value), started, true);
     true
 }
 
@@ -269,13 +273,13 @@ fn value_of(state: &ClusterState, key: u64) -> u64 {
     value.and_then(Value::as_u64).unwrap_or(0)
 }
 
-fn some_node(world: &World) -> u64 {
+fn random_node(world: &World) -> u64 {
     let nodes = world.nodes();
-    nodes[usize::try_from(below(nodes.len() as u64)).unwrap_or(0)]
+    nodes[usize::try_from(random_below(nodes.len() as u64)).unwrap_or(0)]
 }
 
-/// Restarts a node after a while.
-fn later_restart(world: &World, node: u64, after: Duration) {
+/// Restarts a node after a delay.
+fn restart_after(world: &World, node: u64, after: Duration) {
     let world = world.clone();
     tokio::spawn(async move {
         tokio::time::sleep(after).await;
@@ -285,79 +289,79 @@ fn later_restart(world: &World, node: u64, after: Duration) {
     });
 }
 
-async fn fault(world: &World) {
-    let (one, other) = (some_node(world), some_node(world));
-    match below(13) {
+async fn inject_fault(world: &World) {
+    let (one, other) = (random_node(world), random_node(world));
+    match random_below(13) {
         0..=2 => {
             node::crash(world, one);
-            later_restart(world, one, millis(10, 3000));
+            restart_after(world, one, random_millis(10, 3000));
         }
         3 => {
             for node in world.nodes() {
                 node::crash(world, node);
-                later_restart(world, node, millis(10, 1500));
+                restart_after(world, node, random_millis(10, 1500));
             }
         }
         4 => {
-            world.say(|| format!("node {one} alone"));
+            world.log(|| format!("node {one} is isolated"));
             let nodes = world.nodes();
-            world.weather(|weather| {
+            world.conditions(|conditions| {
                 for node in nodes.into_iter().filter(|node| *node != one) {
-                    weather.cut.extend([(one, node), (node, one)]);
+                    conditions.cut.extend([(one, node), (node, one)]);
                 }
             });
         }
         5 if one != other => {
             count("one-way cut");
-            world.say(|| format!("nothing from {one} to {other}"));
-            world.weather(|weather| weather.cut.insert((one, other)));
+            world.log(|| format!("messages from {one} to {other} are dropped"));
+            world.conditions(|conditions| conditions.cut.insert((one, other)));
         }
         6 => {
             count("one-way cut");
-            world.say(|| format!("nothing from {one} to anyone"));
+            world.log(|| format!("all messages from {one} are dropped"));
             let nodes = world.nodes();
-            world.weather(|weather| weather.cut.extend(nodes.into_iter().map(|node| (one, node))));
+            world.conditions(|conditions| conditions.cut.extend(nodes.into_iter().map(|node| (one, node))));
         }
         7 => {
-            world.say(|| format!("bridge: {one} and {other} apart"));
-            world.weather(|weather| weather.cut.extend([(one, other), (other, one)]));
+            world.log(|| format!("the link between {one} and {other} is cut"));
+            world.conditions(|conditions| conditions.cut.extend([(one, other), (other, one)]));
         }
         8 | 9 => {
-            world.say(|| "links whole".into());
-            world.weather(|weather| weather.cut.clear());
+            world.log(|| "all links are restored".into());
+            world.conditions(|conditions| conditions.cut.clear());
         }
         10 => {
-            world.say(|| format!("node {one} is stopped for a while"));
-            world.weather(|weather| weather.held.insert(one));
+            world.log(|| format!("node {one} is stopped for a while"));
+            world.conditions(|conditions| conditions.held.insert(one));
             let world = world.clone();
             tokio::spawn(async move {
-                tokio::time::sleep(millis(100, 1500)).await;
-                world.weather(|weather| weather.held.remove(&one));
+                tokio::time::sleep(random_millis(100, 1500)).await;
+                world.conditions(|conditions| conditions.held.remove(&one));
             });
         }
         11 => {
-            world.weather(|weather| {
-                weather.loss_permille = below(80);
-                weather.delay_ms_max = 1 + below(30);
+            world.conditions(|conditions| {
+                conditions.loss_permille = random_below(80);
+                conditions.delay_ms_max = 1 + random_below(30);
             });
-            let skew = i64::try_from(below(7_200_000)).unwrap_or(0) - 3_600_000;
+            let skew = i64::try_from(random_below(7_200_000)).unwrap_or(0) - 3_600_000;
             world.node(one, |slot| slot.skew_ms = skew);
         }
         _ => {
             if chance(700) {
-                hand_over(world, one);
+                transfer_leadership(world, one);
             } else {
-                replace(world);
+                replace_node(world);
             }
         }
     }
 }
 
-/// The leader hands over, while everything else goes on.
-fn hand_over(world: &World, to: u64) {
+/// Starts a leadership transfer in the background.
+fn transfer_leadership(world: &World, to: u64) {
     for (node, member) in world.members() {
         if node != to && member.consensus.leadership().borrow().is_leader {
-            world.say(|| format!("{node} hands over to {to}"));
+            world.log(|| format!("{node} transfers the leadership to {to}"));
             tokio::spawn(async move {
                 if member.consensus.transfer_leader(NodeId(to)).await.is_ok() {
                     count("leadership handed over");
@@ -368,39 +372,39 @@ fn hand_over(world: &World, to: u64) {
     }
 }
 
-/// Takes a node out and lets another one join, under a new number.
-fn replace(world: &World) {
-    if world.nodes().len() >= NODES_EVER_MAX {
+/// Joins a node with a new ID, then removes a random other node.
+fn replace_node(world: &World) {
+    if world.nodes().len() >= MAX_TOTAL_NODES {
         return;
     }
     let Some((_, member)) = world.members().into_iter().next() else {
         return;
     };
-    let (world, name) = (world.clone(), format!("later-{}", below(1_000_000)));
+    let (world, name) = (world.clone(), format!("later-{}", random_below(1_000_000)));
     tokio::spawn(async move {
         let Ok(id) = register(&member, &name).await else { return };
-        world.say(|| format!("node {id} joins"));
+        world.log(|| format!("node {id} joins"));
         node::start(&world, id).await;
-        tokio::time::sleep(millis(200, 1500)).await;
-        let gone = some_node(&world);
-        if gone != id && propose(&member, Command::RemoveNode(NodeId(gone))).await.is_ok() {
-            world.say(|| format!("node {gone} was taken out"));
+        tokio::time::sleep(random_millis(200, 1500)).await;
+        let removed = random_node(&world);
+        if removed != id && propose(&member, Command::RemoveNode(NodeId(removed))).await.is_ok() {
+            world.log(|| format!("node {removed} was removed"));
             count("node replaced");
         }
     });
 }
 
 async fn heal(world: &World) {
-    world.say(|| "healing".into());
-    world.weather(|weather| {
-        weather.cut.clear();
-        weather.loss_permille = 0;
-        weather.duplicate_permille = 0;
-        weather.delay_ms_max = 2;
+    world.log(|| "healing".into());
+    world.conditions(|conditions| {
+        conditions.cut.clear();
+        conditions.loss_permille = 0;
+        conditions.duplicate_permille = 0;
+        conditions.delay_ms_max = 2;
     });
-    // Restarts that are under way come first.
+    // This delay lets pending restarts finish first.
     tokio::time::sleep(Duration::from_secs(4)).await;
-    world.weather(|weather| weather.held.clear());
+    world.conditions(|conditions| conditions.held.clear());
     for node in world.nodes() {
         if world.target(node).is_none() {
             node::start(world, node).await;
@@ -408,23 +412,26 @@ async fn heal(world: &World) {
     }
 }
 
-/// From now on the group must serve again, and agree.
-async fn converge(world: &World, book: &Book) {
-    let end = world.elapsed() + HEALING_LIMIT;
+/// Checks that the healed group serves requests again and that all nodes reach the same state.
+async fn converge(world: &World, recorder: &SharedHistory) {
+    let deadline = world.elapsed() + CONVERGENCE_TIMEOUT;
     loop {
-        if world.elapsed() > end {
+        if world.elapsed() > deadline {
             for (node, member) in world.members() {
-                world.say(|| {
+                world.log(|| {
                     format!(
-                        "node {node} stands at {}",
+                        "metrics of node {node}: {}",
                         member.raft.metrics().borrow_watched().clone()
                     )
                 });
             }
-            return violation(format!("no agreement within {} s of healing", HEALING_LIMIT.as_secs()));
+            return report_violation(format!(
+                "no agreement within {} s of healing",
+                CONVERGENCE_TIMEOUT.as_secs()
+            ));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
-        // Nodes that were taken out stay behind; the present ones are what the leader knows.
+        // Removed nodes stop receiving entries, so only the nodes in the leader's state are compared.
         let members = world.members();
         let leader = members
             .iter()
@@ -433,22 +440,22 @@ async fn converge(world: &World, book: &Book) {
         let Ok(state) = leader.consensus.linearizable().await else {
             continue;
         };
-        let present: Vec<Member> = members
+        let current_members: Vec<Member> = members
             .iter()
             .filter(|(node, _)| state.nodes().contains_key(&NodeId(*node)))
             .map(|(_, member)| member.clone())
             .collect();
-        if present.is_empty() || !write(world, book, &present[0], 0).await {
+        if current_members.is_empty() || !write(world, recorder, &current_members[0], 0).await {
             continue;
         }
         let mut read_all = true;
         for key in 0..KEYS {
-            for member in &present {
-                read_all &= read(world, book, member, key).await;
+            for member in &current_members {
+                read_all &= read(world, recorder, member, key).await;
             }
         }
         tokio::time::sleep(Duration::from_millis(300)).await;
-        let states: Vec<_> = present
+        let states: Vec<_> = current_members
             .iter()
             .map(|member| member.consensus.state().borrow().clone())
             .collect();
@@ -456,7 +463,7 @@ async fn converge(world: &World, book: &Book) {
             for node in world.nodes() {
                 if !state.nodes().contains_key(&NodeId(node)) {
                     node::crash(world, node);
-                    world.forget(node);
+                    world.remove_node(node);
                 }
             }
             return;
@@ -464,16 +471,16 @@ async fn converge(world: &World, book: &Book) {
     }
 }
 
-fn judge(book: &Book) {
-    book.with(|ledger| {
-        for (key, history) in &ledger.keys {
+fn check_history(recorder: &SharedHistory) {
+    recorder.with(|recorded| {
+        for (key, history) in &recorded.keys {
             if history.len() <= OPERATIONS_MAX && !is_linearizable(history) {
-                violation(format!("key {key} is not linearizable: {history:?}"));
+                report_violation(format!("key {key} is not linearizable: {history:?}"));
             }
         }
-        for bytes in &ledger.acknowledged {
+        for bytes in &recorded.acknowledged {
             if !was_applied(bytes) {
-                violation("an acknowledged proposal was applied nowhere".into());
+                report_violation("an acknowledged proposal was applied nowhere".into());
             }
         }
     });

@@ -1,4 +1,4 @@
-//! What all simulated nodes share: the network's state, the nodes, what was seen.
+//! State shared by all simulated nodes: the network conditions, the nodes and the recorded observations.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,18 +9,18 @@ use std::time::Duration;
 use conclave_wal::MemoryDisk;
 use openraft::EntryPayload;
 
-use super::runtime::next_number;
+use super::runtime::next_random;
 use crate::member::Member;
 use crate::types::Entry;
 
 thread_local! {
-    static SEEN: RefCell<Seen> = RefCell::default();
+    static SEEN: RefCell<Observations> = RefCell::default();
 }
 
-/// What the code under test reports. One simulation a thread.
+/// Observations reported by the code under test. Each thread runs one simulation at a time.
 #[derive(Default)]
-struct Seen {
-    /// The entry that was applied at each index, on whichever node first.
+struct Observations {
+    /// The term and content hash of the entry that was first applied at each index, on any node.
     applied: BTreeMap<u64, (u64, u64)>,
     requests: BTreeSet<u64>,
     leaders: BTreeMap<u64, u64>,
@@ -29,23 +29,23 @@ struct Seen {
     trace: DefaultHasher,
 }
 
-/// Called by the state machine for each entry.
+/// Records an applied entry and checks it against the other nodes. The state machine calls this for each entry.
 pub(crate) fn applied(entry: &Entry) {
     let mut hasher = DefaultHasher::new();
     match &entry.payload {
         EntryPayload::Blank => 0_u8.hash(&mut hasher),
-        EntryPayload::Normal(packed) => packed.0.hash(&mut hasher),
+        EntryPayload::Normal(proposal) => proposal.0.hash(&mut hasher),
         EntryPayload::Membership(membership) => format!("{membership:?}").hash(&mut hasher),
     }
     let (index, term, content) = (entry.log_id.index, entry.log_id.leader_id.term, hasher.finish());
-    SEEN.with_borrow_mut(|seen| {
-        (index, term, content).hash(&mut seen.trace);
+    SEEN.with_borrow_mut(|observations| {
+        (index, term, content).hash(&mut observations.trace);
         if let EntryPayload::Normal(_) = entry.payload {
-            seen.requests.insert(content);
+            observations.requests.insert(content);
         }
-        let first = *seen.applied.entry(index).or_insert((term, content));
+        let first = *observations.applied.entry(index).or_insert((term, content));
         if first != (term, content) {
-            seen.violations.push(format!(
+            observations.violations.push(format!(
                 "index {index} was applied as entry of term {} and as another of term {term}",
                 first.0
             ));
@@ -53,79 +53,85 @@ pub(crate) fn applied(entry: &Entry) {
     });
 }
 
-/// Called where something happens that some run has to reach.
-pub(crate) fn count(what: &'static str) {
-    SEEN.with_borrow_mut(|seen| *seen.counters.entry(what).or_insert(0) += 1);
+/// Counts an event, so that the tests can check that some run covers it.
+pub(crate) fn count(event: &'static str) {
+    SEEN.with_borrow_mut(|observations| *observations.counters.entry(event).or_insert(0) += 1);
 }
 
 pub(super) fn reset() {
-    SEEN.set(Seen::default());
+    SEEN.set(Observations::default());
 }
 
-pub(super) fn violation(what: String) {
-    SEEN.with_borrow_mut(|seen| seen.violations.push(what));
+pub(super) fn report_violation(message: String) {
+    SEEN.with_borrow_mut(|observations| observations.violations.push(message));
 }
 
-/// A node says that it leads.
-pub(super) fn leads(node: u64, term: u64) {
-    let before = SEEN.with_borrow_mut(|seen| {
-        (node, term).hash(&mut seen.trace);
-        seen.leaders.insert(term, node)
+/// Records that `node` is the leader of `term`, and checks that the term has no other leader.
+pub(super) fn record_leader(node: u64, term: u64) {
+    let before = SEEN.with_borrow_mut(|observations| {
+        (node, term).hash(&mut observations.trace);
+        observations.leaders.insert(term, node)
     });
     match before {
         None => count("leader elected"),
-        Some(other) if other != node => violation(format!("nodes {other} and {node} led in term {term}")),
+        Some(other) if other != node => report_violation(format!("nodes {other} and {node} led in term {term}")),
         Some(_) => {}
     }
 }
 
 pub(super) fn trace(event: &impl Hash) {
-    SEEN.with_borrow_mut(|seen| event.hash(&mut seen.trace));
+    SEEN.with_borrow_mut(|observations| event.hash(&mut observations.trace));
 }
 
-/// Whether a proposal with these bytes has been applied somewhere.
+/// Returns whether any node has applied a proposal with these bytes.
 pub(super) fn was_applied(bytes: &[u8]) -> bool {
     let mut hasher = DefaultHasher::new();
     bytes::Bytes::copy_from_slice(bytes).hash(&mut hasher);
-    SEEN.with_borrow(|seen| seen.requests.contains(&hasher.finish()))
+    SEEN.with_borrow(|observations| observations.requests.contains(&hasher.finish()))
 }
 
-/// The counters, the violations and the trace's fingerprint.
+/// Returns the counters, the violations and the hash of the trace.
 pub(super) fn results() -> (BTreeMap<&'static str, u64>, Vec<String>, u64) {
-    SEEN.with_borrow(|seen| (seen.counters.clone(), seen.violations.clone(), seen.trace.finish()))
+    SEEN.with_borrow(|observations| {
+        (
+            observations.counters.clone(),
+            observations.violations.clone(),
+            observations.trace.finish(),
+        )
+    })
 }
 
-/// A number below `limit`.
-pub(super) fn below(limit: u64) -> u64 {
-    next_number() % limit.max(1)
+/// Returns a random number below `limit`.
+pub(super) fn random_below(limit: u64) -> u64 {
+    next_random() % limit.max(1)
 }
 
-/// True in so many of a thousand cases.
+/// Returns `true` with a probability of `permille` / 1000.
 pub(super) fn chance(permille: u64) -> bool {
-    below(1000) < permille
+    random_below(1000) < permille
 }
 
-pub(super) fn millis(from: u64, to: u64) -> Duration {
-    Duration::from_millis(from + below(to - from + 1))
+pub(super) fn random_millis(from: u64, to: u64) -> Duration {
+    Duration::from_millis(from + random_below(to - from + 1))
 }
 
-/// One node's place.
-pub(super) struct Slot {
+/// The disk and process state of one simulated node.
+pub(super) struct SimNode {
     pub(super) disk: MemoryDisk,
     pub(super) member: Option<Member>,
     pub(super) tasks: Option<conclave_runtime::Tasks>,
-    /// Grows with each start and each end: what an earlier one says or hears counts for nothing.
+    /// Incremented on each start and crash. Messages from or to an earlier incarnation are discarded.
     pub(super) incarnation: u64,
-    /// How far its wall clock is off.
+    /// Offset of the node's wall clock.
     pub(super) skew_ms: i64,
 }
 
-/// The links.
+/// The current network faults.
 #[derive(Default)]
-pub(super) struct Weather {
-    /// Directed links that carry nothing.
+pub(super) struct NetworkConditions {
+    /// Directed links that drop all messages.
     pub(super) cut: BTreeSet<(u64, u64)>,
-    /// Nodes whose messages wait, in and out, as a stopped process's do.
+    /// Nodes whose incoming and outgoing messages are held back, as for a stopped process.
     pub(super) held: BTreeSet<u64>,
     pub(super) loss_permille: u64,
     pub(super) duplicate_permille: u64,
@@ -134,18 +140,18 @@ pub(super) struct Weather {
 
 #[derive(Default)]
 struct Inner {
-    nodes: BTreeMap<u64, Slot>,
-    weather: Weather,
+    nodes: BTreeMap<u64, SimNode>,
+    conditions: NetworkConditions,
 }
 
 #[derive(Clone)]
 pub(super) struct World {
     inner: Arc<Mutex<Inner>>,
-    began: tokio::time::Instant,
-    pub(super) loud: bool,
+    started: tokio::time::Instant,
+    pub(super) verbose: bool,
 }
 
-/// Who sends: a node, in one of its incarnations.
+/// The sender of a message: one incarnation of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Origin {
     pub(super) node: u64,
@@ -153,11 +159,11 @@ pub(super) struct Origin {
 }
 
 impl World {
-    pub(super) fn new(loud: bool) -> Self {
+    pub(super) fn new(verbose: bool) -> Self {
         Self {
             inner: Arc::default(),
-            began: tokio::time::Instant::now(),
-            loud,
+            started: tokio::time::Instant::now(),
+            verbose,
         }
     }
 
@@ -166,36 +172,36 @@ impl World {
     }
 
     pub(super) fn elapsed(&self) -> Duration {
-        self.began.elapsed()
+        self.started.elapsed()
     }
 
-    pub(super) fn say(&self, what: impl FnOnce() -> String) {
-        if self.loud {
-            eprintln!("{:>9.3} {}", self.elapsed().as_secs_f64(), what());
+    pub(super) fn log(&self, message: impl FnOnce() -> String) {
+        if self.verbose {
+            eprintln!("{:>9.3} {}", self.elapsed().as_secs_f64(), message());
         }
     }
 
-    pub(super) fn node<T>(&self, node: u64, look: impl FnOnce(&mut Slot) -> T) -> T {
+    pub(super) fn node<T>(&self, node: u64, access: impl FnOnce(&mut SimNode) -> T) -> T {
         let mut inner = self.lock();
-        let slot = inner.nodes.entry(node).or_insert_with(|| Slot {
+        let slot = inner.nodes.entry(node).or_insert_with(|| SimNode {
             disk: MemoryDisk::default(),
             member: None,
             tasks: None,
             incarnation: 0,
             skew_ms: 0,
         });
-        look(slot)
+        access(slot)
     }
 
     pub(super) fn nodes(&self) -> Vec<u64> {
         self.lock().nodes.keys().copied().collect()
     }
 
-    pub(super) fn forget(&self, node: u64) {
+    pub(super) fn remove_node(&self, node: u64) {
         self.lock().nodes.remove(&node);
     }
 
-    /// The nodes that run.
+    /// Returns the running nodes.
     pub(super) fn members(&self) -> Vec<(u64, Member)> {
         let inner = self.lock();
         let running = inner.nodes.iter();
@@ -204,11 +210,11 @@ impl World {
             .collect()
     }
 
-    pub(super) fn weather<T>(&self, change: impl FnOnce(&mut Weather) -> T) -> T {
-        change(&mut self.lock().weather)
+    pub(super) fn conditions<T>(&self, change: impl FnOnce(&mut NetworkConditions) -> T) -> T {
+        change(&mut self.lock().conditions)
     }
 
-    /// Whether the sender is still there.
+    /// Returns whether `origin` is still the node's current incarnation.
     pub(super) fn is_current(&self, origin: Origin) -> bool {
         self.lock()
             .nodes
@@ -216,7 +222,7 @@ impl World {
             .is_some_and(|slot| slot.incarnation == origin.incarnation)
     }
 
-    /// The member that a message reaches, if the node runs.
+    /// Returns the member that receives messages for `node`, if the node is running.
     pub(super) fn target(&self, node: u64) -> Option<(Member, Origin)> {
         let inner = self.lock();
         let slot = inner.nodes.get(&node)?;
@@ -228,6 +234,6 @@ impl World {
     }
 
     pub(super) fn is_cut(&self, from: u64, to: u64) -> bool {
-        self.lock().weather.cut.contains(&(from, to))
+        self.lock().conditions.cut.contains(&(from, to))
     }
 }

@@ -5,11 +5,13 @@
 //! block: length u32 | crc u32 | kind u8 | payload
 //! ```
 //!
-//! The checksum (CRC-32) covers the block's number, its kind and its payload, so that a block that is damaged, missing or in
-//! another's place is noticed. The first block is the description (log id and membership), the end block repeats how many
-//! blocks there were: a file without it was not finished. The blocks between are one MessagePack stream of the state, cut
-//! where a block was full: neither side ever holds more than a block of it besides the state itself. The last two bytes of the
-//! magic are the version of the layout; the state's fields carry names, so that it outlives changes of the state.
+//! The checksum (CRC-32) covers the block's number, kind and payload, which detects corrupt, missing and reordered
+//! blocks. The first block is the description (log ID and membership). The end block contains the number of preceding
+//! blocks, and a file without it is incomplete. The blocks in between are a single MessagePack stream of the state,
+//! split at the block size, so neither writer nor reader buffers more than one block in addition to the state.
+//!
+//! The last two bytes of the magic are the format version. The state is encoded with field names, so the format stays
+//! valid when the state's fields change.
 
 use std::io::{self, Read, Write};
 
@@ -18,11 +20,13 @@ use crc32fast::Hasher;
 
 const MAGIC: &[u8; 8] = b"CLVSNP01";
 const HEADER_BYTES: usize = 9;
-/// A full block. Also the pace of writing: between two blocks the writer lets others have the disk.
+/// Payload size of a full block. It is also the unit of throttling: the writer pauses between blocks to leave the disk
+/// to other writers.
 pub(super) const BLOCK_BYTES: usize = 256 << 10;
-/// Descriptions are the only blocks that may be longer; a longer one is damage.
+/// Maximum payload size of any block; a longer block is treated as corruption. Only the description may exceed
+/// [`BLOCK_BYTES`].
 const BLOCK_BYTES_MAX: usize = 16 << 20;
-/// Synced in pieces: one sync of a large file would make the log's syncs wait behind it.
+/// Number of bytes between syncs. A single sync of a large file would delay the Raft log's syncs.
 const SYNC_EVERY_BYTES: u64 = 2 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,7 +48,7 @@ fn damaged(reason: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the snapshot is damaged: {reason}"))
 }
 
-/// Writes a file block by block. What is written through [`Write`] is the state.
+/// Writes a snapshot file block by block. The encoded state is written through [`Write`].
 pub(super) struct BlockWriter<'a> {
     file: &'a dyn DiskFile,
     offset: u64,
@@ -66,11 +70,11 @@ impl<'a> BlockWriter<'a> {
             buffer: Vec::with_capacity(BLOCK_BYTES),
             pause,
         };
-        writer.block(Kind::Description, description)?;
+        writer.write_block(Kind::Description, description)?;
         Ok(writer)
     }
 
-    fn block(&mut self, kind: Kind, payload: &[u8]) -> io::Result<()> {
+    fn write_block(&mut self, kind: Kind, payload: &[u8]) -> io::Result<()> {
         let length = u32::try_from(payload.len()).map_err(io::Error::other)?;
         let mut bytes = Vec::with_capacity(HEADER_BYTES + payload.len());
         bytes.extend_from_slice(&length.to_le_bytes());
@@ -93,17 +97,17 @@ impl<'a> BlockWriter<'a> {
             return Ok(());
         }
         let full = std::mem::take(&mut self.buffer);
-        self.block(Kind::State, &full)?;
+        self.write_block(Kind::State, &full)?;
         self.buffer = full;
         self.buffer.clear();
         Ok(())
     }
 
-    /// The last block; then everything is durable. Returns the file's length.
+    /// Writes the end block, syncs the file and returns its length.
     pub(super) fn finish(mut self) -> io::Result<u64> {
         self.flush_block()?;
         let blocks = self.blocks;
-        self.block(Kind::End, &blocks.to_le_bytes())?;
+        self.write_block(Kind::End, &blocks.to_le_bytes())?;
         self.file.sync()?;
         Ok(self.offset)
     }
@@ -124,7 +128,7 @@ impl Write for BlockWriter<'_> {
     }
 }
 
-/// Reads a file block by block. What is read through [`Read`] is the state.
+/// Reads a snapshot file block by block. The encoded state is read through [`Read`].
 pub(super) struct BlockReader<'a> {
     file: &'a dyn DiskFile,
     offset: u64,
@@ -135,7 +139,7 @@ pub(super) struct BlockReader<'a> {
 }
 
 impl<'a> BlockReader<'a> {
-    /// The reader, and the description.
+    /// Checks the magic, and returns the reader and the description.
     pub(super) fn open(file: &'a dyn DiskFile) -> io::Result<(Self, Vec<u8>)> {
         let mut magic = [0; MAGIC.len()];
         if file.read_at(0, &mut magic)? < magic.len() || &magic != MAGIC {
@@ -184,7 +188,7 @@ impl<'a> BlockReader<'a> {
         }
     }
 
-    /// Reads whatever the state has left, and the end.
+    /// Reads the end block and checks that no data follows the state.
     pub(super) fn finish(mut self) -> io::Result<()> {
         let mut rest = [0; 1];
         if self.read(&mut rest)? > 0 {
@@ -225,7 +229,7 @@ mod tests {
     use conclave_wal::{Disk, MemoryDisk};
     use std::path::Path;
 
-    fn written(disk: &MemoryDisk, state: &[u8]) -> u64 {
+    fn write_file(disk: &MemoryDisk, state: &[u8]) -> u64 {
         let file = disk.create(Path::new("/s")).unwrap();
         let mut pause = || {};
         let mut writer = BlockWriter::new(&*file, b"about", &mut pause).unwrap();
@@ -244,39 +248,39 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_comes_back_whatever_its_size() {
+    fn state_of_any_size_round_trips() {
         let disk = MemoryDisk::default();
         for size in [0, 1, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 1, 3 * BLOCK_BYTES + 7] {
             let state: Vec<u8> = (0..size).map(|byte| (byte % 253) as u8).collect();
-            written(&disk, &state);
+            write_file(&disk, &state);
             assert!(read(&disk).unwrap() == state, "{size} bytes");
         }
     }
 
     #[test]
-    fn each_flipped_bit_and_each_missing_byte_is_noticed() {
+    fn bit_flips_and_truncation_are_detected() {
         let disk = MemoryDisk::default();
-        let length = written(&disk, b"a small state") as usize;
-        let mut whole = Vec::new();
-        disk.edit(Path::new("/s"), |bytes| whole = bytes.clone());
+        let length = write_file(&disk, b"a small state") as usize;
+        let mut original = Vec::new();
+        disk.edit(Path::new("/s"), |bytes| original = bytes.clone());
         for bit in 0..length * 8 {
             disk.edit(Path::new("/s"), |bytes| {
-                bytes.clone_from(&whole);
+                bytes.clone_from(&original);
                 bytes[bit / 8] ^= 1 << (bit % 8);
             });
             assert!(read(&disk).is_err(), "bit {bit}");
         }
         for cut in 0..length {
-            disk.edit(Path::new("/s"), |bytes| *bytes = whole[..cut].to_vec());
+            disk.edit(Path::new("/s"), |bytes| *bytes = original[..cut].to_vec());
             assert!(read(&disk).is_err(), "{cut} bytes");
         }
     }
 
     #[test]
-    fn blocks_cannot_change_places() {
+    fn swapped_blocks_are_detected() {
         let disk = MemoryDisk::default();
         let state: Vec<u8> = (0..2 * BLOCK_BYTES).map(|byte| (byte / BLOCK_BYTES) as u8).collect();
-        written(&disk, &state);
+        write_file(&disk, &state);
         disk.edit(Path::new("/s"), |bytes| {
             let first = MAGIC.len() + HEADER_BYTES + b"about".len();
             let second = first + HEADER_BYTES + BLOCK_BYTES;

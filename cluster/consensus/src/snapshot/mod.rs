@@ -1,8 +1,8 @@
-//! Snapshots: files that hold the state as it was at one log id.
+//! Snapshots: files that contain the state as of one log ID.
 //!
-//! The folder holds one current snapshot. A new one, built here or received from the leader, is written beside it, synced, and
-//! takes its place by a rename, so that there is always a whole one. Whoever sends the old one meanwhile goes on reading it:
-//! its file is open.
+//! The directory holds one current snapshot. A new snapshot, whether built locally or received from the leader, is
+//! written to a temporary file, synced and renamed into place, so a complete snapshot always exists. A transfer of the
+//! old snapshot continues, because it holds the file open.
 
 mod format;
 
@@ -11,90 +11,90 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use conclave_catalog::ClusterState;
+use conclave_cluster_state::ClusterState;
 use conclave_wal::{Disk, DiskFile};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::packed::{pack, unpack};
+use crate::encoding::{pack, unpack};
 use crate::types::{Group, LogId, SnapshotMeta};
 use format::{BlockReader, BlockWriter};
 
 pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<Group, SnapshotFile>;
 
-const CURRENT: &str = "snapshot";
-/// Names of files that are being written. What is left of them after a crash is removed.
-const UNFINISHED: &str = ".part";
-/// Between two blocks a builder rests this long: building shares the processor and the disk with proposals, which wait for
-/// them, while nobody waits for a snapshot.
-const PAUSE: Duration = Duration::from_millis(2);
+const CURRENT_FILE: &str = "snapshot";
+/// Suffix of temporary files. Files left by a crash are removed at startup.
+const TEMP_SUFFIX: &str = ".part";
+/// Delay between blocks while building a snapshot. Building competes for CPU and disk with proposals, which are
+/// latency-sensitive, whereas a snapshot is not.
+const BLOCK_DELAY: Duration = Duration::from_millis(2);
 
-/// An open snapshot, whole or being received.
+/// An open snapshot file, either current or not yet installed.
 #[derive(Debug, Clone)]
 pub(crate) struct SnapshotFile {
     file: Arc<dyn DiskFile>,
     bytes: u64,
-    /// Where it lies while it is not the current one yet.
-    part: Option<PathBuf>,
-    /// What it holds, when that has been read already.
+    /// Path of the temporary file, until the snapshot becomes the current one.
+    temp_path: Option<PathBuf>,
+    /// The decoded state, if the file has already been read.
     state: Option<ClusterState>,
 }
 
 impl SnapshotFile {
-    /// Its length in bytes.
+    /// Returns the file's length in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Reads a piece of the file; an empty one at the end.
-    pub(crate) fn piece(&self, offset: u64, bytes_max: usize) -> io::Result<Vec<u8>> {
-        let mut piece = vec![0; bytes_max];
-        let read = self.file.read_at(offset, &mut piece)?;
-        piece.truncate(read);
-        Ok(piece)
+    /// Reads a chunk of the file. The chunk is empty at the end of the file.
+    pub(crate) fn chunk(&self, offset: u64, bytes_max: usize) -> io::Result<Vec<u8>> {
+        let mut chunk = vec![0; bytes_max];
+        let read = self.file.read_at(offset, &mut chunk)?;
+        chunk.truncate(read);
+        Ok(chunk)
     }
 
-    /// Reads and checks all of it.
+    /// Reads and verifies the entire file.
     fn read(&self) -> io::Result<(SnapshotMeta, ClusterState)> {
         read(&*self.file)
     }
 }
 
-/// Reads and checks a whole file: what it says of itself, and the state.
+/// Reads and verifies an entire file, and returns its metadata and state.
 pub(crate) fn read<D: DeserializeOwned>(file: &dyn DiskFile) -> io::Result<(D, ClusterState)> {
     let (mut reader, description) = BlockReader::open(file)?;
-    let about = unpack(&description)?;
+    let metadata = unpack(&description)?;
     let state = rmp_serde::from_read(&mut reader).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
     reader.finish()?;
-    Ok((about, state))
+    Ok((metadata, state))
 }
 
-/// The folder of the snapshots. Clones are the same folder.
+/// Manages the snapshot directory. Clones share the same directory.
 #[derive(Clone)]
 pub(crate) struct SnapshotStore {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     inner: Arc<Mutex<Inner>>,
-    /// Whether building rests between blocks.
-    paced: bool,
+    /// Whether building a snapshot pauses between blocks.
+    throttled: bool,
 }
 
 #[derive(Default)]
 struct Inner {
     current: Option<Snapshot>,
-    parts: u64,
+    temp_file_count: u64,
 }
 
 impl SnapshotStore {
-    /// Opens the folder and reads the current snapshot. Blocks, as all of this type's methods do.
+    /// Opens the directory and reads the current snapshot. Like the other methods of this type, it blocks.
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
-        paced: bool,
+        throttled: bool,
     ) -> io::Result<(Self, Option<(SnapshotMeta, ClusterState)>)> {
         disk.create_dir(dir)?;
         for name in disk.list(dir)? {
-            if name.ends_with(UNFINISHED) {
+            if name.ends_with(TEMP_SUFFIX) {
                 disk.remove(&dir.join(name))?;
             }
         }
@@ -102,9 +102,9 @@ impl SnapshotStore {
             disk,
             dir: dir.to_owned(),
             inner: Arc::default(),
-            paced,
+            throttled,
         };
-        let file = match store.disk.open(&dir.join(CURRENT)) {
+        let file = match store.disk.open(&dir.join(CURRENT_FILE)) {
             Ok(file) => Arc::<dyn DiskFile>::from(file),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((store, None)),
             Err(error) => return Err(error),
@@ -112,7 +112,7 @@ impl SnapshotStore {
         let snapshot = SnapshotFile {
             bytes: file.len()?,
             file,
-            part: None,
+            temp_path: None,
             state: None,
         };
         let (meta, state) = snapshot.read()?;
@@ -127,74 +127,77 @@ impl SnapshotStore {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The current snapshot. Does not block.
+    /// Returns the current snapshot. This method does no I/O.
     pub(crate) fn current(&self) -> Option<Snapshot> {
         self.lock().current.clone()
     }
 
-    fn new_part(&self) -> io::Result<(PathBuf, Arc<dyn DiskFile>)> {
+    fn create_temp_file(&self) -> io::Result<(PathBuf, Arc<dyn DiskFile>)> {
         let number = {
             let mut inner = self.lock();
-            inner.parts += 1;
-            inner.parts
+            inner.temp_file_count += 1;
+            inner.temp_file_count
         };
-        let path = self.dir.join(format!("{number}{UNFINISHED}"));
+        let path = self.dir.join(format!("{number}{TEMP_SUFFIX}"));
         let file = self.disk.create(&path)?;
         Ok((path, file.into()))
     }
 
-    /// Writes a state down and makes it the current snapshot, unless a later one has become that meanwhile.
+    /// Writes `state` to a file and makes it the current snapshot, unless a newer one has become current in the
+    /// meantime.
     pub(crate) fn build(&self, meta: &SnapshotMeta, state: &ClusterState) -> io::Result<Snapshot> {
-        let mut part = self.write(meta, state)?;
+        let mut temp_file = self.write(meta, state)?;
         let snapshot = Snapshot {
             meta: meta.clone(),
             snapshot: SnapshotFile {
-                file: Arc::clone(&part.file),
-                bytes: part.bytes,
-                part: part.path.take(),
+                file: Arc::clone(&temp_file.file),
+                bytes: temp_file.bytes,
+                temp_path: temp_file.path.take(),
                 state: None,
             },
         };
-        self.adopt(snapshot)
+        self.make_current(snapshot)
     }
 
-    /// Writes a state down beside the current snapshot: for somebody else, unless it is adopted.
-    pub(crate) fn write(&self, about: &impl Serialize, state: &ClusterState) -> io::Result<Receiving> {
-        let mut part = self.receive()?;
+    /// Writes `state` to a temporary file next to the current snapshot. The caller either makes it current or sends it
+    /// as a backup.
+    pub(crate) fn write(&self, metadata: &impl Serialize, state: &ClusterState) -> io::Result<TempSnapshot> {
+        let mut temp_file = self.new_temp_snapshot()?;
         let mut pause = || {
-            if self.paced {
-                std::thread::sleep(PAUSE);
+            if self.throttled {
+                std::thread::sleep(BLOCK_DELAY);
             }
         };
-        let mut writer = BlockWriter::new(&*part.file, &pack(about)?, &mut pause)?;
+        let mut writer = BlockWriter::new(&*temp_file.file, &pack(metadata)?, &mut pause)?;
         rmp_serde::encode::write_named(&mut writer, state).map_err(io::Error::other)?;
-        part.bytes = writer.finish()?;
-        Ok(part)
+        temp_file.bytes = writer.finish()?;
+        Ok(temp_file)
     }
 
-    /// Makes a snapshot the current one. An older one than that is left out: its file is removed, and it stays readable.
-    fn adopt(&self, mut snapshot: Snapshot) -> io::Result<Snapshot> {
-        // Held over the rename: two snapshots must not overtake one another.
+    /// Makes `snapshot` the current one. If the current one is newer, the file of `snapshot` is deleted instead, but
+    /// its open handle stays readable.
+    fn make_current(&self, mut snapshot: Snapshot) -> io::Result<Snapshot> {
+        // The lock is held across the rename, so that an older snapshot cannot overwrite a newer one.
         let mut inner = self.lock();
-        let Some(part) = snapshot.snapshot.part.take() else {
+        let Some(temp_path) = snapshot.snapshot.temp_path.take() else {
             return Ok(snapshot);
         };
         snapshot.snapshot.state = None;
         let newest: Option<LogId> = inner.current.as_ref().and_then(|current| current.meta.last_log_id);
         if newest > snapshot.meta.last_log_id {
-            self.disk.remove(&part)?;
+            self.disk.remove(&temp_path)?;
             return Ok(snapshot);
         }
-        self.disk.rename(&part, &self.dir.join(CURRENT))?;
+        self.disk.rename(&temp_path, &self.dir.join(CURRENT_FILE))?;
         self.disk.sync_dir(&self.dir)?;
         inner.current = Some(snapshot.clone());
         Ok(snapshot)
     }
 
-    /// Begins to receive a snapshot.
-    pub(crate) fn receive(&self) -> io::Result<Receiving> {
-        let (path, file) = self.new_part()?;
-        Ok(Receiving {
+    /// Creates a temporary file for a new snapshot.
+    pub(crate) fn new_temp_snapshot(&self) -> io::Result<TempSnapshot> {
+        let (path, file) = self.create_temp_file()?;
+        Ok(TempSnapshot {
             store: self.clone(),
             path: Some(path),
             file,
@@ -202,17 +205,17 @@ impl SnapshotStore {
         })
     }
 
-    /// Makes a received snapshot the current one and gives the state that it holds.
+    /// Makes a received snapshot the current one and returns its state.
     pub(crate) fn install(&self, meta: &SnapshotMeta, mut snapshot: SnapshotFile) -> io::Result<ClusterState> {
         let state = match snapshot.state.take() {
             Some(state) => state,
             None => snapshot.read()?.1,
         };
-        if snapshot.part.is_none() {
-            // Another store's current snapshot: its name is not ours to take.
+        if snapshot.temp_path.is_none() {
+            // The file is another store's current snapshot, so it must be copied rather than renamed.
             snapshot = self.copy(&snapshot)?;
         }
-        self.adopt(Snapshot {
+        self.make_current(Snapshot {
             meta: meta.clone(),
             snapshot,
         })?;
@@ -220,63 +223,63 @@ impl SnapshotStore {
     }
 
     fn copy(&self, snapshot: &SnapshotFile) -> io::Result<SnapshotFile> {
-        let mut receiving = self.receive()?;
+        let mut temp_file = self.new_temp_snapshot()?;
         loop {
-            let piece = snapshot.piece(receiving.bytes, format::BLOCK_BYTES)?;
-            if piece.is_empty() {
-                return receiving.finish().map(|(_, file)| file);
+            let chunk = snapshot.chunk(temp_file.bytes, format::BLOCK_BYTES)?;
+            if chunk.is_empty() {
+                return temp_file.finish().map(|(_, file)| file);
             }
-            receiving.write(&piece)?;
+            temp_file.write(&chunk)?;
         }
     }
 }
 
-/// A snapshot that is not the current one: on its way in, or for somebody else. Dropped, it leaves nothing behind.
-pub(crate) struct Receiving {
+/// A temporary snapshot file that is being received, built or sent as a backup. Dropping it deletes the file.
+pub(crate) struct TempSnapshot {
     store: SnapshotStore,
     path: Option<PathBuf>,
     file: Arc<dyn DiskFile>,
     bytes: u64,
 }
 
-impl Receiving {
-    /// Takes the next bytes.
-    pub(crate) fn write(&mut self, piece: &[u8]) -> io::Result<()> {
-        self.file.write_at(self.bytes, piece)?;
-        self.bytes += piece.len() as u64;
+impl TempSnapshot {
+    /// Appends a chunk to the file.
+    pub(crate) fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
+        self.file.write_at(self.bytes, chunk)?;
+        self.bytes += chunk.len() as u64;
         Ok(())
     }
 
-    /// Reads a piece of what is there; an empty one at the end.
-    pub(crate) fn piece(&self, offset: u64, bytes_max: usize) -> io::Result<Vec<u8>> {
-        let mut piece = vec![0; bytes_max];
-        let read = self.file.read_at(offset, &mut piece)?;
-        piece.truncate(read);
-        Ok(piece)
+    /// Reads a chunk of the data written so far. The chunk is empty at the end of the file.
+    pub(crate) fn chunk(&self, offset: u64, bytes_max: usize) -> io::Result<Vec<u8>> {
+        let mut chunk = vec![0; bytes_max];
+        let read = self.file.read_at(offset, &mut chunk)?;
+        chunk.truncate(read);
+        Ok(chunk)
     }
 
-    /// Bytes taken so far.
+    /// Returns the number of bytes written so far.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Makes it durable, and reads and checks all of it.
+    /// Syncs the file, then reads and verifies all of it.
     pub(crate) fn finish(mut self) -> io::Result<(SnapshotMeta, SnapshotFile)> {
         self.file.sync()?;
         let mut snapshot = SnapshotFile {
             file: Arc::clone(&self.file),
             bytes: self.bytes,
-            part: None,
+            temp_path: None,
             state: None,
         };
         let (meta, state) = snapshot.read()?;
         snapshot.state = Some(state);
-        snapshot.part = self.path.take();
+        snapshot.temp_path = self.path.take();
         Ok((meta, snapshot))
     }
 }
 
-impl Drop for Receiving {
+impl Drop for TempSnapshot {
     fn drop(&mut self) {
         if let Some(path) = self.path.take()
             && let Err(error) = self.store.disk.remove(&path)

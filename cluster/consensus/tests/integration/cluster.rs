@@ -1,13 +1,13 @@
-//! Three real nodes on free loopback ports: joining, proposing, losing the leader, coming back.
+//! Tests with real nodes on free loopback ports: joining, proposing, leader failure and restart.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_catalog::{Command, NodeId, NodePorts, order_users_authority};
+use conclave_cluster_state::{Command, NodeId, NodePorts, request_client_facing_ca};
 use conclave_consensus::{
-    AdminClient, Consensus, ConsensusError, FoundOptions, JoinOptions, Profile, StartOptions, found, identity_dir,
-    join, start,
+    AdminClient, BootstrapOptions, Consensus, ConsensusError, JoinOptions, Profile, StartOptions, bootstrap_cluster,
+    identity_dir, join, start,
 };
 use conclave_net::{
     CertificateAuthority, Credentials, MemberKeys, NodeIdentity, ServerTls, bind, new_key_and_request, serve,
@@ -16,9 +16,9 @@ use conclave_proto::consensus::membership_client::MembershipClient;
 use conclave_proto::consensus::{ReadIndexRequest, ReportRequest};
 use conclave_runtime::{StopReport, Tasks};
 
-const DEADLINE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A node on a runtime of its own: dropping the runtime drops its connections too, as the end of a process would.
+/// A node with its own runtime. Dropping the runtime closes the node's connections, as a process exit would.
 struct Node {
     runtime: Option<tokio::runtime::Runtime>,
     tasks: Tasks,
@@ -36,16 +36,16 @@ impl Node {
             .build()
             .unwrap();
         let identity = NodeIdentity::load(&identity_dir(&dir)).unwrap();
-        let (options_dir, text) = (dir.clone(), address.to_owned());
+        let (options_dir, host) = (dir.clone(), address.to_owned());
         let (consensus, tasks) = runtime.block_on(async move {
             let tasks = Tasks::new("node");
             let tls = ServerTls::for_peers_and_joiners(&identity).unwrap();
-            let listener = bind(format!("{text}:{port}").parse().unwrap()).await.unwrap();
+            let listener = bind(format!("{host}:{port}").parse().unwrap()).await.unwrap();
             let node_id = identity.node_id;
             let options = StartOptions {
                 data_dir: options_dir,
                 identity,
-                peer_address: format!("{text}:{port}"),
+                peer_address: format!("{host}:{port}"),
                 profile: Profile::Cautious,
                 report: Arc::new(move || serde_json::json!({ "node": node_id })),
             };
@@ -67,7 +67,7 @@ impl Node {
         self.runtime.as_ref().unwrap().block_on(work)
     }
 
-    /// Ends the node as a killed process would end.
+    /// Stops the node abruptly, like a killed process.
     fn kill(&mut self) {
         self.runtime.take().unwrap().shutdown_timeout(Duration::from_secs(1));
     }
@@ -97,16 +97,19 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            // Its port is free only when its tasks are gone, and the next start may want it.
-            runtime.shutdown_timeout(DEADLINE);
+            // The port is released only after the tasks have stopped, and a restarted node may need it.
+            runtime.shutdown_timeout(TIMEOUT);
         }
     }
 }
 
-fn wait(what: &str, condition: impl Fn() -> bool) {
-    let end = std::time::Instant::now() + DEADLINE;
+fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    let deadline = std::time::Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(std::time::Instant::now() < end, "{what} did not happen in time");
+        assert!(
+            std::time::Instant::now() < deadline,
+            "{description} did not happen in time"
+        );
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -126,23 +129,28 @@ fn ports(peer: u16) -> NodePorts {
     }
 }
 
-fn founded(root: &std::path::Path) -> Node {
+fn bootstrap_node(root: &std::path::Path) -> Node {
     let (dir, port) = (root.join("node1"), free_port());
-    let options = FoundOptions {
+    let options = BootstrapOptions {
         data_dir: dir.clone(),
         node_name: "node1".into(),
         address: "127.0.0.1".into(),
         ports: ports(port),
         settings: std::collections::BTreeMap::new(),
     };
-    found(&options).unwrap();
-    assert!(found(&options).is_err(), "a node founds one cluster");
+    bootstrap_cluster(&options).unwrap();
+    assert!(
+        bootstrap_cluster(&options).is_err(),
+        "a node can bootstrap only one cluster"
+    );
     let node = Node::start(dir, "127.0.0.1", port);
-    wait("the founding", || node.consensus.state().borrow().facts().is_some());
+    wait_until("the cluster bootstrap", || {
+        node.consensus.state().borrow().facts().is_some()
+    });
     node
 }
 
-fn joining(root: &std::path::Path, member: &Node, name: &str, token: &str) -> Result<Node, ConsensusError> {
+fn join_node(root: &std::path::Path, member: &Node, name: &str, token: &str) -> Result<Node, ConsensusError> {
     let (dir, port) = (root.join(format!("{name}-{}", free_port())), free_port());
     let options = JoinOptions {
         data_dir: dir.clone(),
@@ -157,34 +165,38 @@ fn joining(root: &std::path::Path, member: &Node, name: &str, token: &str) -> Re
 }
 
 #[test]
-fn a_cluster_grows_survives_its_leader_and_takes_it_back() {
+fn cluster_survives_leader_failure_and_old_leader_rejoins() {
     let root = tempfile::tempdir().unwrap();
-    let mut one = founded(root.path());
+    let mut one = bootstrap_node(root.path());
     let lifetime = Duration::from_secs(60);
-    let two = joining(root.path(), &one, "node2", &one.token(lifetime)).unwrap();
-    let three = joining(root.path(), &two, "node3", &one.token(lifetime)).unwrap();
+    let two = join_node(root.path(), &one, "node2", &one.token(lifetime)).unwrap();
+    let three = join_node(root.path(), &two, "node3", &one.token(lifetime)).unwrap();
     for (node, key) in [(&one, "a"), (&two, "b"), (&three, "c")] {
-        wait("a first leader", || node.consensus.leadership().borrow().has_quorum);
+        wait_until("a first leader", || node.consensus.leadership().borrow().has_quorum);
         node.put(key).unwrap();
     }
     let settled_on_three = |node: &Node| node.consensus.voters().is_some_and(|voters| voters.len() == 3);
-    wait("three voters", || {
+    wait_until("three voters", || {
         [&one, &two, &three].into_iter().all(settled_on_three)
     });
-    let seen = two.block_on(two.consensus.linearizable()).unwrap();
-    assert!(["a", "b", "c"].iter().all(|key| seen.settings().contains_key(*key)));
+    let read_state = two.block_on(two.consensus.linearizable()).unwrap();
+    assert!(
+        ["a", "b", "c"]
+            .iter()
+            .all(|key| read_state.settings().contains_key(*key))
+    );
     assert_eq!(two.block_on(two.consensus.report_of(NodeId(1))).unwrap()["node"], 1);
 
     one.kill();
     let survivors = [&two, &three];
-    wait("a new leader", || {
+    wait_until("a new leader", || {
         survivors
             .iter()
             .any(|node| node.consensus.leadership().borrow().is_leader)
     });
     two.put("d").unwrap();
     three.put("e").unwrap();
-    wait("the verdict on the lost node", || {
+    wait_until("declaring the killed node dead", || {
         let state = two.consensus.state().borrow().clone();
         state.nodes().get(&NodeId(1)).is_some_and(|node| !node.alive)
     });
@@ -192,10 +204,10 @@ fn a_cluster_grows_survives_its_leader_and_takes_it_back() {
     let (dir, port) = (one.dir.clone(), one.port);
     drop(one);
     let one = Node::start(dir, "127.0.0.1", port);
-    wait("the lost node to catch up", || {
+    wait_until("the killed node's catch-up", || {
         ["a", "b", "c", "d", "e"].iter().all(|key| one.has(key))
     });
-    wait("it to be declared alive", || {
+    wait_until("declaring the restarted node alive", || {
         two.consensus
             .state()
             .borrow()
@@ -210,28 +222,28 @@ fn a_cluster_grows_survives_its_leader_and_takes_it_back() {
         );
         first == second
     };
-    wait("equal states", settled);
+    wait_until("equal states", settled);
 }
 
-/// The voters, once they are settled.
+/// Returns the voter IDs, or an empty list during a membership change.
 fn voters(node: &Node) -> Vec<u64> {
     let voters = node.consensus.voters().unwrap_or_default();
     voters.into_iter().map(|id| id.0).collect()
 }
 
 #[test]
-fn reads_go_on_while_the_leader_moves() {
+fn reads_succeed_during_leadership_transfer() {
     let root = tempfile::tempdir().unwrap();
-    let one = founded(root.path());
+    let one = bootstrap_node(root.path());
     let lifetime = Duration::from_secs(60);
-    let two = joining(root.path(), &one, "node2", &one.token(lifetime)).unwrap();
-    let three = joining(root.path(), &one, "node3", &one.token(lifetime)).unwrap();
+    let two = join_node(root.path(), &one, "node2", &one.token(lifetime)).unwrap();
+    let three = join_node(root.path(), &one, "node3", &one.token(lifetime)).unwrap();
     let nodes = [&one, &two, &three];
-    wait("three voters", || nodes.iter().all(|node| voters(node).len() == 3));
+    wait_until("three voters", || nodes.iter().all(|node| voters(node).len() == 3));
     for _ in 0..6 {
-        let leads = |node: &&&Node| node.consensus.leadership().borrow().is_leader;
-        wait("a leader", || nodes.iter().filter(leads).count() == 1);
-        let at = nodes.iter().position(|node| leads(&node)).unwrap();
+        let is_leader = |node: &&&Node| node.consensus.leadership().borrow().is_leader;
+        wait_until("a leader", || nodes.iter().filter(is_leader).count() == 1);
+        let at = nodes.iter().position(|node| is_leader(&node)).unwrap();
         let [old, new, reader] = [0, 1, 2].map(|step| nodes[(at + step) % 3]);
         std::thread::scope(|scope| {
             let moving = scope.spawn(|| old.block_on(old.consensus.transfer_leader(new.consensus.me())));
@@ -240,76 +252,77 @@ fn reads_go_on_while_the_leader_moves() {
             }
             moving.join().unwrap().unwrap();
         });
-        wait("the move", || leads(&&new));
+        wait_until("the leadership transfer", || is_leader(&&new));
     }
 }
 
 #[test]
-fn five_voters_lose_two_and_go_on() {
+fn five_voters_tolerate_two_failures() {
     let root = tempfile::tempdir().unwrap();
-    let mut nodes = vec![founded(root.path())];
+    let mut nodes = vec![bootstrap_node(root.path())];
     let lifetime = Duration::from_secs(60);
     for (number, expected) in [(2, 1), (3, 3), (4, 3), (5, 5)] {
         let token = nodes[0].token(lifetime);
-        let node = joining(root.path(), &nodes[0], &format!("node{number}"), &token).unwrap();
-        // Whoever has this has caught up: it votes now, or waits until its vote makes their number odd.
+        let node = join_node(root.path(), &nodes[0], &format!("node{number}"), &token).unwrap();
+        // A node that has this key has caught up. It becomes a voter now, or stays a learner until that makes the
+        // number of voters odd.
         let key = format!("with{number}");
         nodes[0].put(&key).unwrap();
-        wait("the new member to catch up", || node.has(&key));
+        wait_until("the new member to catch up", || node.has(&key));
         nodes.push(node);
-        let wanted: Vec<u64> = (1..=expected).collect();
-        wait("the voters that there should be", || {
-            nodes.iter().all(|node| voters(node) == wanted)
+        let expected_voters: Vec<u64> = (1..=expected).collect();
+        wait_until("the change to the expected voters", || {
+            nodes.iter().all(|node| voters(node) == expected_voters)
         });
-        // The extra one stays a learner: the leader has looked again since, for it applied this.
+        // The extra node stays a learner. The leader has reconciled again by now, because it has applied this write.
         nodes[0].put(&format!("again{number}")).unwrap();
-        assert_eq!(voters(&nodes[0]), wanted);
+        assert_eq!(voters(&nodes[0]), expected_voters);
     }
 
-    // The leader and one more.
+    // The test kills the leader and one more voter.
     for mut lost in nodes.drain(..2) {
         lost.kill();
     }
-    wait("a new leader", || {
+    wait_until("a new leader", || {
         nodes.iter().any(|node| node.consensus.leadership().borrow().is_leader)
     });
     let keys = ["x", "y", "z"];
     for (node, key) in nodes.iter().zip(keys) {
         node.put(key).unwrap();
     }
-    wait("every write on every survivor", || {
+    wait_until("every write on every survivor", || {
         nodes.iter().all(|node| keys.iter().all(|key| node.has(key)))
     });
     assert!(
         nodes.iter().all(|node| node.has("again5")),
-        "what was acknowledged before"
+        "writes acknowledged before the failure survive"
     );
     for id in [1, 2] {
-        wait("the verdict on the lost ones", || {
+        wait_until("declaring the killed nodes dead", || {
             let state = nodes[0].consensus.state().borrow().clone();
             state.nodes().get(&NodeId(id)).is_some_and(|node| !node.alive)
         });
     }
-    // Of four that are left three vote, and all of them live.
+    // Four nodes remain. Three of them are voters, and all three are alive.
     nodes[0]
         .block_on(nodes[0].consensus.propose(Command::RemoveNode(NodeId(2))))
         .unwrap();
-    wait("three voters that live", || {
+    wait_until("the change to three live voters", || {
         nodes.iter().all(|node| voters(node) == [3, 4, 5])
     });
     nodes[1].put("three").unwrap();
 }
 
 #[test]
-fn a_node_stops_at_once_though_its_proposals_cannot_be_committed() {
+fn node_stops_promptly_with_uncommitted_proposals() {
     let root = tempfile::tempdir().unwrap();
-    let one = founded(root.path());
+    let one = bootstrap_node(root.path());
     let lifetime = Duration::from_secs(60);
     let mut others: Vec<Node> = ["node2", "node3"]
         .iter()
-        .map(|name| joining(root.path(), &one, name, &one.token(lifetime)).unwrap())
+        .map(|name| join_node(root.path(), &one, name, &one.token(lifetime)).unwrap())
         .collect();
-    wait("three voters", || voters(&one) == [1, 2, 3]);
+    wait_until("three voters", || voters(&one) == [1, 2, 3]);
     one.put("before").unwrap();
     for other in &mut others {
         other.kill();
@@ -322,60 +335,60 @@ fn a_node_stops_at_once_though_its_proposals_cannot_be_committed() {
         };
         consensus.propose(command).await
     });
-    // Whoever else holds the handle does not keep the node from stopping.
-    assert_eq!(one.block_on(one.tasks.stop(DEADLINE)), StopReport::Clean);
+    // Another holder of the handle does not prevent the node from stopping.
+    assert_eq!(one.block_on(one.tasks.stop(TIMEOUT)), StopReport::Clean);
     let outcome = one.block_on(stuck).unwrap();
     assert!(matches!(outcome, Err(ConsensusError::Unavailable(_))), "{outcome:?}");
 }
 
 #[test]
-fn tokens_admit_once_and_only_in_their_cluster_and_time() {
+fn join_token_is_single_use_expires_and_is_bound_to_its_cluster() {
     let root = tempfile::tempdir().unwrap();
-    let one = founded(root.path());
+    let one = bootstrap_node(root.path());
     let other_root = tempfile::tempdir().unwrap();
-    let other = founded(other_root.path());
-    let refused = |name: &str, token: &str| match joining(root.path(), &one, name, token) {
+    let other = bootstrap_node(other_root.path());
+    let rejected = |name: &str, token: &str| match join_node(root.path(), &one, name, token) {
         Ok(_) => panic!("{name} was admitted"),
         Err(error) => error.to_string(),
     };
-    let mut invented: Vec<String> = one
+    let mut forged_token: Vec<String> = one
         .token(Duration::from_secs(60))
         .split('.')
         .map(str::to_owned)
         .collect();
-    invented[1] = "0".repeat(invented[1].len());
+    forged_token[1] = "0".repeat(forged_token[1].len());
     let log_end = || {
         let identity = NodeIdentity::load(&identity_dir(&one.dir)).unwrap();
         one.block_on(async {
             let connector = conclave_net::PeerConnector::new(&identity).unwrap();
             let channel = connector.channel(1, "127.0.0.1", one.port).unwrap();
-            let answer = MembershipClient::new(channel).read_index(ReadIndexRequest {}).await;
-            answer.unwrap().into_inner().index
+            let response = MembershipClient::new(channel).read_index(ReadIndexRequest {}).await;
+            response.unwrap().into_inner().index
         })
     };
     let written = log_end();
-    assert!(refused("node6", &invented.join(".")).contains("wrong secret"));
-    invented[0] = "0".repeat(invented[0].len());
-    assert!(refused("node6", &invented.join(".")).contains("is unknown"));
-    assert_eq!(log_end(), written, "whoever invents tokens writes nothing");
+    assert!(rejected("node6", &forged_token.join(".")).contains("wrong secret"));
+    forged_token[0] = "0".repeat(forged_token[0].len());
+    assert!(rejected("node6", &forged_token.join(".")).contains("is unknown"));
+    assert_eq!(log_end(), written, "an invalid token causes no write to the Raft log");
     let token = one.token(Duration::from_secs(60));
-    let node2 = joining(root.path(), &one, "node2", &token).unwrap();
+    let node2 = join_node(root.path(), &one, "node2", &token).unwrap();
     assert!(
-        refused("node3", &token).contains("has been used"),
-        "a token admits once"
+        rejected("node3", &token).contains("has been used"),
+        "a token can be used only once"
     );
-    assert!(refused("node4", &one.token(Duration::ZERO)).contains("expired"));
-    assert!(refused("node5", &other.token(Duration::from_secs(60))).contains("does not match the fingerprint"));
-    assert!(refused("node7", "nonsense").contains("three parts"));
+    assert!(rejected("node4", &one.token(Duration::ZERO)).contains("expired"));
+    assert!(rejected("node5", &other.token(Duration::from_secs(60))).contains("does not match the fingerprint"));
+    assert!(rejected("node7", "nonsense").contains("three parts"));
     drop(node2);
 }
 
 #[test]
-fn a_name_or_an_address_in_use_is_refused_and_the_token_still_holds() {
+fn duplicate_name_or_address_is_rejected_without_using_the_token() {
     let root = tempfile::tempdir().unwrap();
-    let one = founded(root.path());
+    let one = bootstrap_node(root.path());
     let token = one.token(Duration::from_secs(60));
-    let asked = |name: &str, port: u16| {
+    let try_join = |name: &str, port: u16| {
         let options = JoinOptions {
             data_dir: root.path().join(name).join(port.to_string()),
             node_name: name.into(),
@@ -386,16 +399,16 @@ fn a_name_or_an_address_in_use_is_refused_and_the_token_still_holds() {
         };
         one.block_on(join(&options)).map(|identity| identity.node_id)
     };
-    let name = asked("node1", free_port()).unwrap_err().to_string();
+    let name = try_join("node1", free_port()).unwrap_err().to_string();
     assert!(
         name.contains("node 1 at 127.0.0.1") && name.contains("cluster remove node1"),
         "{name}"
     );
-    let address = asked("node2", one.port).unwrap_err().to_string();
+    let address = try_join("node2", one.port).unwrap_err().to_string();
     assert!(address.contains("node 1 (node1)"), "{address}");
-    assert_eq!(asked("node2", free_port()).unwrap(), 2, "the token was not spent");
+    assert_eq!(try_join("node2", free_port()).unwrap(), 2, "the token was not spent");
 
-    // Two at the same moment, each with a token of its own.
+    // Two nodes join concurrently with the same address, each with its own token.
     let (port, peer) = (free_port(), format!("127.0.0.1:{}", one.port));
     let tokens = [one.token(Duration::from_secs(60)), one.token(Duration::from_secs(60))];
     let options = ["node3", "node4"]
@@ -411,11 +424,12 @@ fn a_name_or_an_address_in_use_is_refused_and_the_token_still_holds() {
         });
     let options: Vec<JoinOptions> = options.collect();
     let (third, fourth) = one.block_on(async { tokio::join!(join(&options[0]), join(&options[1])) });
-    assert!(third.is_ok() != fourth.is_ok(), "one of them");
+    assert!(third.is_ok() != fourth.is_ok(), "exactly one of the joins succeeds");
 }
 
-/// Proves to be node 1, by what another node knows: its cluster's key opens that of the authority, which signs for anybody.
-fn forged(node: &Node) -> NodeIdentity {
+/// Forges an identity for node 1 from another node's data. That node's cluster key decrypts the CA key, which can sign
+/// for any node.
+fn forge_identity(node: &Node) -> NodeIdentity {
     let identity = NodeIdentity::load(&identity_dir(&node.dir)).unwrap();
     let state = node.consensus.state().borrow().clone();
     let facts = state.facts().unwrap();
@@ -433,19 +447,19 @@ fn forged(node: &Node) -> NodeIdentity {
 }
 
 #[test]
-fn what_a_removed_node_knows_opens_nothing_once_every_member_has_new_keys() {
+fn removed_nodes_keys_are_rejected_after_key_rotation() {
     let root = tempfile::tempdir().unwrap();
-    let one = founded(root.path());
-    let join = |name: &str| joining(root.path(), &one, name, &one.token(Duration::from_secs(60))).unwrap();
+    let one = bootstrap_node(root.path());
+    let join = |name: &str| join_node(root.path(), &one, name, &one.token(Duration::from_secs(60))).unwrap();
     let (mut two, three) = (join("node2"), join("node3"));
-    // Before the fourth comes: those that catch up first get the votes.
-    wait("three voters", || voters(&one) == [1, 2, 3]);
+    // The fourth node joins only after this, because the nodes that catch up first become the voters.
+    wait_until("three voters", || voters(&one) == [1, 2, 3]);
     let removed = join("node4");
-    wait("the fourth node", || {
+    wait_until("the fourth node", || {
         removed.consensus.state().borrow().nodes().len() == 4
     });
-    let forged = forged(&removed);
-    let is_answered = |identity: &NodeIdentity| {
+    let forged_identity = forge_identity(&removed);
+    let is_accepted = |identity: &NodeIdentity| {
         one.block_on(async {
             let connector = conclave_net::PeerConnector::new(identity).unwrap();
             let channel = connector.channel(1, "127.0.0.1", one.port).unwrap();
@@ -459,26 +473,26 @@ fn what_a_removed_node_knows_opens_nothing_once_every_member_has_new_keys() {
         let state = node.consensus.state().borrow().clone();
         state.generation().is_some() && state.has_generation(NodeId(id))
     };
-    wait("new keys on those that run", || has(&one, 1) && has(&one, 3));
+    wait_until("key rotation on the running nodes", || has(&one, 1) && has(&one, 3));
     assert!(
-        is_answered(&forged),
-        "node 2 has the former keys alone, and could not come back without them"
+        is_accepted(&forged_identity),
+        "the old keys stay valid because node 2 needs them to rejoin"
     );
     let (dir, port) = (two.dir.clone(), two.port);
     drop(two);
     let two = Node::start(dir, "127.0.0.1", port);
-    wait("new keys on the node that was away", || has(&two, 2));
-    wait("the end of the former keys", || !is_answered(&forged));
-    assert!(is_answered(&NodeIdentity::load(&identity_dir(&two.dir)).unwrap()));
+    wait_until("key rotation on the restarted node", || has(&two, 2));
+    wait_until("rejection of the old keys", || !is_accepted(&forged_identity));
+    assert!(is_accepted(&NodeIdentity::load(&identity_dir(&two.dir)).unwrap()));
 
-    // The others go on, restart, and let nodes in.
+    // The remaining nodes can still write, restart and admit new nodes.
     three.put("after").unwrap();
     let (dir, port) = (three.dir.clone(), three.port);
     drop(three);
     let three = Node::start(dir, "127.0.0.1", port);
-    let five = joining(root.path(), &two, "node5", &one.token(Duration::from_secs(60))).unwrap();
+    let five = join_node(root.path(), &two, "node5", &one.token(Duration::from_secs(60))).unwrap();
     five.put("joined").unwrap();
-    wait("every write everywhere", || {
+    wait_until("every write everywhere", || {
         [&one, &two, &three, &five]
             .iter()
             .all(|node| node.has("after") && node.has("joined"))
@@ -486,43 +500,43 @@ fn what_a_removed_node_knows_opens_nothing_once_every_member_has_new_keys() {
 }
 
 #[test]
-fn users_see_another_authority_once_every_member_and_its_clients_know_it() {
+fn client_facing_ca_is_replaced_after_all_members_trust_it() {
     let root = tempfile::tempdir().unwrap();
-    let one = founded(root.path());
-    let two = joining(root.path(), &one, "node2", &one.token(Duration::from_secs(60))).unwrap();
-    let authorities = |node: &Node| NodeIdentity::load(&identity_dir(&node.dir)).unwrap().authorities;
-    let founding = authorities(&one).pem();
+    let one = bootstrap_node(root.path());
+    let two = join_node(root.path(), &one, "node2", &one.token(Duration::from_secs(60))).unwrap();
+    let authorities = |node: &Node| NodeIdentity::load(&identity_dir(&node.dir)).unwrap().ca_bundle;
+    let original_ca = authorities(&one).pem();
     one.block_on(one.consensus.propose(Command::RotateCertificates))
         .unwrap();
     for node in [&one, &two] {
-        wait("the next authority beside the present one", || {
-            authorities(node).begin_with(&founding) == (true, true)
+        wait_until("trusting both the current and the next CA", || {
+            authorities(node).starts_with(&original_ca) == (true, true)
         });
     }
     let next = one.consensus.state().borrow().generation().unwrap().id;
-    one.block_on(one.consensus.propose(order_users_authority(&next)))
+    one.block_on(one.consensus.propose(request_client_facing_ca(&next)))
         .unwrap();
     for node in [&one, &two] {
-        wait("the next authority in the place of the first", || {
-            !authorities(node).begin_with(&founding).0
+        wait_until("the switch to the next CA", || {
+            !authorities(node).starts_with(&original_ca).0
         });
     }
-    let three = joining(root.path(), &two, "node3", &one.token(Duration::from_secs(60))).unwrap();
+    let three = join_node(root.path(), &two, "node3", &one.token(Duration::from_secs(60))).unwrap();
     three.put("joined").unwrap();
 }
 
 #[test]
-fn a_removed_node_and_a_stranger_are_refused() {
+fn removed_node_and_foreign_node_are_rejected() {
     let root = tempfile::tempdir().unwrap();
-    let one = founded(root.path());
+    let one = bootstrap_node(root.path());
     let token = one.token(Duration::from_secs(60));
-    let two = joining(root.path(), &one, "node2", &token).unwrap();
-    wait("the new member", || one.consensus.state().borrow().nodes().len() == 2);
-    let ask = |dir: &std::path::Path| {
+    let two = join_node(root.path(), &one, "node2", &token).unwrap();
+    wait_until("the new member", || one.consensus.state().borrow().nodes().len() == 2);
+    let request_report = |dir: &std::path::Path| {
         let mut identity = NodeIdentity::load(&identity_dir(dir)).unwrap();
-        // Calls node1 while proving to be whoever the folder belongs to.
+        // The client calls node1 with the identity stored in `dir`.
         let target = NodeIdentity::load(&identity_dir(&one.dir)).unwrap();
-        let (ca, key) = (&target.authorities.pem(), &identity.cluster_key);
+        let (ca, key) = (&target.ca_bundle.pem(), &identity.cluster_key);
         identity.member_keys = MemberKeys::first(&identity.credentials, ca, key).unwrap();
         one.block_on(async move {
             let connector = conclave_net::PeerConnector::new(&identity).unwrap();
@@ -530,16 +544,16 @@ fn a_removed_node_and_a_stranger_are_refused() {
             MembershipClient::new(channel).report(ReportRequest {}).await.map(drop)
         })
     };
-    ask(&two.dir).expect("a member is answered");
+    request_report(&two.dir).expect("a member's request succeeds");
     one.block_on(one.consensus.propose(Command::RemoveNode(NodeId(2))))
         .unwrap();
-    let status = ask(&two.dir).unwrap_err();
+    let status = request_report(&two.dir).unwrap_err();
     assert!(status.message().contains("no longer"), "{status}");
 
     let other_root = tempfile::tempdir().unwrap();
-    let stranger = founded(other_root.path());
+    let foreign_node = bootstrap_node(other_root.path());
     assert!(
-        ask(&stranger.dir).is_err(),
-        "a certificate of another cluster is refused in the handshake"
+        request_report(&foreign_node.dir).is_err(),
+        "the handshake rejects a certificate from another cluster"
     );
 }

@@ -1,7 +1,8 @@
-//! Real members in network namespaces of their own, whose links fail in one direction, or come and go.
+//! Network partition tests. Real members run in separate network namespaces, and their links fail in one direction or
+//! flap.
 //!
-//! A link fails as a bad switch port lets it fail: frames go out and reach nobody, and neither side is told. Needs root, for the
-//! namespaces; they are nameless and go with the threads that are in them.
+//! A link fails like a faulty switch port: frames are dropped silently, and neither side gets an error. The tests need
+//! root to create the namespaces, which are anonymous and disappear with their threads.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -9,68 +10,68 @@ use std::process::Command as Process;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
-use conclave_catalog::{Command, NodePorts};
+use conclave_cluster_state::{Command, NodePorts};
 use conclave_consensus::{
-    AdminClient, Consensus, FoundOptions, JoinOptions, Leadership, Profile, StartOptions, found, identity_dir, join,
-    start,
+    AdminClient, BootstrapOptions, Consensus, JoinOptions, Leadership, Profile, StartOptions, bootstrap_cluster,
+    identity_dir, join, start,
 };
 use conclave_net::{NodeIdentity, ServerTls, bind, serve};
 use conclave_runtime::Tasks;
 use nix::sched::{CloneFlags, unshare};
 
-const DEADLINE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const PORT: u16 = 8300;
-/// The longest election timeout of [`Profile::Lan`].
-const ELECTION: Duration = Duration::from_millis(300);
-/// After such a silence a member says that it has no quorum.
-const OUT_OF_TOUCH: Duration = Duration::from_secs(1);
-/// How long a link stays as it is while the leader has to stay: enough for many elections.
-const LONG: Duration = Duration::from_millis(20 * 300);
+/// The maximum election timeout of [`Profile::Lan`].
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
+/// Time without contact after which a member reports that it has no quorum.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long each partition lasts while the leader must stay in place. It is long enough for many elections.
+const PARTITION_DURATION: Duration = Duration::from_millis(20 * 300);
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A network namespace: a thread that is in it. The threads that it starts are in it too.
+/// A network namespace, represented by a thread that runs in it. Threads spawned by that thread inherit the namespace.
 struct Namespace {
     jobs: mpsc::Sender<Job>,
-    /// Names the namespace to the kernel.
+    /// The thread's ID, which identifies the namespace to the kernel.
     thread: i32,
 }
 
 impl Namespace {
     fn new() -> Self {
         let (jobs, waiting) = mpsc::channel::<Job>();
-        let (tell, told) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         std::thread::spawn(move || {
-            let made = unshare(CloneFlags::CLONE_NEWNET);
-            tell.send((made, nix::unistd::gettid().as_raw())).unwrap();
+            let unshared = unshare(CloneFlags::CLONE_NEWNET);
+            sender.send((unshared, nix::unistd::gettid().as_raw())).unwrap();
             while let Ok(job) = waiting.recv() {
                 job();
             }
         });
-        let (made, thread) = told.recv().unwrap();
-        made.expect("network namespaces can be made: run this as root, or under `unshare --map-root-user`");
+        let (unshared, thread) = receiver.recv().unwrap();
+        unshared.expect("failed to create a network namespace: run this as root, or under `unshare --map-root-user`");
         let namespace = Self { jobs, thread };
         namespace.ip("link set lo up");
         namespace
     }
 
-    /// Does something on the namespace's thread.
+    /// Runs `job` on the namespace's thread and returns its result.
     fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> T {
-        let (tell, told) = mpsc::channel();
-        let job = move || tell.send(job()).unwrap();
+        let (sender, receiver) = mpsc::channel();
+        let job = move || sender.send(job()).unwrap();
         self.jobs.send(Box::new(job)).unwrap();
-        told.recv().expect("the job does not panic")
+        receiver.recv().expect("the job does not panic")
     }
 
     fn ip(&self, arguments: &str) {
         let words: Vec<String> = arguments.split_whitespace().map(str::to_owned).collect();
         let output = self.run(move || Process::new("ip").args(words).output().unwrap());
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "ip {arguments}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.success(), "ip {arguments}: {stderr}");
     }
 }
 
-/// A switch, with a cable to each member.
+/// A virtual switch (Linux bridge) with a veth link to each member.
 struct Switch {
     namespace: Namespace,
 }
@@ -83,8 +84,8 @@ impl Switch {
         Self { namespace }
     }
 
-    /// The namespace of member `number`.
-    fn plug(&self, number: u8) -> Namespace {
+    /// Creates the namespace for member `number` and connects it to the switch.
+    fn connect_member(&self, number: u8) -> Namespace {
         let member = Namespace::new();
         let (port, thread) = (format!("port{number}"), member.thread);
         let switch = &self.namespace;
@@ -105,12 +106,12 @@ fn hardware_address(number: u8) -> String {
     format!("02:00:00:00:00:{number:02x}")
 }
 
-/// Nobody's.
-fn nowhere() -> String {
+/// Returns a MAC address that no member has.
+fn unused_hardware_address() -> String {
     hardware_address(0xfe)
 }
 
-/// A member. Everything of it runs in its namespace.
+/// A member that runs entirely inside its own namespace.
 struct Member {
     number: u8,
     namespace: Namespace,
@@ -121,7 +122,7 @@ struct Member {
 
 impl Member {
     fn start(number: u8, namespace: Namespace, dir: PathBuf) -> Self {
-        let folder = dir.clone();
+        let data_dir = dir.clone();
         let (runtime, consensus) = namespace.run(move || {
             let runtime = tokio::runtime::Builder::new_multi_thread()
                 .worker_threads(2)
@@ -129,15 +130,15 @@ impl Member {
                 .build()
                 .unwrap();
             let consensus = runtime.block_on(async move {
-                let identity = NodeIdentity::load(&identity_dir(&folder)).unwrap();
+                let identity = NodeIdentity::load(&identity_dir(&data_dir)).unwrap();
                 let tasks = Tasks::new("member");
                 let tls = ServerTls::for_peers_and_joiners(&identity).unwrap();
-                let own = format!("{}:{PORT}", address(number));
-                let listener = bind(own.parse().unwrap()).await.unwrap();
+                let own_address = format!("{}:{PORT}", address(number));
+                let listener = bind(own_address.parse().unwrap()).await.unwrap();
                 let options = StartOptions {
-                    data_dir: folder,
+                    data_dir,
                     identity,
-                    peer_address: own,
+                    peer_address: own_address,
                     profile: Profile::Lan,
                     report: Arc::new(|| serde_json::Value::Null),
                 };
@@ -157,7 +158,7 @@ impl Member {
         }
     }
 
-    /// Does something on a thread of the member.
+    /// Runs a future on the member's runtime, inside its namespace.
     fn run<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> T {
         let handle = self.runtime.as_ref().unwrap().handle().clone();
         self.namespace.run(move || handle.block_on(work))
@@ -180,10 +181,10 @@ impl Member {
         self.consensus.leadership().borrow().clone()
     }
 
-    /// Lets what it sends to `other` get lost, or no longer.
-    fn cut(&self, other: &Self, lost: bool) {
-        let to = if lost {
-            nowhere()
+    /// Starts or stops dropping the packets that this member sends to `other`.
+    fn set_link_dropping(&self, other: &Self, is_dropping: bool) {
+        let to = if is_dropping {
+            unused_hardware_address()
         } else {
             hardware_address(other.number)
         };
@@ -200,43 +201,43 @@ impl Drop for Member {
     }
 }
 
-/// Elections are a matter of milliseconds here: one group at a time has the machine.
-static TURN: Mutex<()> = Mutex::new(());
+/// Lets only one group run at a time, because elections are sensitive to delays of milliseconds.
+static TEST_LOCK: Mutex<()> = Mutex::new(());
 
-/// Three voters on a switch; the first of them leads.
+/// Three voters on one switch. The first member is the leader.
 struct Group {
     members: Vec<Member>,
     term: u64,
     written: u64,
     _switch: Switch,
     _dir: tempfile::TempDir,
-    _turn: MutexGuard<'static, ()>,
+    _lock: MutexGuard<'static, ()>,
 }
 
 impl Group {
     fn of_three() -> Self {
-        // The other test may have failed, which is no matter here.
-        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+        // The lock is poisoned if the other test failed, which does not affect this test.
+        let lock = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         conclave_net::install_crypto_provider();
         let (switch, dir) = (Switch::new(), tempfile::tempdir().unwrap());
-        let mut members = vec![founded(&switch, dir.path())];
-        let first_knows = |members: &[Member]| members[0].consensus.state().borrow().facts().is_some();
-        wait("the founding", || first_knows(&members));
+        let mut members = vec![bootstrap_member(&switch, dir.path())];
+        let is_bootstrapped = |members: &[Member]| members[0].consensus.state().borrow().facts().is_some();
+        wait_until("the cluster bootstrap", || is_bootstrapped(&members));
         for number in [2, 3] {
-            let member = joined(&switch, dir.path(), &members[0], number);
+            let member = join_member(&switch, dir.path(), &members[0], number);
             members.push(member);
         }
         let ready = |member: &Member| {
             let voters = member.consensus.voters().map_or(0, |voters| voters.len());
             voters == 3 && member.leadership().has_quorum
         };
-        wait("three voters", || members.iter().all(ready));
+        wait_until("three voters", || members.iter().all(ready));
         let leader = members[0].leadership().leader.unwrap();
-        let place = members
+        let index = members
             .iter()
             .position(|member| member.consensus.me() == leader)
             .unwrap();
-        members.swap(0, place);
+        members.swap(0, index);
         let term = members[0].leadership().term;
         Self {
             members,
@@ -244,7 +245,7 @@ impl Group {
             written: 0,
             _switch: switch,
             _dir: dir,
-            _turn: turn,
+            _lock: lock,
         }
     }
 
@@ -255,46 +256,51 @@ impl Group {
         key
     }
 
-    /// The leader leads on, in the term in which it began. Nobody who stood for election meanwhile has come far with it.
-    fn undisturbed(&self, when: &str) {
+    /// Asserts that the original leader is still the leader and that no member has moved to a new term.
+    fn assert_leader_unchanged(&self, context: &str) {
         let leader = self.members[0].leadership();
         assert!(
             leader.is_leader && leader.term == self.term,
-            "{when}: {leader:?}, not the leader of term {}",
+            "{context}: {leader:?}, not the leader of term {}",
             self.term
         );
         for member in &self.members {
             let term = member.leadership().term;
-            assert_eq!(term, self.term, "{when}: member {} is in another term", member.number);
+            assert_eq!(
+                term, self.term,
+                "{context}: member {} is in another term",
+                member.number
+            );
         }
     }
 
-    /// Writes for so long, with the leader that there is.
-    fn write_on(&mut self, time: Duration, when: &str) {
-        let end = Instant::now() + time;
-        while Instant::now() < end {
+    /// Writes through the leader for the given duration, and asserts after each write that the leader is unchanged.
+    fn write_for(&mut self, time: Duration, context: &str) {
+        let deadline = Instant::now() + time;
+        while Instant::now() < deadline {
             self.write();
-            self.undisturbed(when);
+            self.assert_leader_unchanged(context);
         }
     }
 
-    /// Waits until everybody has everything, and finds the leader undisturbed.
-    fn recovered(&mut self, when: &str) {
+    /// Waits until all members have caught up, then asserts that the leader is unchanged.
+    fn assert_recovers(&mut self, context: &str) {
         let key = self.write();
-        wait("everybody to have caught up", || {
+        wait_until("the catch-up of all members", || {
             let caught_up = |member: &Member| member.has(&key) && member.leadership().has_quorum;
             self.members.iter().all(caught_up)
         });
-        // Heartbeats have a connection of their own, which may come back a second after the log's. Until then a follower hears its
-        // leader only while that writes; were the other one cut off meanwhile, the two would be right to elect.
-        let heard_since = Cell::new(Instant::now());
-        wait("heartbeats alone to keep everybody in touch", || {
+        // Heartbeats use a separate connection, which may recover a second after the log's connection. Until then a
+        // follower has contact with the leader only during writes. If the other follower were partitioned in that
+        // window, the two could legitimately elect a new leader.
+        let quorum_since = Cell::new(Instant::now());
+        wait_until("a stable quorum from heartbeats alone", || {
             if !self.members.iter().all(|member| member.leadership().has_quorum) {
-                heard_since.set(Instant::now());
+                quorum_since.set(Instant::now());
             }
-            heard_since.get().elapsed() > OUT_OF_TOUCH + ELECTION
+            quorum_since.get().elapsed() > QUORUM_TIMEOUT + ELECTION_TIMEOUT
         });
-        self.undisturbed(when);
+        self.assert_leader_unchanged(context);
     }
 }
 
@@ -305,9 +311,9 @@ fn ports() -> NodePorts {
     }
 }
 
-fn founded(switch: &Switch, root: &Path) -> Member {
+fn bootstrap_member(switch: &Switch, root: &Path) -> Member {
     let dir = root.join("node1");
-    found(&FoundOptions {
+    bootstrap_cluster(&BootstrapOptions {
         data_dir: dir.clone(),
         node_name: "node1".into(),
         address: address(1),
@@ -315,11 +321,11 @@ fn founded(switch: &Switch, root: &Path) -> Member {
         settings: std::collections::BTreeMap::new(),
     })
     .unwrap();
-    Member::start(1, switch.plug(1), dir)
+    Member::start(1, switch.connect_member(1), dir)
 }
 
-fn joined(switch: &Switch, root: &Path, first: &Member, number: u8) -> Member {
-    let (dir, namespace) = (root.join(format!("node{number}")), switch.plug(number));
+fn join_member(switch: &Switch, root: &Path, first: &Member, number: u8) -> Member {
+    let (dir, namespace) = (root.join(format!("node{number}")), switch.connect_member(number));
     let identity = NodeIdentity::load(&identity_dir(&first.dir)).unwrap();
     let token = first.run(async move {
         let admin = AdminClient::new(identity, &address(1), PORT).unwrap();
@@ -340,75 +346,79 @@ fn joined(switch: &Switch, root: &Path, first: &Member, number: u8) -> Member {
     Member::start(number, namespace, dir)
 }
 
-fn wait(what: &str, condition: impl Fn() -> bool) {
-    let end = Instant::now() + DEADLINE;
+fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < end, "{what} did not happen in time");
+        assert!(Instant::now() < deadline, "{description} did not happen in time");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
 #[test]
-fn a_one_way_partition_does_not_unseat_a_healthy_leader() {
+fn one_way_partition_does_not_depose_a_healthy_leader() {
     let mut group = Group::of_three();
-    // Nobody who is not cut off notices; whoever is says so, and does not say it by electing.
-    let alone = |group: &Group, place: usize| {
-        wait("the member that is cut off to know it", || {
-            !group.members[place].leadership().has_quorum
+    // The other members are unaffected. The partitioned member reports that it has no quorum, but does not force an
+    // election.
+    let wait_for_quorum_loss = |group: &Group, index: usize| {
+        wait_until("quorum loss on the partitioned member", || {
+            !group.members[index].leadership().has_quorum
         });
     };
-    for place in [1, 2] {
-        let when = format!(
-            "member {} does not hear the leader, and is heard",
-            group.members[place].number
+    for index in [1, 2] {
+        let context = format!(
+            "packets from the leader to member {} are dropped",
+            group.members[index].number
         );
-        group.members[0].cut(&group.members[place], true);
-        alone(&group, place);
-        group.write_on(LONG, &when);
-        group.members[0].cut(&group.members[place], false);
-        group.recovered(&format!("{when} no longer"));
+        group.members[0].set_link_dropping(&group.members[index], true);
+        wait_for_quorum_loss(&group, index);
+        group.write_for(PARTITION_DURATION, &context);
+        group.members[0].set_link_dropping(&group.members[index], false);
+        group.assert_recovers(&format!("after healing: {context}"));
     }
-    for place in [1, 2] {
-        let when = format!(
-            "member {} hears the leader, and is not heard",
-            group.members[place].number
+    for index in [1, 2] {
+        let context = format!(
+            "packets from member {} to the leader are dropped",
+            group.members[index].number
         );
-        group.members[place].cut(&group.members[0], true);
-        group.write_on(LONG, &when);
-        group.members[place].cut(&group.members[0], false);
-        group.recovered(&format!("{when} no longer"));
+        group.members[index].set_link_dropping(&group.members[0], true);
+        group.write_for(PARTITION_DURATION, &context);
+        group.members[index].set_link_dropping(&group.members[0], false);
+        group.assert_recovers(&format!("after healing: {context}"));
     }
-    // The followers do not need each other.
+    // The followers do not need to reach each other.
     for (from, to) in [(1, 2), (2, 1)] {
-        group.members[from].cut(&group.members[to], true);
+        group.members[from].set_link_dropping(&group.members[to], true);
     }
-    group.write_on(LONG, "the followers do not hear each other");
+    group.write_for(PARTITION_DURATION, "the followers cannot reach each other");
     for (from, to) in [(1, 2), (2, 1)] {
-        group.members[from].cut(&group.members[to], false);
+        group.members[from].set_link_dropping(&group.members[to], false);
     }
-    group.recovered("all links are well");
+    group.assert_recovers("all links are restored");
 }
 
 #[test]
 fn flapping_links_do_not_cause_elections() {
     let mut group = Group::of_three();
-    // One follower after the other: its link to the leader goes in either direction or in both, for shorter and longer than an
-    // election takes, and comes back for as little.
-    for place in [1, 2] {
+    // Each follower's link to the leader fails in turn, in one direction or both. Both the outages and the gaps between
+    // them range from shorter to longer than an election timeout.
+    for index in [1, 2] {
         for round in 1..=12_u32 {
             let directions: &[(usize, usize)] = match round % 3 {
-                0 => &[(0, place), (place, 0)],
-                1 => &[(0, place)],
-                _ => &[(place, 0)],
+                0 => &[(0, index), (index, 0)],
+                1 => &[(0, index)],
+                _ => &[(index, 0)],
             };
-            let when = format!("round {round}, the link of member {}", group.members[place].number);
-            for (lost, time) in [(true, ELECTION * round / 4), (false, ELECTION * (13 - round) / 6)] {
+            let context = format!("round {round}, the link of member {}", group.members[index].number);
+            for (is_dropping, time) in [
+                (true, ELECTION_TIMEOUT * round / 4),
+                (false, ELECTION_TIMEOUT * (13 - round) / 6),
+            ] {
                 for (from, to) in directions {
-                    group.members[*from].cut(&group.members[*to], lost);
+                    group.members[*from].set_link_dropping(&group.members[*to], is_dropping);
                 }
-                group.write_on(time, &when);
+                group.write_for(time, &context);
             }
         }
-        group.recovered("the link is well");
+        group.assert_recovers("the link is restored");
     }
 }

@@ -1,31 +1,32 @@
-//! What an operator does to a node that does not run, and what it says when its files are damaged.
+//! Tests offline operations on a stopped node, and the error reported when a node's files are corrupt.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_catalog::{Command, NodeId, NodePorts};
+use conclave_cluster_state::{Command, NodeId, NodePorts};
 use conclave_consensus::{
-    Consensus, ConsensusError, FoundOptions, Profile, StartOptions, StoppedNode, found, identity_dir, life_of, start,
+    BootstrapOptions, Consensus, ConsensusError, Profile, StartOptions, StoppedNode, bootstrap_cluster,
+    cluster_incarnation, identity_dir, start,
 };
 use conclave_net::NodeIdentity;
 use conclave_runtime::Tasks;
 
 const ADDRESS: &str = "127.0.0.1:8300";
-const DEADLINE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn found_in(dir: &Path) {
-    let options = FoundOptions {
+fn bootstrap_in(dir: &Path) {
+    let options = BootstrapOptions {
         data_dir: dir.to_owned(),
         node_name: "node1".into(),
         address: "127.0.0.1".into(),
         ports: NodePorts::default(),
         settings: [("kept".to_owned(), true.into())].into(),
     };
-    found(&options).unwrap();
+    bootstrap_cluster(&options).unwrap();
 }
 
-/// Starts the node; nobody talks to it.
+/// Starts the node without serving its peer port.
 async fn start_in(dir: &Path, tasks: &Tasks) -> Result<Consensus, ConsensusError> {
     let options = StartOptions {
         data_dir: dir.to_owned(),
@@ -37,55 +38,59 @@ async fn start_in(dir: &Path, tasks: &Tasks) -> Result<Consensus, ConsensusError
     start(options, tasks).await.map(|(consensus, _)| consensus)
 }
 
-async fn until(consensus: &Consensus, what: impl Fn(&conclave_catalog::ClusterState) -> bool) {
+async fn wait_for_state(consensus: &Consensus, condition: impl Fn(&conclave_cluster_state::ClusterState) -> bool) {
     let mut state = consensus.state();
-    let seen = tokio::time::timeout(DEADLINE, state.wait_for(|state| what(state))).await;
-    drop(seen.expect("in time").expect("the group runs"));
+    let result = tokio::time::timeout(TIMEOUT, state.wait_for(|state| condition(state))).await;
+    drop(
+        result
+            .expect("the condition holds before the timeout")
+            .expect("the group runs"),
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_database_is_brought_back_before_the_first_start() {
+async fn database_can_be_restored_before_first_start() {
     conclave_net::install_crypto_provider();
     let dir = tempfile::tempdir().unwrap();
-    found_in(dir.path());
+    bootstrap_in(dir.path());
     let stopped = StoppedNode::open(dir.path()).await.unwrap();
-    assert_eq!(stopped.others(), Vec::<String>::new());
-    let life = life_of(stopped.state());
-    let elsewhere = stopped.go_on_with_database("127.0.0.9:8300", "7".into(), 3).await;
-    let refused = elsewhere.unwrap_err().to_string();
+    assert_eq!(stopped.other_nodes(), Vec::<String>::new());
+    let incarnation = cluster_incarnation(stopped.state());
+    let wrong_address = stopped.recover_with_database("127.0.0.9:8300", "7".into(), 3).await;
+    let rejected = wrong_address.unwrap_err().to_string();
     assert!(
-        refused.contains("node1 at 127.0.0.1") && refused.contains("node.address"),
-        "{refused}"
+        rejected.contains("node1 at 127.0.0.1") && rejected.contains("node.address"),
+        "{rejected}"
     );
 
     let stopped = StoppedNode::open(dir.path()).await.unwrap();
-    stopped.go_on_with_database(ADDRESS, "7".into(), 3).await.unwrap();
+    stopped.recover_with_database(ADDRESS, "7".into(), 3).await.unwrap();
     let tasks = Tasks::new("node");
     let consensus = start_in(dir.path(), &tasks).await.unwrap();
-    until(&consensus, |state| state.database().system_id.as_deref() == Some("7")).await;
+    wait_for_state(&consensus, |state| state.database().system_id.as_deref() == Some("7")).await;
     let state = consensus.state().borrow().clone();
     assert!(state.settings().contains_key("kept") && state.nodes().contains_key(&NodeId(1)));
-    assert_eq!(life_of(&state), life, "the same cluster");
+    assert_eq!(cluster_incarnation(&state), incarnation, "the same cluster");
     let write = Command::PutSetting {
         key: "written".into(),
         value: true.into(),
     };
-    tokio::time::timeout(DEADLINE, consensus.propose(write))
+    tokio::time::timeout(TIMEOUT, consensus.propose(write))
         .await
         .unwrap()
         .unwrap();
-    tasks.stop(DEADLINE).await;
+    tasks.stop(TIMEOUT).await;
     consensus.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_log_says_what_to_do() {
+async fn corrupt_log_error_explains_recovery() {
     conclave_net::install_crypto_provider();
     let dir = tempfile::tempdir().unwrap();
-    found_in(dir.path());
+    bootstrap_in(dir.path());
     let tasks = Tasks::new("node");
     let consensus = start_in(dir.path(), &tasks).await.unwrap();
-    until(&consensus, |state| state.facts().is_some()).await;
+    wait_for_state(&consensus, |state| state.facts().is_some()).await;
     for number in 0..5 {
         let write = Command::PutSetting {
             key: format!("written{number}"),
@@ -93,20 +98,23 @@ async fn a_damaged_log_says_what_to_do() {
         };
         consensus.propose(write).await.unwrap();
     }
-    tasks.stop(DEADLINE).await;
+    tasks.stop(TIMEOUT).await;
     consensus.stop().await;
     let segments = std::fs::read_dir(dir.path().join("raft/log")).unwrap();
     let segment = segments.map(|entry| entry.unwrap().path()).min().unwrap();
     let mut bytes = std::fs::read(&segment).unwrap();
-    let place = bytes.windows(8).position(|window| window == b"written0").unwrap();
-    bytes[place] ^= 1;
+    let offset = bytes.windows(8).position(|window| window == b"written0").unwrap();
+    bytes[offset] ^= 1;
     std::fs::write(&segment, bytes).unwrap();
 
     let tasks = Tasks::new("node");
-    let refused = start_in(dir.path(), &tasks).await.err().expect("it does not start");
-    let text = refused.to_string();
-    assert!(matches!(refused, ConsensusError::Damaged(_)), "{text}");
-    for said in ["damaged at byte", "conclave cluster remove", "conclave cluster restore"] {
-        assert!(text.contains(said), "{text}");
+    let rejected = start_in(dir.path(), &tasks)
+        .await
+        .err()
+        .expect("the node fails to start");
+    let text = rejected.to_string();
+    assert!(matches!(rejected, ConsensusError::Damaged(_)), "{text}");
+    for expected in ["damaged at byte", "conclave cluster remove", "conclave cluster restore"] {
+        assert!(text.contains(expected), "{text}");
     }
 }

@@ -1,27 +1,28 @@
-//! What clients saw of one key, and whether it could have happened one after the other.
+//! Linearizability checker for the history of operations on one key.
 //!
-//! The search of Wing and Gong, with the memory of Lowe: an operation may come next if it began before every other that is
-//! left had ended. Values are written once each, so that a write of unknown outcome that nobody read may be left out.
+//! It uses the Wing and Gong search with Lowe's memoization: an operation may be linearized next if it started before
+//! every other remaining operation ended. Each value is written only once, so a write with an unknown outcome can be
+//! omitted if no read returned its value.
 
 use std::collections::HashSet;
 
-/// What was done; values are above zero, zero is "nothing there yet".
+/// A read or write with its value. Written values are positive, and zero means that the key does not exist yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
     Write(u64),
     Read(u64),
 }
 
-/// One operation.
+/// An action with its logical start and end times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Operation {
     pub(super) action: Action,
-    pub(super) began: u64,
-    /// `None`: unknown whether, or when, it took effect.
+    pub(super) started: u64,
+    /// `None` if it is unknown whether or when the operation took effect.
     pub(super) ended: Option<u64>,
 }
 
-/// Operations of one key that a search can hold.
+/// Maximum number of operations per key that the checker supports.
 pub(super) const OPERATIONS_MAX: usize = 128;
 
 pub(super) fn is_linearizable(history: &[Operation]) -> bool {
@@ -46,30 +47,30 @@ pub(super) fn is_linearizable(history: &[Operation]) -> bool {
         operations.len()
     );
     let certain = mask(&operations, |operation| operation.ended.is_some());
-    let mut tried = HashSet::new();
-    let mut open = vec![(0_u128, 0_u64)];
-    while let Some((done, value)) = open.pop() {
+    let mut visited = HashSet::new();
+    let mut stack = vec![(0_u128, 0_u64)];
+    while let Some((done, value)) = stack.pop() {
         if done & certain == certain {
             return true;
         }
-        if !tried.insert((done, value)) {
+        if !visited.insert((done, value)) {
             continue;
         }
-        let left = |place: usize| done & (1 << place) == 0;
+        let is_remaining = |index: usize| done & (1 << index) == 0;
         let first_end = operations
             .iter()
             .enumerate()
-            .filter(|(place, _)| left(*place))
+            .filter(|(index, _)| is_remaining(*index))
             .filter_map(|(_, operation)| operation.ended)
             .min()
             .unwrap_or(u64::MAX);
-        for (place, operation) in operations.iter().enumerate() {
-            if !left(place) || operation.began > first_end {
+        for (index, operation) in operations.iter().enumerate() {
+            if !is_remaining(index) || operation.started > first_end {
                 continue;
             }
             match operation.action {
-                Action::Write(written) => open.push((done | 1 << place, written)),
-                Action::Read(seen) if seen == value => open.push((done | 1 << place, value)),
+                Action::Write(written) => stack.push((done | 1 << index, written)),
+                Action::Read(seen) if seen == value => stack.push((done | 1 << index, value)),
                 Action::Read(_) => {}
             }
         }
@@ -77,28 +78,28 @@ pub(super) fn is_linearizable(history: &[Operation]) -> bool {
     false
 }
 
-fn mask(operations: &[Operation], which: impl Fn(&Operation) -> bool) -> u128 {
+fn mask(operations: &[Operation], predicate: impl Fn(&Operation) -> bool) -> u128 {
     operations
         .iter()
         .enumerate()
-        .filter(|(_, operation)| which(operation))
-        .fold(0, |mask, (place, _)| mask | 1 << place)
+        .filter(|(_, operation)| predicate(operation))
+        .fold(0, |mask, (index, _)| mask | 1 << index)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn operation(action: Action, began: u64, ended: u64) -> Operation {
+    fn operation(action: Action, started: u64, ended: u64) -> Operation {
         Operation {
             action,
-            began,
+            started,
             ended: (ended > 0).then_some(ended),
         }
     }
 
     #[test]
-    fn the_checker_tells_good_from_bad() {
+    fn checker_accepts_only_linearizable_histories() {
         use Action::{Read, Write};
         let write = operation(Write(1), 1, 2);
         assert!(is_linearizable(&[write, operation(Read(1), 3, 4)]));
@@ -112,9 +113,12 @@ mod tests {
         ]));
         assert!(
             !is_linearizable(&[write, open, operation(Read(2), 5, 6), operation(Read(1), 7, 8)]),
-            "back in time"
+            "a read returns an older value than the previous read"
         );
-        assert!(!is_linearizable(&[operation(Read(9), 1, 2)]), "a value from nowhere");
+        assert!(
+            !is_linearizable(&[operation(Read(9), 1, 2)]),
+            "a read returns a value that was never written"
+        );
         let concurrent = [
             operation(Write(1), 1, 10),
             operation(Write(2), 2, 9),

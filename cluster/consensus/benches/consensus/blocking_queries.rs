@@ -1,11 +1,12 @@
-//! How fast queries of the HTTP API that wait for a change come back with it: all of them at one follower, woken by one write.
+//! Measures the wake-up latency of blocking queries in the HTTP API. All queries wait on one follower, and one write
+//! wakes them.
 
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use bytes::Bytes;
 use conclave_consul_api::token;
-use conclave_net::{Answer, HttpsClient};
+use conclave_net::{BufferedResponse, HttpsClient};
 use http_body_util::Full;
 use serde_json::{Value, json};
 
@@ -13,10 +14,10 @@ use crate::cluster::{ADDRESS, Cluster};
 use crate::failover::summary;
 
 const KEY: &str = "/v1/kv/watched";
-/// Connections are made in portions: more at once would fill the listener's queue.
-const PORTION: usize = 100;
-/// Longer than a trial.
-const LIMIT: Duration = Duration::from_secs(120);
+/// Number of connections opened per batch. A larger batch would fill the listener's backlog.
+const CONNECT_BATCH_SIZE: usize = 100;
+/// Timeout for requests and waits. It is longer than a trial.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Clone)]
 struct Client {
@@ -26,26 +27,26 @@ struct Client {
 }
 
 impl Client {
-    async fn send(&self, method: &str, path: &str, body: String) -> anyhow::Result<Answer> {
+    async fn send(&self, method: &str, path: &str, body: String) -> anyhow::Result<BufferedResponse> {
         let request = http::Request::builder()
             .method(method)
             .uri(format!("{}{path}", self.base))
             .header("x-consul-token", &self.token)
             .body(Full::new(Bytes::from(body)))?;
-        let answer = self.https.send(request, LIMIT).await?;
-        anyhow::ensure!(answer.status == 200, "{method} {path}: {}", answer.status);
-        Ok(answer)
+        let response = self.https.send(request, TIMEOUT).await?;
+        anyhow::ensure!(response.status == 200, "{method} {path}: {}", response.status);
+        Ok(response)
     }
 
     async fn index(&self) -> anyhow::Result<u64> {
-        let answer = self.send("GET", KEY, String::new()).await?;
-        let index = answer.headers.get("x-consul-index").context("an index")?;
+        let response = self.send("GET", KEY, String::new()).await?;
+        let index = response.headers.get("x-consul-index").context("an index")?;
         Ok(index.to_str()?.parse()?)
     }
 
-    /// Until so many queries wait there.
-    async fn all_wait(&self, count: usize) -> anyhow::Result<()> {
-        let end = Instant::now() + LIMIT;
+    /// Waits until the server reports `count` blocked queries.
+    async fn wait_for_watchers(&self, count: usize) -> anyhow::Result<()> {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let page = self.send("GET", "/metrics", String::new()).await?;
             let page = String::from_utf8_lossy(&page.body).into_owned();
@@ -53,25 +54,26 @@ impl Client {
             if waiting.is_some_and(|waiting| waiting.parse() == Ok(count)) {
                 return Ok(());
             }
-            anyhow::ensure!(Instant::now() < end, "{waiting:?} queries wait, not {count}");
+            anyhow::ensure!(Instant::now() < deadline, "{waiting:?} queries wait, not {count}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 }
 
-/// `count` queries a trial. Times run from the moment that the write is sent, so that they hold its own.
-pub(crate) async fn queries(cluster: &Cluster, count: usize, trials: usize) -> anyhow::Result<Value> {
+/// Runs `count` blocking queries per trial. Latencies are measured from when the write is sent, so they include the
+/// write's own latency.
+pub(crate) async fn bench_queries(cluster: &Cluster, count: usize, trials: usize) -> anyhow::Result<Value> {
     let leader = cluster.leader().await?;
     let follower = *cluster
         .nodes
         .keys()
         .find(|node| **node != leader)
         .context("a follower")?;
-    let served = cluster.nodes[&follower].ask("api")?;
+    let api_info = cluster.nodes[&follower].send_command("api")?;
     let identity = cluster.identity_of(follower)?;
     let client = Client {
-        https: HttpsClient::trusting(&identity.authorities)?,
-        base: format!("https://{ADDRESS}:{}", served["port"]),
+        https: HttpsClient::trusting(&identity.ca_bundle)?,
+        base: format!("https://{ADDRESS}:{}", api_info["port"]),
         token: token(&identity),
     };
     client.send("PUT", KEY, "first".into()).await?;
@@ -80,25 +82,25 @@ pub(crate) async fn queries(cluster: &Cluster, count: usize, trials: usize) -> a
         let path = format!("{KEY}?index={}&wait=100s", client.index().await?);
         let mut waiting = tokio::task::JoinSet::new();
         while waiting.len() < count {
-            for _ in 0..PORTION.min(count - waiting.len()) {
+            for _ in 0..CONNECT_BATCH_SIZE.min(count - waiting.len()) {
                 let (client, path) = (client.clone(), path.clone());
                 waiting.spawn(async move {
-                    let answer = client.send("GET", &path, String::new()).await;
-                    answer.map(|_| Instant::now())
+                    let response = client.send("GET", &path, String::new()).await;
+                    response.map(|_| Instant::now())
                 });
             }
-            client.all_wait(waiting.len()).await?;
+            client.wait_for_watchers(waiting.len()).await?;
         }
         let sent = Instant::now();
         client.send("PUT", KEY, format!("trial {trial}")).await?;
         let milliseconds = |until: Instant| until.saturating_duration_since(sent).as_secs_f64() * 1000.0;
         writes.push(milliseconds(Instant::now()));
-        let mut own = Vec::new();
+        let mut trial_latencies = Vec::new();
         while let Some(woken) = waiting.join_next().await {
-            own.push(milliseconds(woken??));
+            trial_latencies.push(milliseconds(woken??));
         }
-        last.push(own.iter().copied().fold(0.0, f64::max));
-        wakes.extend(own);
+        last.push(trial_latencies.iter().copied().fold(0.0, f64::max));
+        wakes.extend(trial_latencies);
     }
     Ok(json!({
         "queries": count, "write": summary(writes), "woken": summary(wakes), "last of a trial": summary(last),

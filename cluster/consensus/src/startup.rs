@@ -1,126 +1,129 @@
-//! Starting this node's part of the group.
+//! Starts this node's member of the Raft group.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use conclave_catalog::RequestId;
+use conclave_cluster_state::RequestId;
 use conclave_net::{NodeIdentity, PeerConnector};
 use conclave_runtime::{Tasks, clock};
 use openraft::{BasicNode, Config, SnapshotPolicy};
 use tokio::sync::Semaphore;
 
-use crate::certificates::Renewal;
-use crate::compaction::{KEPT_ENTRIES, Policy};
+use crate::certificates::CertificateRenewer;
+use crate::compaction::{CompactionPolicy, RETAINED_ENTRIES};
 use crate::handle::ReportSource;
 use crate::log_store::LogStore;
-use crate::member::{self, Member, Parts, Storage};
+use crate::member::{self, Member, MemberComponents, Storage};
 use crate::members_only::{MembersOnly, members_only};
-use crate::network::{Channels, Links};
+use crate::network::{ChannelCache, GrpcNetwork};
 use crate::offload::Offload;
-use crate::peers::Remote;
+use crate::peers::GrpcPeers;
 use crate::server::{Service, router};
 use crate::snapshot::SnapshotStore;
 use crate::timings::Timings;
-use crate::{Consensus, ConsensusError, founding, healing};
+use crate::{Consensus, ConsensusError, bootstrap, repair};
 
-/// Raft's timers, measured together.
+/// Preset of Raft timers whose values were measured together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
-    /// Heartbeat 75 ms, election 150–300 ms: a silent leader is replaced in about half a second.
+    /// Heartbeat 75 ms, election timeout 150–300 ms. An unresponsive leader is replaced in about half a second.
     Lan,
-    /// Heartbeat 100 ms, election 300–600 ms: about a second, for busy machines and slow disks.
+    /// Heartbeat 100 ms, election timeout 300–600 ms. Failover takes about a second. This suits busy machines and slow
+    /// disks.
     Cautious,
 }
 
-/// What this node's part of the group needs.
+/// Options for [`start`].
 pub struct StartOptions {
-    /// The node's data directory; the group keeps `raft/` in it.
+    /// The node's data directory. Raft's files are stored in its `raft/` subdirectory.
     pub data_dir: PathBuf,
-    /// Who the node is.
     pub identity: NodeIdentity,
-    /// Where other members reach it: `host:port`.
+    /// `host:port` at which other members reach this node.
     pub peer_address: String,
-    /// How fast a lost leader is replaced.
+    /// Raft timers, which determine how quickly a failed leader is replaced.
     pub profile: Profile,
-    /// This node's report of its own health.
+    /// Callback that returns this node's health report.
     pub report: ReportSource,
 }
 
-/// Starts Raft from what is on disk. The second value serves port 8300; other crates' services are merged into it by
+/// Starts Raft from the data on disk. The returned [`Routes`] serve port 8300, and other crates add their services with
 /// [`Routes::merge`].
 ///
 /// # Errors
-/// When the files cannot be read or Raft does not start.
+/// Fails if the files cannot be read or Raft does not start.
 pub async fn start(options: StartOptions, tasks: &Tasks) -> Result<(Consensus, Routes), ConsensusError> {
-    let channels = Channels::new(PeerConnector::new(&options.identity)?);
-    let storage = open_or_heal(&options).await?;
+    let channels = ChannelCache::new(PeerConnector::new(&options.identity)?);
+    let storage = open_or_repair(&options).await?;
     let timings = Timings::default();
     let member = member::start(
-        Parts {
+        MemberComponents {
             node_id: options.identity.node_id,
             config: Config {
-                // A member that comes back with less than it had, from an image of its machine or healed, is sent the rest again.
+                // A member may return with a shorter log after a restore from a machine image or an automatic repair.
+                // The leader then resends the missing entries.
                 allow_log_reversion: Some(true),
                 ..config(options.profile, &options.identity.cluster_id)?
             },
-            network: Links {
+            network: GrpcNetwork {
                 channels: channels.clone(),
                 log: storage.log.clone(),
                 timings: timings.clone(),
             },
-            peers: Arc::new(Remote::new(channels, tasks)),
+            peers: Arc::new(GrpcPeers::new(channels, tasks)),
             storage,
             offload: Offload::Threads,
-            policy: Policy::default(),
-            stamps: Arc::new(|| (RequestId(uuid::Uuid::now_v7()), clock::now())),
+            policy: CompactionPolicy::default(),
+            stamp_source: Arc::new(|| (RequestId(uuid::Uuid::now_v7()), clock::now())),
             report: Arc::clone(&options.report),
             timings,
         },
         tasks,
     )
     .await?;
-    found_if_asked(&member, &options, tasks).await?;
-    let renewal = Renewal {
+    bootstrap_if_pending(&member, &options, tasks).await?;
+    let renewal = CertificateRenewer {
         identity: options.identity.clone(),
-        dir: founding::identity_dir(&options.data_dir),
+        dir: bootstrap::identity_dir(&options.data_dir),
         consensus: member.consensus.clone(),
-        surplus_since: None,
-        names: None,
+        retired_ca_since: None,
+        extra_names: None,
     };
-    let noting = healing::note_members(member.consensus.clone(), options.data_dir.clone(), tasks.shutdown());
-    tasks.spawn("member list writer", noting);
+    let member_list_writer =
+        repair::maintain_members_file(member.consensus.clone(), options.data_dir.clone(), tasks.shutdown());
+    tasks.spawn("member list writer", member_list_writer);
     tasks.spawn("certificate renewal", renewal.run(tasks.shutdown()));
-    let rule = MembersOnly::new(&options.identity.cluster_id, member.consensus.state());
+    let member_check = MembersOnly::new(&options.identity.cluster_id, member.consensus.state());
     let consensus = member.consensus.clone();
     let service = Service {
         member,
         identity: options.identity,
         shutdown: tasks.shutdown(),
         report: options.report,
-        strangers: Semaphore::new(1),
+        unknown_token_permits: Semaphore::new(1),
     };
     Ok((
         consensus,
         Routes {
             router: router(service),
-            rule,
+            member_check,
         },
     ))
 }
 
-async fn open_or_heal(options: &StartOptions) -> Result<Storage, ConsensusError> {
+async fn open_or_repair(options: &StartOptions) -> Result<Storage, ConsensusError> {
     let dir = options.data_dir.join("raft");
     let damage = match open_storage(dir.clone()).await {
         Err(ConsensusError::Damaged(damage)) => damage,
         opened => return opened,
     };
-    let aside = healing::begin_anew(&options.data_dir, &options.identity).await;
-    let aside = aside.map_err(|why| ConsensusError::Damaged(format!("{damage}; automatic repair failed ({why})")))?;
-    tracing::warn!(damage, aside = %aside.display(), "this node's Raft state is damaged; fetching a fresh copy from the other nodes");
+    let quarantine_dir = repair::quarantine_raft_dir(&options.data_dir, &options.identity).await;
+    let quarantine_dir = quarantine_dir
+        .map_err(|reason| ConsensusError::Damaged(format!("{damage}; automatic repair failed ({reason})")))?;
+    tracing::warn!(damage, aside = %quarantine_dir.display(), "this node's Raft state is damaged; fetching a fresh copy from the other nodes");
     open_storage(dir).await
 }
 
-/// Reads what is on disk, and starts the log's writer.
+/// Opens the snapshot store and the Raft log, and starts the log writer thread.
 async fn open_storage(dir: PathBuf) -> Result<Storage, ConsensusError> {
     let opening = Offload::Threads.run("raft-open", move || {
         let disk: Arc<dyn conclave_wal::Disk> = Arc::new(conclave_wal::OsDisk);
@@ -133,27 +136,27 @@ async fn open_storage(dir: PathBuf) -> Result<Storage, ConsensusError> {
             current,
         })
     });
-    opening.await.map_err(ConsensusError::opening)
+    opening.await.map_err(ConsensusError::from_open_error)
 }
 
 /// The services on port 8300.
 pub struct Routes {
     router: axum::Router,
-    rule: MembersOnly,
+    member_check: MembersOnly,
 }
 
 impl Routes {
-    /// Adds services of other crates. They are open to present members alone, as Raft's are.
+    /// Adds services from other crates. Like Raft's own services, they accept only current members.
     #[must_use]
     pub fn merge(mut self, other: axum::Router) -> Self {
         self.router = self.router.merge(other.reset_fallback());
         self
     }
 
-    /// The whole, with the rule that only members may call.
+    /// Returns the combined router, with the middleware that rejects non-members.
     pub fn into_router(self) -> axum::Router {
         self.router
-            .layer(axum::middleware::from_fn_with_state(self.rule, members_only))
+            .layer(axum::middleware::from_fn_with_state(self.member_check, members_only))
     }
 }
 
@@ -169,12 +172,12 @@ pub(crate) fn config(profile: Profile, cluster_id: &str) -> Result<Config, Conse
         election_timeout_max,
         enable_pre_vote: Some(true),
         backoff: "50ms 100ms ..200ms".into(),
-        // A leader that has lost the end of its log in a crash must not go on in its old term: it would write other entries
-        // where a majority holds committed ones. It stands for election like everyone else.
+        // A leader that lost the end of its log in a crash must not resume its old term, because it would write
+        // different entries at indexes that a majority has committed. It has to win a new election instead.
         enable_leader_restore: Some(false),
-        // `compaction` decides.
+        // The `compaction` module triggers snapshots.
         snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: KEPT_ENTRIES,
+        max_in_snapshot_log_to_keep: RETAINED_ENTRIES,
         ..Config::default()
     };
     config
@@ -182,10 +185,11 @@ pub(crate) fn config(profile: Profile, cluster_id: &str) -> Result<Config, Conse
         .map_err(|error| ConsensusError::Setup(format!("raft configuration: {error}")))
 }
 
-/// The first start of a founding node: the group of one, and the command that founds the cluster.
-async fn found_if_asked(member: &Member, options: &StartOptions, tasks: &Tasks) -> Result<(), ConsensusError> {
+/// Initializes a single-node group and proposes the command that creates the cluster, if this is the first start after
+/// bootstrap.
+async fn bootstrap_if_pending(member: &Member, options: &StartOptions, tasks: &Tasks) -> Result<(), ConsensusError> {
     let (raft, consensus) = (&member.raft, &member.consensus);
-    let Some(proposal) = founding::pending(&options.data_dir)? else {
+    let Some(proposal) = bootstrap::pending_proposal(&options.data_dir)? else {
         return Ok(());
     };
     let storage = |reason: String| ConsensusError::Storage {
@@ -205,7 +209,7 @@ async fn found_if_asked(member: &Member, options: &StartOptions, tasks: &Tasks) 
     let (consensus, data_dir) = (consensus.clone(), options.data_dir.clone());
     tasks.spawn("founding", async move {
         match consensus.propose_request(&proposal).await {
-            Ok(_) | Err(ConsensusError::Refused(_)) => founding::done(&data_dir),
+            Ok(_) | Err(ConsensusError::Rejected(_)) => bootstrap::remove_bootstrap_file(&data_dir),
             Err(error) => tracing::error!(%error, "failed to initialize the cluster; the next start will retry"),
         }
     });

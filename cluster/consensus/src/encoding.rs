@@ -1,67 +1,70 @@
-//! A proposal as the log and the network carry it: packed once, by whoever proposes, and opened once per node, when it is
-//! applied. In between it is bytes that are shared, not copied.
+//! The encoding of proposals in the Raft log and on the network. The proposer encodes a proposal once, and each node
+//! decodes it once when applying it. In between, the bytes are shared rather than copied.
 //!
-//! MessagePack with field names: a field that a version does not know is skipped, one that is missing takes its default, so
-//! that a log outlives the version that wrote it.
+//! The format is MessagePack with field names. Unknown fields are skipped and missing fields take their defaults, so
+//! other versions can read the log.
 
 use std::io;
 
 use bytes::Bytes;
-use conclave_catalog::{ClusterState, Proposal, Refusal, Response};
+use conclave_cluster_state::{ClusterState, Proposal, Rejection, Response};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A packed [`Proposal`].
+/// A [`Proposal`] encoded as MessagePack.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Packed(pub(crate) Bytes);
+pub(crate) struct EncodedProposal(pub(crate) Bytes);
 
-// openraft asks for these; entries themselves go through `wire`.
-impl Serialize for Packed {
+// openraft requires these impls. Log entries themselves are encoded by the `wire` module.
+impl Serialize for EncodedProposal {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&self.0)
     }
 }
 
-impl<'de> Deserialize<'de> for Packed {
+impl<'de> Deserialize<'de> for EncodedProposal {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct BytesVisitor;
         impl serde::de::Visitor<'_> for BytesVisitor {
-            type Value = Packed;
+            type Value = EncodedProposal;
 
             fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.write_str("bytes")
             }
 
-            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Packed, E> {
-                Ok(Packed(Bytes::copy_from_slice(bytes)))
+            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<EncodedProposal, E> {
+                Ok(EncodedProposal(Bytes::copy_from_slice(bytes)))
             }
         }
         deserializer.deserialize_bytes(BytesVisitor)
     }
 }
 
-impl Packed {
+impl EncodedProposal {
     pub(crate) fn new(proposal: &Proposal) -> io::Result<Self> {
         Ok(Self(pack(proposal)?.into()))
     }
 
-    pub(crate) fn open(&self) -> io::Result<Proposal> {
+    pub(crate) fn decode(&self) -> io::Result<Proposal> {
         unpack(&self.0)
     }
 
-    /// Changes the state as the log's entry `index`, of the term `now`; what the proposal is answered. An error is that of a proposal that cannot be
-    /// opened.
-    pub(crate) fn apply(&self, state: &mut ClusterState, now: u64, index: u64) -> io::Result<Response> {
-        let proposal = self.open()?;
+    /// Applies the proposal to `state` as log entry `index` of term `entry_term`, and returns the response. Fails only
+    /// if the proposal cannot be decoded.
+    pub(crate) fn apply(&self, state: &mut ClusterState, entry_term: u64, index: u64) -> io::Result<Response> {
+        let proposal = self.decode()?;
         Ok(match proposal.only_in_term {
-            Some(decided) if decided != now => Response::Refused(Refusal::OtherTerm { decided, now }),
+            Some(decided) if decided != entry_term => Response::Refused(Rejection::OtherTerm {
+                decided,
+                now: entry_term,
+            }),
             _ => state.apply(index, proposal),
         })
     }
 }
 
-/// Contents can be large or secret: a log line shows the size alone.
-impl std::fmt::Display for Packed {
+/// Shows only the size, because the contents can be large or secret.
+impl std::fmt::Display for EncodedProposal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "a proposal of {} bytes", self.0.len())
     }
@@ -77,12 +80,12 @@ pub(crate) fn unpack<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
 
 #[cfg(test)]
 mod tests {
-    use conclave_catalog::{Command, RequestId};
+    use conclave_cluster_state::{Command, RequestId};
 
     use super::*;
 
     #[test]
-    fn what_was_decided_in_another_term_changes_nothing() {
+    fn proposal_for_another_term_is_rejected() {
         let setting = |n: u128, only_in_term| Proposal {
             only_in_term,
             ..Proposal::new(
@@ -96,12 +99,15 @@ mod tests {
         };
         let mut state = ClusterState::default();
         let mut apply = |term, index, proposal: &Proposal| {
-            let answer = Packed::new(proposal).unwrap().apply(&mut state, term, index).unwrap();
-            (answer, state.settings().get("key").cloned())
+            let response = EncodedProposal::new(proposal)
+                .unwrap()
+                .apply(&mut state, term, index)
+                .unwrap();
+            (response, state.settings().get("key").cloned())
         };
         assert_eq!(apply(3, 1, &setting(1, Some(3))), (Response::Done, Some("1".into())));
-        let refusal = Response::Refused(Refusal::OtherTerm { decided: 3, now: 4 });
-        assert_eq!(apply(4, 2, &setting(2, Some(3))), (refusal, Some("1".into())));
+        let rejection = Response::Refused(Rejection::OtherTerm { decided: 3, now: 4 });
+        assert_eq!(apply(4, 2, &setting(2, Some(3))), (rejection, Some("1".into())));
         assert_eq!(apply(4, 3, &setting(3, None)), (Response::Done, Some("3".into())));
     }
 }

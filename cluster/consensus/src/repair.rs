@@ -1,0 +1,93 @@
+//! Automatic repair: a node with a corrupt Raft log or snapshot discards its Raft data and fetches it again from the
+//! other nodes.
+//!
+//! Forgetting votes and entries is safe once a majority *that excludes this node* has committed a new entry, because
+//! every later majority includes a member of that majority, which has the complete log. No candidate may still depend
+//! on a vote from this node either, so all other nodes must be in that same term.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use conclave_cluster_state::{Command, NodeId};
+use conclave_net::NodeIdentity;
+use conclave_runtime::{Shutdown, clock};
+use openraft::async_runtime::WatchReceiver;
+
+use crate::{AdminClient, Consensus, ConsensusError};
+
+/// File with a copy of the members' addresses, stored outside the Raft directory, which may be corrupt. It is only used
+/// to find one reachable member.
+const MEMBERS_FILE: &str = "members.json";
+const QUARANTINE_DIR: &str = "raft.damaged";
+const LAST_REPAIR_SETTING: &str = "cluster.last_healed";
+
+type Members = BTreeMap<u64, (String, u16)>;
+
+/// Keeps [`MEMBERS_FILE`] up to date.
+pub(crate) async fn maintain_members_file(consensus: Consensus, data_dir: PathBuf, shutdown: Shutdown) {
+    let mut server_metrics = consensus.raft.server_metrics();
+    let mut stored = Members::new();
+    loop {
+        let members: Members = {
+            let metrics = server_metrics.borrow_and_update();
+            let nodes = metrics.membership_config.nodes().filter_map(|(id, node)| {
+                let (host, port) = node.addr.rsplit_once(':')?;
+                Some((*id, (host.to_owned(), port.parse().ok()?)))
+            });
+            nodes.collect()
+        };
+        if members != stored {
+            match tokio::fs::write(data_dir.join(MEMBERS_FILE), serde_json::json!(members).to_string()).await {
+                Ok(()) => stored = members,
+                Err(error) => tracing::warn!(%error, "failed to update {MEMBERS_FILE}"),
+            }
+        }
+        if !matches!(shutdown.run_until(server_metrics.changed()).await, Some(Ok(()))) {
+            return;
+        }
+    }
+}
+
+/// Moves the corrupt Raft directory to quarantine, if that is safe, and returns its new path. The node must not be
+/// serving its peers during the call.
+pub(crate) async fn quarantine_raft_dir(data_dir: &Path, identity: &NodeIdentity) -> Result<PathBuf, ConsensusError> {
+    let connect = |id, host: &str, port| AdminClient::for_member(identity.clone(), NodeId(id), host, port);
+    let text = tokio::fs::read(data_dir.join(MEMBERS_FILE)).await;
+    let stored = text.and_then(|text| Ok(serde_json::from_slice::<Members>(&text)?));
+    let mut stored = stored.map_err(ConsensusError::storage("look up the other nodes"))?;
+    stored.remove(&identity.node_id);
+    let mut inspection = Err(ConsensusError::Setup("this node knows no other nodes".into()));
+    for (id, (host, port)) in stored {
+        let other = connect(id, &host, port)?;
+        let command = Command::PutSetting {
+            key: LAST_REPAIR_SETTING.into(),
+            value: format!("{} at {}", identity.name, clock::now()).into(),
+        };
+        inspection = match other.propose(command).await {
+            Ok(_) => other.inspect().await,
+            Err(error) => Err(error),
+        };
+        if inspection.is_ok() {
+            break;
+        }
+    }
+    let inspection = inspection?;
+    for node in inspection.nodes.iter().filter(|node| node.id.0 != identity.node_id) {
+        if connect(node.id.0, &node.address, node.ports.peer)?
+            .inspect()
+            .await?
+            .term
+            != inspection.term
+        {
+            return Err(ConsensusError::Setup("the other nodes are holding an election".into()));
+        }
+    }
+    let quarantine_dir = data_dir.join(QUARANTINE_DIR);
+    let moved = match tokio::fs::remove_dir_all(&quarantine_dir).await {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => tokio::fs::rename(data_dir.join("raft"), &quarantine_dir).await,
+    };
+    moved.map_err(ConsensusError::storage("move the damaged state aside"))?;
+    Ok(quarantine_dir)
+}

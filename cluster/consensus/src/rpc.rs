@@ -1,0 +1,18 @@
+//! Types and timeouts shared by the client and server sides of RPCs between members.
+
+use std::time::Duration;
+
+use conclave_cluster_state::Response;
+
+/// Timeout for an RPC that the peer serves from memory.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Result of submitting a proposal to the leader.
+pub(crate) enum ProposeOutcome {
+    Applied(Response),
+    NotLeader,
+    Failed(String),
+}
+
+/// Reason why an RPC to a peer got no response.
+pub(crate) type PeerError = String;

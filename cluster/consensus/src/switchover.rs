@@ -1,0 +1,136 @@
+//! Planned switchover: moves the Raft leadership and the PostgreSQL primary to the same node.
+
+use std::time::{Duration, Instant};
+
+use conclave_cluster_state::database::DatabaseCommand;
+use conclave_cluster_state::{Command, NodeId, NodeRecord};
+
+use crate::{AdminClient, ConsensusError, Inspection};
+
+/// Timeout for moving the primary or the leadership. Each normally takes well under a second; the rest is margin for a
+/// busy machine.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Delay before a leadership transfer is requested again. A transfer takes two round trips, so one that has not
+/// finished by then has failed.
+const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_millis(700);
+const MAX_SWITCHOVERS: usize = 3;
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+impl Inspection {
+    /// Returns the best node to take over from `from`: a live voter that is in the commit quorum and, if possible, not
+    /// drained.
+    pub fn successor(&self, from: NodeId) -> Option<NodeRecord> {
+        let voters = self.voters.as_deref().unwrap_or_default();
+        let quorum_members = self
+            .database
+            .replication_config
+            .as_ref()
+            .map(|config| &config.quorum_members);
+        let is_eligible = |node: &&NodeRecord| {
+            node.id != from
+                && node.alive
+                && voters.contains(&node.id)
+                && quorum_members.is_none_or(|quorum_members| quorum_members.contains(&node.id))
+        };
+        self.nodes
+            .iter()
+            .filter(is_eligible)
+            .min_by_key(|node| self.drained.contains(&node.id))
+            .cloned()
+    }
+
+    /// Returns whether the current replication configuration makes `node` the PostgreSQL primary.
+    pub fn is_primary(&self, node: NodeId) -> bool {
+        self.database
+            .replication_config
+            .as_ref()
+            .is_some_and(|config| config.primary == node)
+    }
+}
+
+impl AdminClient {
+    /// Makes `target` the active node and waits until it is. The primary moves first, because the coordinator that
+    /// moves it runs on the leader and should not be interrupted by a leader change.
+    ///
+    /// # Errors
+    /// [`ConsensusError::NotMoved`] if the primary or the leadership did not move. Otherwise the same as
+    /// [`Self::propose`] and [`Self::transfer_leadership`].
+    pub async fn make_active(&self, target: &NodeRecord) -> Result<(), ConsensusError> {
+        self.move_primary(target).await?;
+        self.move_leadership(target).await
+    }
+
+    /// Moves the PostgreSQL primary to `target`. A switchover promotes a third node if that node has more WAL, for
+    /// example when autovacuum wrote last. In that case another switchover follows.
+    async fn move_primary(&self, target: &NodeRecord) -> Result<(), ConsensusError> {
+        let primary = |inspection: Inspection| inspection.database.replication_config.map(|config| config.primary);
+        let mut current = primary(self.inspect().await?);
+        for _ in 0..MAX_SWITCHOVERS {
+            // Without a replication configuration the database is external, and this cluster does not move its primary.
+            let Some(before) = current.filter(|current| *current != target.id) else {
+                return Ok(());
+            };
+            let command = Command::Database(DatabaseCommand::Switchover { to: target.id });
+            self.propose(command).await?;
+            current = primary(
+                self.poll_until(|inspection| inspection.database.change.is_none())
+                    .await?,
+            );
+            if current == Some(before) {
+                break;
+            }
+        }
+        if current == Some(target.id) {
+            return Ok(());
+        }
+        Err(ConsensusError::NotMoved(format!(
+            "failed to move the PostgreSQL primary to {}: its standby did not take over in time, and another node \
+             is primary; `conclave cluster status` shows the cause",
+            target.name
+        )))
+    }
+
+    /// Requests a leadership transfer and retries until it has happened. Raft abandons a transfer that a slow follower
+    /// or a competing vote has prevented.
+    async fn move_leadership(&self, target: &NodeRecord) -> Result<(), ConsensusError> {
+        let deadline = Instant::now() + MOVE_TIMEOUT;
+        loop {
+            let requested = self.transfer_leadership(target.id).await;
+            let moved = |inspection: &Inspection| inspection.leader == Some(target.id);
+            let waited = tokio::time::timeout(TRANSFER_RETRY_INTERVAL, self.poll_until(moved)).await;
+            match (waited, requested) {
+                (Ok(done), _) => return done.map(drop),
+                (Err(_), Err(error)) if Instant::now() >= deadline => return Err(error),
+                (Err(_), Ok(())) if Instant::now() >= deadline => {
+                    return Err(ConsensusError::NotMoved(format!(
+                        "{} did not become leader within {} s",
+                        target.name,
+                        MOVE_TIMEOUT.as_secs()
+                    )));
+                }
+                (Err(_), _) => {}
+            }
+        }
+    }
+
+    /// Polls the cluster until `done` returns true. Unavailability is retried, because requests fail briefly during a
+    /// leader change.
+    pub(crate) async fn poll_until(&self, done: impl Fn(&Inspection) -> bool) -> Result<Inspection, ConsensusError> {
+        let deadline = Instant::now() + MOVE_TIMEOUT;
+        loop {
+            let last_error = match self.inspect().await {
+                Ok(inspection) if done(&inspection) => return Ok(inspection),
+                Ok(_) => "the change has not finished yet".to_owned(),
+                Err(ConsensusError::Unavailable(reason)) => reason,
+                Err(error) => return Err(error),
+            };
+            if Instant::now() >= deadline {
+                let limit = MOVE_TIMEOUT.as_secs();
+                return Err(ConsensusError::NotMoved(format!(
+                    "timed out after {limit} s: {last_error}"
+                )));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}

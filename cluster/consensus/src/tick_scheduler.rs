@@ -1,0 +1,148 @@
+//! Disables openraft's ticks while no timer can expire, to reduce idle CPU usage.
+//!
+//! openraft checks its timers five times per heartbeat interval, about seventy times a second, which is most of an idle
+//! member's work. The next timer event is predictable. On a leader it is the next heartbeat. On a follower nothing
+//! happens until the leader has been silent for the minimum election timeout. Ticks are therefore disabled during these
+//! periods, and enabled whenever no leader is known.
+//!
+//! Only liveness depends on this module: openraft's own timers still decide elections and leases at each tick.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use conclave_runtime::Shutdown;
+use openraft::async_runtime::WatchReceiver;
+use openraft::{Config, ServerState};
+use tokio::time::Instant;
+
+use crate::state_machine::Raft;
+
+/// Number of openraft ticks before the minimum election timeout at which ticking resumes.
+const EARLY_TICKS: u64 = 2;
+
+/// The time at which this node last received a message from its leader.
+#[derive(Clone, Default)]
+pub(crate) struct LastLeaderContact(Arc<Mutex<Option<Instant>>>);
+
+impl LastLeaderContact {
+    pub(crate) fn record(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+
+    /// Returns the time since the last contact, or `None` if there has been none.
+    pub(crate) fn elapsed(&self) -> Option<Duration> {
+        let last = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        last.map(|last| last.elapsed())
+    }
+}
+
+/// Tick scheduling intervals, derived from openraft's configuration.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TickSchedule {
+    heartbeat: Duration,
+    leader_timeout: Duration,
+}
+
+/// What to do until the next check, which is due after the given duration.
+#[derive(Debug, PartialEq, Eq)]
+enum TickAction {
+    /// Enable openraft's ticks.
+    Ticks(Duration),
+    /// Send a heartbeat now and keep ticks disabled.
+    Heartbeat(Duration),
+    /// Keep ticks disabled.
+    Idle(Duration),
+}
+
+impl TickSchedule {
+    pub(crate) fn from_config(config: &Config) -> Self {
+        let tick = config.heartbeat_interval / 5;
+        Self {
+            heartbeat: Duration::from_millis(config.heartbeat_interval),
+            leader_timeout: Duration::from_millis(config.election_timeout_min.saturating_sub(EARLY_TICKS * tick)),
+        }
+    }
+
+    fn action(&self, is_leader: bool, has_leader: bool, since_contact: Option<Duration>) -> TickAction {
+        if is_leader {
+            return TickAction::Heartbeat(self.heartbeat);
+        }
+        match since_contact {
+            Some(since_contact) if has_leader && since_contact < self.leader_timeout => {
+                TickAction::Idle(self.leader_timeout - since_contact)
+            }
+            _ => TickAction::Ticks(self.heartbeat),
+        }
+    }
+}
+
+pub(crate) async fn run(schedule: TickSchedule, raft: Raft, leader_contact: LastLeaderContact, shutdown: Shutdown) {
+    let mut server_metrics = raft.server_metrics();
+    while !shutdown.is_requested() {
+        let (is_leader, has_leader) = {
+            let metrics = server_metrics.borrow_and_update();
+            let is_leader = metrics.state == ServerState::Leader;
+            (
+                is_leader,
+                metrics.state == ServerState::Follower && metrics.current_leader.is_some(),
+            )
+        };
+        let action = schedule.action(is_leader, has_leader, leader_contact.elapsed());
+        raft.runtime_config().tick(matches!(action, TickAction::Ticks(_)));
+        if matches!(action, TickAction::Heartbeat(_))
+            && let Err(error) = raft.trigger().heartbeat().await
+        {
+            tracing::info!(%error, "raft has stopped");
+            return;
+        }
+        let (TickAction::Ticks(pause) | TickAction::Heartbeat(pause) | TickAction::Idle(pause)) = action;
+        tokio::select! {
+            biased;
+            () = shutdown.requested() => {}
+            changed = server_metrics.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(pause) => {}
+        }
+    }
+    // During shutdown, which may include a leadership transfer, Raft runs on its own timers.
+    raft.runtime_config().tick(true);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SCHEDULE: TickSchedule = TickSchedule {
+        heartbeat: Duration::from_millis(75),
+        leader_timeout: Duration::from_millis(120),
+    };
+
+    #[test]
+    fn follower_is_idle_until_leader_timeout() {
+        let since_contact = |millis| Some(Duration::from_millis(millis));
+        assert_eq!(
+            SCHEDULE.action(false, true, since_contact(50)),
+            TickAction::Idle(Duration::from_millis(70))
+        );
+        assert_eq!(
+            SCHEDULE.action(false, true, since_contact(120)),
+            TickAction::Ticks(SCHEDULE.heartbeat)
+        );
+        assert_eq!(
+            SCHEDULE.action(false, true, None),
+            TickAction::Ticks(SCHEDULE.heartbeat)
+        );
+        // This is a candidate, or a follower without a leader.
+        assert_eq!(
+            SCHEDULE.action(false, false, since_contact(1)),
+            TickAction::Ticks(SCHEDULE.heartbeat)
+        );
+    }
+
+    #[test]
+    fn leader_sends_heartbeats() {
+        assert_eq!(
+            SCHEDULE.action(true, false, None),
+            TickAction::Heartbeat(SCHEDULE.heartbeat)
+        );
+    }
+}
