@@ -1,34 +1,36 @@
-//! Port 8500: Consul's HTTP API and the cluster's own status.
+//! The server on port 8500: Consul's HTTP API and the cluster status API.
 //!
-//! Any node answers for the whole cluster. Consul's API ([`consul`]) is a shell around the directory in the replicated
-//! state (`catalog::directory`): handlers translate, and five helpers do what takes time or waits:
+//! Any node can respond for the entire cluster. The Consul API ([`consul`]) is a thin layer over the Consul state in
+//! the replicated state machine. The handlers translate requests, and five modules do the work that involves timers or
+//! waiting:
 //!
-//! | module | what |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | [`barrier`] | reads that see every acknowledged write, many for the price of one |
-//! | [`watch`] | wakes the queries that wait for what has changed, and no others |
-//! | [`keeper`] | on the leader: times to live and lock-delays, by its monotonic clock |
-//! | [`prober`] | carries out the HTTP and TCP checks of this node's services |
-//! | [`patience`] | how long a request waits for a leader |
+//! | [`read_barrier`] | Batches linearizable reads, which see every acknowledged write |
+//! | [`watch`] | Wakes only the blocking queries that a change affects |
+//! | [`expiry`] | Expires TTLs and lock-delays on the leader, using its monotonic clock |
+//! | [`prober`] | Runs the HTTP and TCP checks of this node's services |
+//! | [`leader_timeout`] | Limits how long a request waits for a leader |
 //!
-//! The status ([`cluster`]) asks every node for its own report ([`NodeReport`]) and combines them with what the Raft group
-//! agrees on. A node that does not answer is shown as unreachable, never left out, and a node that is cut off from the
-//! majority says so of itself.
+//! The status API ([`cluster`]) requests a [`NodeReport`] from every node and combines the reports with the replicated
+//! state. A node that does not respond is shown as unreachable and is never omitted. A node that is cut off from the
+//! majority reports that about itself.
 //!
-//! This crate knows the cluster's substrate only, nothing of blueprints, deployments or SQL.
+//! This crate depends only on the cluster's control plane, not on blueprints, deployments or SQL.
 
-mod barrier;
 mod cluster;
 mod consul;
-mod keeper;
+mod expiry;
+mod leader_timeout;
 mod metrics;
-mod patience;
 mod prober;
+mod read_barrier;
 mod start;
 mod watch;
 
 pub use cluster::{
-    Cause, ClusterEvent, ClusterStatus, Feed, Health, LeaderStatus, NodeReport, NodeStatus, Part, collect,
+    Cause, ClusterEvent, ClusterEventFeed, ClusterStatus, ComponentHealth, Health, LeaderStatus, NodeReport,
+    NodeStatus, collect,
 };
 pub use consul::{ACL_SETTING, token};
 pub use start::{ConsulApi, ConsulApiOptions};

@@ -1,4 +1,4 @@
-//! Starting this node's part.
+//! Starts the Consul API and its background tasks on this node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,25 +8,25 @@ use conclave_consensus::Consensus;
 use conclave_net::{NetError, NodeIdentity};
 use conclave_runtime::Tasks;
 
-use crate::barrier::Barrier;
-use crate::cluster::{self, Feed};
-use crate::consul::{self, Access, Api};
-use crate::keeper::{self, Keeper, Renewing};
+use crate::cluster::{self, ClusterEventFeed};
+use crate::consul::{self, AccessControl, Api};
+use crate::expiry::{self, ExpiryManager, Renewer};
+use crate::leader_timeout::LeaderTimeout;
 use crate::metrics::Metrics;
-use crate::patience::Patience;
 use crate::prober::Prober;
-use crate::watch::Hub;
+use crate::read_barrier::ReadBarrier;
+use crate::watch::WatchHub;
 
-/// What the API needs.
+/// Options for [`ConsulApi::start`].
 pub struct ConsulApiOptions {
-    /// Who the node is; the API's token derives from its keys.
+    /// The node's identity. The API token is derived from its keys.
     pub identity: NodeIdentity,
-    /// Shorter times to live are refused (docs/reference/consul.md#sessions).
+    /// Minimum session TTL. Shorter TTLs are rejected (docs/reference/consul.md#sessions).
     pub session_ttl_min: Duration,
 }
 
 impl ConsulApiOptions {
-    /// With Consul's own minimum, 10 s.
+    /// Creates options with Consul's minimum session TTL of 10 s.
     pub fn new(identity: NodeIdentity) -> Self {
         Self {
             identity,
@@ -35,40 +35,40 @@ impl ConsulApiOptions {
     }
 }
 
-/// This node's part of the API.
+/// The running Consul API of this node.
 pub struct ConsulApi {
     api: Arc<Api>,
-    feed: Feed,
+    feed: ClusterEventFeed,
 }
 
 impl ConsulApi {
-    /// Starts the helpers. The second value is to be served to peers on port 8300.
+    /// Starts the background tasks. Also returns a router that must be served to peers on port 8300.
     ///
     /// # Errors
-    /// When the identity's certificates cannot be used.
+    /// [`NetError`] if the identity's certificates cannot be used.
     pub fn start(options: ConsulApiOptions, consensus: &Consensus, tasks: &Tasks) -> Result<(Self, Router), NetError> {
-        let (hub, shutdown) = (Hub::default(), tasks.shutdown());
-        tasks.spawn("watch hub", hub.clone().follow(consensus.state(), shutdown.clone()));
-        let patience = Patience::start(consensus, tasks);
-        let barrier = Barrier::start(consensus.clone(), patience.clone(), tasks);
-        let keeper = Keeper::new(consensus.clone());
-        tasks.spawn("keeper", keeper.clone().run(shutdown.clone()));
+        let (hub, shutdown) = (WatchHub::default(), tasks.shutdown());
+        tasks.spawn("watch hub", hub.clone().run(consensus.state(), shutdown.clone()));
+        let leader_timeout = LeaderTimeout::start(consensus, tasks);
+        let barrier = ReadBarrier::start(consensus.clone(), leader_timeout.clone(), tasks);
+        let expiry_manager = ExpiryManager::new(consensus.clone());
+        tasks.spawn("keeper", expiry_manager.clone().run(shutdown.clone()));
         let prober = Prober::new(consensus.clone(), &options.identity, tasks)?;
         tasks.spawn("prober", prober.run(shutdown.clone()));
-        let feed = Feed::new(shutdown.clone());
+        let feed = ClusterEventFeed::new(shutdown.clone());
         tasks.spawn("cluster events", feed.clone().run(consensus.clone()));
-        let peers = keeper::router(keeper.clone());
+        let peers = expiry::router(expiry_manager.clone());
         let api = Api {
             consensus: consensus.clone(),
             barrier,
             hub,
-            renewing: Renewing {
+            renewer: Renewer {
                 consensus: consensus.clone(),
-                keeper,
-                patience: patience.clone(),
+                expiry_manager,
+                leader_timeout: leader_timeout.clone(),
             },
-            patience,
-            access: Access::new(options.identity.cluster_id, options.identity.member_keys),
+            leader_timeout,
+            access: AccessControl::new(options.identity.cluster_id, options.identity.member_keys),
             metrics: Arc::new(Metrics::default()),
             session_ttl_min: options.session_ttl_min,
             shutdown,
@@ -82,12 +82,13 @@ impl ConsulApi {
         ))
     }
 
-    /// What happened on this node's watch.
-    pub fn events(&self) -> Feed {
+    /// Returns the feed of cluster events that this node has observed.
+    pub fn events(&self) -> ClusterEventFeed {
         self.feed.clone()
     }
 
-    /// Port 8500: the cluster's own paths, and everything else as Consul answers it.
+    /// Returns the router for port 8500. It serves the cluster status routes and passes all other requests to the
+    /// Consul API.
     pub fn router(&self) -> Router {
         let consul = Router::new().fallback(consul::handle).with_state(Arc::clone(&self.api));
         cluster::router(Arc::clone(&self.api), self.feed.clone()).fallback_service(consul)

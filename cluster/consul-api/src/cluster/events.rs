@@ -1,43 +1,43 @@
-//! What happens in the cluster, as events: found by comparing, so that every node tells the same of the state.
+//! Derives cluster events by comparing states, so that every node reports the same events for the same state changes.
 //!
-//! Pure. Numbers are this node's own and start with its process.
+//! This module does no I/O. Event numbers are local to this node and restart with its process.
 
-use conclave_catalog::database::{ChangeKind, DatabaseState};
-use conclave_catalog::directory::SERF_HEALTH;
-use conclave_catalog::{ClusterState, NodeId};
+use conclave_cluster_state::consul::SERF_HEALTH;
+use conclave_cluster_state::database::{ChangeKind, DatabaseState};
+use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_consensus::Leadership;
 use imbl::ordmap::DiffItem;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-/// Something that happened.
+/// An event in the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct ClusterEvent {
-    /// Grows by one with each event of the answering node.
+    /// A sequence number that increases by one with each event on the responding node.
     pub number: u64,
-    /// When the answering node noticed it.
+    /// The time at which the responding node noticed the event.
     pub at: jiff::Timestamp,
-    /// What kind: `leader`, `quorum`, `node_joined`, `node_removed`, `node_dead`, `node_alive`, `voters`, `rule_change`,
-    /// `rule`, `setting`, `check`.
+    /// One of `leader`, `quorum`, `node_joined`, `node_removed`, `node_dead`, `node_alive`, `voters`, `rule_change`,
+    /// `rule`, `setting` and `check`.
     pub kind: &'static str,
-    /// Whom it is about, if anyone.
+    /// The name of the node or setting that the event concerns, if any.
     pub subject: Option<String>,
-    /// In a sentence.
+    /// A human-readable description.
     pub text: String,
-    /// The facts.
+    /// Structured data that depends on the kind.
     pub details: Value,
 }
 
 /// An event that has no number yet.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Happened {
+pub(super) struct PendingEvent {
     pub(super) kind: &'static str,
     pub(super) subject: Option<String>,
     pub(super) text: String,
     pub(super) details: Value,
 }
 
-impl Happened {
+impl PendingEvent {
     fn new(kind: &'static str, subject: Option<&str>, text: String, details: Value) -> Self {
         Self {
             kind,
@@ -48,25 +48,25 @@ impl Happened {
     }
 }
 
-fn name(state: &ClusterState, id: NodeId) -> String {
+fn node_name(state: &ClusterState, id: NodeId) -> String {
     state
         .nodes()
         .get(&id)
         .map_or_else(|| format!("node {id}"), |node| node.name.clone())
 }
 
-/// What happened between two states.
-pub(super) fn between(old: &ClusterState, new: &ClusterState) -> Vec<Happened> {
-    let mut happened = Vec::new();
+/// Returns the events that describe the changes between two states.
+pub(super) fn state_events(old: &ClusterState, new: &ClusterState) -> Vec<PendingEvent> {
+    let mut events = Vec::new();
     for change in old.nodes().diff(new.nodes()) {
         match change {
-            DiffItem::Add(id, node) => happened.push(Happened::new(
+            DiffItem::Add(id, node) => events.push(PendingEvent::new(
                 "node_joined",
                 Some(&node.name),
                 format!("{} joined the cluster", node.name),
                 json!({"id": id, "address": node.address}),
             )),
-            DiffItem::Remove(id, node) => happened.push(Happened::new(
+            DiffItem::Remove(id, node) => events.push(PendingEvent::new(
                 "node_removed",
                 Some(&node.name),
                 format!("{} was removed from the cluster", node.name),
@@ -81,7 +81,7 @@ pub(super) fn between(old: &ClusterState, new: &ClusterState) -> Vec<Happened> {
                 } else {
                     ("node_dead", "dead")
                 };
-                happened.push(Happened::new(
+                events.push(PendingEvent::new(
                     kind,
                     Some(&after.name),
                     format!("{} was declared {word}", after.name),
@@ -91,62 +91,63 @@ pub(super) fn between(old: &ClusterState, new: &ClusterState) -> Vec<Happened> {
             DiffItem::Update { .. } => {}
         }
     }
-    happened.extend(of_database(new, old.database(), new.database()));
+    events.extend(database_events(new, old.database(), new.database()));
     for change in old.settings().diff(new.settings()) {
         let (DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. }) = change;
-        // Values can be secret.
+        // The event omits the value, because it can be secret.
         let text = format!("the setting {key:?} was changed");
-        happened.push(Happened::new("setting", Some(key), text, Value::Null));
+        events.push(PendingEvent::new("setting", Some(key), text, Value::Null));
     }
-    happened.extend(of_checks(old, new));
-    happened
+    events.extend(check_events(old, new));
+    events
 }
 
-fn of_database(state: &ClusterState, old: &DatabaseState, new: &DatabaseState) -> Vec<Happened> {
-    let mut happened = Vec::new();
+fn database_events(state: &ClusterState, old: &DatabaseState, new: &DatabaseState) -> Vec<PendingEvent> {
+    let mut events = Vec::new();
     if let Some(change) = new
         .change
         .as_ref()
         .filter(|change| old.change.as_ref() != Some(*change))
     {
-        let what = match (&change.kind, &change.candidate) {
+        let description = match (&change.kind, &change.candidate) {
             (ChangeKind::Failover, None) => "electing a new primary".to_owned(),
-            (ChangeKind::Switchover(to), None) => format!("{} is taking over as primary", name(state, *to)),
+            (ChangeKind::Switchover(to), None) => format!("{} is taking over as primary", node_name(state, *to)),
             (ChangeKind::Failover | ChangeKind::Switchover(_), Some(candidate)) => {
-                format!("{} was chosen as the next primary", name(state, candidate.node))
+                format!("{} was chosen as the next primary", node_name(state, candidate.node))
             }
-            (ChangeKind::Cohort(cohort), _) => format!("the synchronous quorum is changing to {} nodes", cohort.len()),
+            (ChangeKind::QuorumMembers(members), _) => {
+                format!("the synchronous quorum is changing to {} nodes", members.len())
+            }
         };
         let upgrade = change.upgrade.map(|version| format!(", with version {version}"));
         let text = format!(
-            "PostgreSQL, epoch {}: {what}{}",
+            "PostgreSQL, epoch {}: {description}{}",
             change.epoch,
             upgrade.unwrap_or_default()
         );
-        happened.push(Happened::new("rule_change", None, text, json!(change)));
+        events.push(PendingEvent::new("rule_change", None, text, json!(change)));
     }
-    if let Some(rule) = new.rule.as_ref().filter(|rule| old.rule.as_ref() != Some(*rule)) {
-        let primary = name(state, rule.primary);
+    if let Some(config) = new
+        .replication_config
+        .as_ref()
+        .filter(|config| old.replication_config.as_ref() != Some(*config))
+    {
+        let primary = node_name(state, config.primary);
         let text = format!(
             "PostgreSQL, epoch {}: {primary} is primary on timeline {}, with {} quorum members",
-            rule.epoch,
-            rule.timeline,
-            rule.cohort.len()
+            config.epoch,
+            config.timeline,
+            config.quorum_members.len()
         );
-        happened.push(Happened::new("rule", Some(&primary), text, json!(rule)));
+        events.push(PendingEvent::new("rule", Some(&primary), text, json!(config)));
     }
-    happened
+    events
 }
 
-/// Checks of services that changed their status; the members' own are told as their life and death.
-fn of_checks(old: &ClusterState, new: &ClusterState) -> Vec<Happened> {
-    let mut happened = Vec::new();
-    for change in old
-        .directory()
-        .services()
-        .nodes()
-        .diff(new.directory().services().nodes())
-    {
+/// Returns events for checks whose status changed. `serfHealth` is skipped, because liveness events already cover it.
+fn check_events(old: &ClusterState, new: &ClusterState) -> Vec<PendingEvent> {
+    let mut events = Vec::new();
+    for change in old.consul().services().nodes().diff(new.consul().services().nodes()) {
         let DiffItem::Update {
             old: (_, before),
             new: (_, after),
@@ -156,31 +157,31 @@ fn of_checks(old: &ClusterState, new: &ClusterState) -> Vec<Happened> {
         };
         for change in before.checks.diff(&after.checks) {
             if let DiffItem::Update {
-                old: (_, was),
-                new: (id, is),
+                old: (_, old_check),
+                new: (id, new_check),
             } = change
-                && was.status != is.status
+                && old_check.status != new_check.status
                 && **id != *SERF_HEALTH
             {
-                let text = format!("check {id:?} on {} is {}", after.name, is.status.as_str());
-                let details = json!({"check": id, "status": is.status, "service": is.service_id});
-                happened.push(Happened::new("check", Some(&after.name), text, details));
+                let text = format!("check {id:?} on {} is {}", after.name, new_check.status.as_str());
+                let details = json!({"check": id, "status": new_check.status, "service": new_check.service_id});
+                events.push(PendingEvent::new("check", Some(&after.name), text, details));
             }
         }
     }
-    happened
+    events
 }
 
-/// What changed in who leads.
-pub(super) fn of_leadership(state: &ClusterState, old: &Leadership, new: &Leadership) -> Vec<Happened> {
-    let mut happened = Vec::new();
+/// Returns events for changes of the leader and of this node's connection to a quorum.
+pub(super) fn leadership_events(state: &ClusterState, old: &Leadership, new: &Leadership) -> Vec<PendingEvent> {
+    let mut events = Vec::new();
     if old.leader != new.leader {
-        let leader = new.leader.map(|id| name(state, id));
+        let leader = new.leader.map(|id| node_name(state, id));
         let text = match &leader {
             Some(leader) => format!("{leader} is the leader in term {}", new.term),
             None => format!("no leader is known in term {}", new.term),
         };
-        happened.push(Happened::new(
+        events.push(PendingEvent::new(
             "leader",
             leader.as_deref(),
             text,
@@ -193,28 +194,28 @@ pub(super) fn of_leadership(state: &ClusterState, old: &Leadership, new: &Leader
         } else {
             "this node has no quorum; it rejects writes until it reconnects to a majority"
         };
-        happened.push(Happened::new(
+        events.push(PendingEvent::new(
             "quorum",
             None,
             text.into(),
             json!({"has_quorum": new.has_quorum}),
         ));
     }
-    happened
+    events
 }
 
-/// What changed in who votes.
-pub(super) fn of_voters(state: &ClusterState, old: &[NodeId], new: &[NodeId]) -> Option<Happened> {
+/// Returns an event if the voters changed.
+pub(super) fn voters_event(state: &ClusterState, old: &[NodeId], new: &[NodeId]) -> Option<PendingEvent> {
     (old != new).then(|| {
-        let names: Vec<_> = new.iter().map(|id| name(state, *id)).collect();
+        let names: Vec<_> = new.iter().map(|id| node_name(state, *id)).collect();
         let text = format!("the voters are {}", names.join(", "));
-        Happened::new("voters", None, text, json!({"voters": new}))
+        PendingEvent::new("voters", None, text, json!({"voters": new}))
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use conclave_catalog::{Command, NodePorts, Proposal, RequestId};
+    use conclave_cluster_state::{Command, NodePorts, Proposal, RequestId};
 
     use super::*;
 
@@ -226,12 +227,12 @@ mod tests {
     }
 
     #[test]
-    fn life_and_death_are_told_once() {
+    fn liveness_change_produces_one_event() {
         let empty = ClusterState::default();
-        let founded = apply(
+        let bootstrapped = apply(
             &empty,
             1,
-            Command::Found {
+            Command::Bootstrap {
                 cluster_id: "c".into(),
                 ca_certificate: String::new(),
                 sealed_ca_key: Vec::new(),
@@ -245,20 +246,20 @@ mod tests {
             node: NodeId(1),
             alive: false,
         };
-        let after = apply(&founded, 2, dead.clone());
+        let after = apply(&bootstrapped, 2, dead.clone());
         let kinds = |old: &ClusterState, new: &ClusterState| -> Vec<&'static str> {
-            between(old, new).into_iter().map(|event| event.kind).collect()
+            state_events(old, new).into_iter().map(|event| event.kind).collect()
         };
-        assert_eq!(kinds(&empty, &founded), ["node_joined"]);
-        assert_eq!(kinds(&founded, &after), ["node_dead"]);
+        assert_eq!(kinds(&empty, &bootstrapped), ["node_joined"]);
+        assert_eq!(kinds(&bootstrapped, &after), ["node_dead"]);
         assert_eq!(kinds(&after, &apply(&after, 3, dead)), [""; 0]);
-        let leads = Leadership {
+        let leadership = Leadership {
             term: 3,
             leader: Some(NodeId(1)),
             is_leader: true,
             has_quorum: true,
         };
-        let texts: Vec<_> = of_leadership(&after, &Leadership::default(), &leads)
+        let texts: Vec<_> = leadership_events(&after, &Leadership::default(), &leadership)
             .into_iter()
             .map(|event| event.text)
             .collect();

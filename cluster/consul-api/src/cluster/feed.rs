@@ -1,7 +1,7 @@
-//! `/v1/cluster/events`: events as they happen, as server-sent events.
+//! `/v1/cluster/events`: a live stream of cluster events, as server-sent events.
 //!
-//! A reader that comes back with `Last-Event-ID` gets what it missed, as far as this node remembers it. A reader that is too
-//! slow is told how many events it lost and goes on with the newest.
+//! A client that reconnects with `Last-Event-ID` gets the events that it missed, if this node still has them. A client
+//! that is too slow is sent the number of events that it lost, and continues with newer ones.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use conclave_catalog::NodeId;
+use conclave_cluster_state::NodeId;
 use conclave_consensus::{Consensus, Leadership};
 use conclave_runtime::{Shutdown, clock};
 use futures::{Stream, StreamExt, stream};
@@ -18,59 +18,61 @@ use tokio::sync::broadcast;
 use tokio_stream::wrappers::BroadcastStream;
 use tokio_stream::wrappers::errors::BroadcastStreamRecvError;
 
-use super::events::{ClusterEvent, Happened, between, of_leadership, of_voters};
+use super::events::{ClusterEvent, PendingEvent, leadership_events, state_events, voters_event};
 
-/// How many events a node remembers, and how many a slow reader may lag behind.
-const REMEMBERED: usize = 256;
-/// Voters are looked at so often: their change wakes nobody.
-const VOTERS_PERIOD: Duration = Duration::from_millis(500);
-/// A silent connection is kept open by a comment.
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
+/// Number of events that a node keeps, which is also the maximum lag of a slow client.
+const HISTORY_SIZE: usize = 256;
+/// Interval for polling the voters, because there is no notification when they change.
+const VOTERS_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between the keep-alive comments on an idle connection.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What happened on this node's watch. Cheap to clone.
+/// The cluster events that this node has observed. It is cheap to clone.
 #[derive(Clone)]
-pub struct Feed {
-    /// Stands in front of the ids: numbers begin anew with each process, and a reader brings those of the one before.
+pub struct ClusterEventFeed {
+    /// A random prefix for event IDs. Event numbers restart with each process, and a client may send an ID from a
+    /// previous process.
     run: u32,
-    remembered: Arc<Mutex<VecDeque<Arc<ClusterEvent>>>>,
+    history: Arc<Mutex<VecDeque<Arc<ClusterEvent>>>>,
     sender: broadcast::Sender<Arc<ClusterEvent>>,
     shutdown: Shutdown,
 }
 
-impl Feed {
+impl ClusterEventFeed {
     pub(crate) fn new(shutdown: Shutdown) -> Self {
         Self {
             run: rand::random(),
-            remembered: Arc::default(),
-            sender: broadcast::Sender::new(REMEMBERED),
+            history: Arc::default(),
+            sender: broadcast::Sender::new(HISTORY_SIZE),
             shutdown,
         }
     }
 
-    fn tell(&self, happened: Happened) {
-        let mut remembered = self.remembered.lock().unwrap_or_else(PoisonError::into_inner);
+    fn publish(&self, pending: PendingEvent) {
+        let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
         let event = Arc::new(ClusterEvent {
-            number: remembered.back().map_or(1, |last| last.number + 1),
+            number: history.back().map_or(1, |last| last.number + 1),
             at: clock::now(),
-            kind: happened.kind,
-            subject: happened.subject,
-            text: happened.text,
-            details: happened.details,
+            kind: pending.kind,
+            subject: pending.subject,
+            text: pending.text,
+            details: pending.details,
         });
-        remembered.push_back(Arc::clone(&event));
-        if remembered.len() > REMEMBERED {
-            remembered.pop_front();
+        history.push_back(Arc::clone(&event));
+        if history.len() > HISTORY_SIZE {
+            history.pop_front();
         }
-        // Under the lock, so that a new reader sees each event once; an error means that nobody reads.
-        let _nobody = self.sender.send(event);
+        // The event is sent under the lock, so that a new subscriber sees each event exactly once. An error means that
+        // there are no subscribers.
+        let _no_receiver = self.sender.send(event);
     }
 
-    /// Watches the cluster until the end.
+    /// Watches the cluster and publishes events until shutdown.
     pub(crate) async fn run(self, consensus: Consensus) {
         let (mut state, mut leadership) = (consensus.state(), consensus.leadership());
-        let mut known = Arc::clone(&state.borrow_and_update());
-        // The first events say how things are: who leads, who votes.
-        let mut led = Leadership::default();
+        let mut previous_state = Arc::clone(&state.borrow_and_update());
+        // The first events describe the current leader and voters.
+        let mut previous_leadership = Leadership::default();
         leadership.mark_changed();
         let mut voters: Vec<NodeId> = Vec::new();
         loop {
@@ -78,72 +80,72 @@ impl Feed {
                 tokio::select! {
                     changed = state.changed() => changed.is_ok(),
                     changed = leadership.changed() => changed.is_ok(),
-                    () = tokio::time::sleep(VOTERS_PERIOD) => true,
+                    () = tokio::time::sleep(VOTERS_POLL_INTERVAL) => true,
                 }
             };
             if self.shutdown.run_until(woken).await != Some(true) {
                 return;
             }
-            let now = Arc::clone(&state.borrow_and_update());
-            let leads = leadership.borrow_and_update().clone();
-            let mut happened = of_leadership(&now, &led, &leads);
-            happened.extend(between(&known, &now));
-            if let Some(settled) = consensus.voters() {
-                let settled: Vec<NodeId> = settled.into_iter().collect();
-                happened.extend(of_voters(&now, &voters, &settled));
-                voters = settled;
+            let current_state = Arc::clone(&state.borrow_and_update());
+            let current_leadership = leadership.borrow_and_update().clone();
+            let mut events = leadership_events(&current_state, &previous_leadership, &current_leadership);
+            events.extend(state_events(&previous_state, &current_state));
+            if let Some(current_voters) = consensus.voters() {
+                let current_voters: Vec<NodeId> = current_voters.into_iter().collect();
+                events.extend(voters_event(&current_state, &voters, &current_voters));
+                voters = current_voters;
             }
-            happened.into_iter().for_each(|event| self.tell(event));
-            (known, led) = (now, leads);
+            events.into_iter().for_each(|event| self.publish(event));
+            (previous_state, previous_leadership) = (current_state, current_leadership);
         }
     }
 
-    /// The number in an id that this process gave.
+    /// Returns the event number in `last_id` if this process issued that ID.
     fn number(&self, last_id: &str) -> Option<u64> {
         let (run, number) = last_id.split_once('-')?;
         (u32::from_str_radix(run, 16).ok()? == self.run).then(|| number.parse().ok())?
     }
 
-    /// What is remembered, oldest first, each event with its id: everything, or what came after the event of an id that this
-    /// process gave.
-    pub fn remembered(&self, after: Option<&str>) -> Vec<(String, Arc<ClusterEvent>)> {
+    /// Returns the retained events with their IDs, oldest first. If `after` is an ID that this process issued, returns
+    /// only later events.
+    pub fn history(&self, after: Option<&str>) -> Vec<(String, Arc<ClusterEvent>)> {
         let seen = after.and_then(|id| self.number(id));
-        let remembered = self.remembered.lock().unwrap_or_else(PoisonError::into_inner);
-        let later = later(&remembered, seen).into_iter();
-        later.map(|event| (id(self.run, event.number), event)).collect()
+        let history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
+        let events = events_after(&history, seen).into_iter();
+        events.map(|event| (id(self.run, event.number), event)).collect()
     }
 
-    /// The stream of a reader that has seen everything up to the event of this id; without one, or with one of another process
-    /// of this node, of what is still to come and what is remembered.
-    pub(crate) fn read(&self, last_id: Option<&str>) -> Response {
+    /// Returns the event stream for a client that has seen all events up to `last_id`. If there is no ID, or it is from
+    /// a previous process, the stream starts with all retained events.
+    pub(crate) fn sse_response(&self, last_id: Option<&str>) -> Response {
         let seen = last_id.and_then(|id| self.number(id));
         let (missed, receiver) = {
-            let remembered = self.remembered.lock().unwrap_or_else(PoisonError::into_inner);
-            (later(&remembered, seen), self.sender.subscribe())
+            let history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
+            (events_after(&history, seen), self.sender.subscribe())
         };
         let shutdown = self.shutdown.clone();
         let run = self.run;
         let live = BroadcastStream::new(receiver).map(move |received| match received {
-            Ok(event) => line(run, &event),
+            Ok(event) => sse_event(run, &event),
             Err(BroadcastStreamRecvError::Lagged(count)) => {
                 Event::default().event("lost").data(format!("{{\"events\":{count}}}"))
             }
         });
         let lines = stream::iter(missed)
-            .map(move |event| line(run, &event))
+            .map(move |event| sse_event(run, &event))
             .chain(live)
             .map(Ok);
         let ended = async move { shutdown.requested().await };
         Sse::new(until(lines, ended))
-            .keep_alive(KeepAlive::new().interval(KEEP_ALIVE))
+            .keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL))
             .into_response()
     }
 }
 
-/// The events after the one that was `seen`; all of them when none was.
-fn later(remembered: &VecDeque<Arc<ClusterEvent>>, seen: Option<u64>) -> Vec<Arc<ClusterEvent>> {
-    let later = remembered.iter();
-    later
+/// Returns the events after number `seen`, or all events if it is `None`.
+fn events_after(history: &VecDeque<Arc<ClusterEvent>>, seen: Option<u64>) -> Vec<Arc<ClusterEvent>> {
+    let events_after = history.iter();
+    events_after
         .filter(|event| seen.is_none_or(|seen| event.number > seen))
         .cloned()
         .collect()
@@ -160,9 +162,9 @@ fn id(run: u32, number: u64) -> String {
     format!("{run:08x}-{number}")
 }
 
-fn line(run: u32, event: &ClusterEvent) -> Event {
+fn sse_event(run: u32, event: &ClusterEvent) -> Event {
     let head = Event::default().event(event.kind).id(id(run, event.number));
-    // An event is plain data and always has a form in JSON.
+    // An event is plain data, so JSON serialization cannot fail.
     head.json_data(event).unwrap_or_default()
 }
 
@@ -171,8 +173,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_of_another_process_mean_nothing() {
-        let feed = Feed::new(Shutdown::never());
+    fn event_ids_from_another_process_are_ignored() {
+        let feed = ClusterEventFeed::new(Shutdown::never());
         assert_eq!(feed.number(&id(feed.run, 7)), Some(7));
         for foreign in [
             id(feed.run ^ 1, 7),

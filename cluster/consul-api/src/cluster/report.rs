@@ -1,41 +1,41 @@
-//! What a node says of itself.
+//! The health report that a node produces about itself.
 
 use std::collections::BTreeMap;
 
-use conclave_catalog::NodeId;
+use conclave_cluster_state::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// One node's own view of its parts, served to its peers over port 8300.
+/// A node's own view of its components, served to its peers on port 8300.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NodeReport {
-    /// Whose report it is.
+    /// The reporting node.
     pub node: NodeId,
-    /// Its name.
+    /// The node's name.
     pub name: String,
     /// Version of the manager.
     pub version: String,
     /// Process id of the manager.
     pub pid: u32,
-    /// When the manager started: another time means that it has restarted.
+    /// The time at which the manager started. A different value means that it has restarted.
     #[serde(default)]
     pub started_at: Option<jiff::Timestamp>,
-    /// The node's wall clock when it answered: shows clock skew to operators.
+    /// The node's wall clock when it responded. It is used to show clock skew to operators.
     pub clock: jiff::Timestamp,
-    /// Whether it takes requests that write.
+    /// Whether the node accepts write requests.
     pub ready: bool,
-    /// Its parts by name: `raft`, `postgres`, `files`, `broker`, `store`, `executor`.
-    pub parts: BTreeMap<String, Part>,
+    /// The node's components by name: `raft`, `postgres`, `files`, `broker`, `store`, `executor`.
+    pub parts: BTreeMap<String, ComponentHealth>,
 }
 
-/// One part of a node.
+/// The health of one component of a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Part {
-    /// Whether it does its work.
+pub struct ComponentHealth {
+    /// Whether the component works.
     pub healthy: bool,
-    /// Why not, and what is being done about it.
+    /// The reason why the component is unhealthy, and the action that is being taken.
     pub cause: Option<String>,
-    /// Since when it has been as it is.
+    /// The time at which the component entered its current state.
     pub since: jiff::Timestamp,
-    /// Facts that depend on the part: role, timeline, lag, backlog.
+    /// Component-specific data, such as role, timeline, lag or backlog.
     pub details: serde_json::Value,
 }

@@ -1,110 +1,100 @@
-//! The cluster's status as clients see it.
+//! The cluster status that the API returns.
 
-use conclave_catalog::database::Rule;
-use conclave_catalog::{NodeId, NodePorts};
+use conclave_cluster_state::database::ReplicationConfig;
+use conclave_cluster_state::{NodeId, NodePorts};
 use jiff::SignedDuration;
 use serde::{Deserialize, Serialize};
 
-use super::skew::describe;
-use super::{NodeReport, Part};
+use super::clock_skew::describe;
+use super::{ComponentHealth, NodeReport};
 
-/// What a cause is about that concerns no single node.
-const WHOLE: &str = "cluster";
+/// The subject of causes that concern the cluster rather than a single node.
+const CLUSTER_SUBJECT: &str = "cluster";
 
-/// How well something is.
+/// The health of a node or of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Health {
-    /// Everything does its work.
+    /// All components work.
     Healthy,
-    /// It serves, but something is wrong or missing.
+    /// Requests are served, but something is failing or missing.
     Degraded,
-    /// It does not serve.
+    /// Requests are not served.
     Unavailable,
 }
 
-/// One thing that is wrong.
+/// One reason why a node or the cluster is not healthy.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Cause {
-    /// Which part of which node, or `raft`.
+    /// The subject: `cluster`, a node name, or `NODE/COMPONENT`.
     pub what: String,
-    /// What is the matter with it.
+    /// A description of the problem.
     pub why: String,
-    /// Since when.
+    /// The time at which the problem started, if known.
     pub since: Option<jiff::Timestamp>,
 }
 
-/// Who leads the Raft group.
+/// The Raft leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaderStatus {
-    /// Its id.
     pub id: NodeId,
-    /// Its name.
     pub name: String,
 }
 
-/// One node.
+/// The status of one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Its id.
     pub id: NodeId,
-    /// Its name.
     pub name: String,
-    /// Its address.
     pub address: String,
-    /// Its ports.
     pub ports: NodePorts,
-    /// How well it is.
     pub status: Health,
-    /// Whether the leader holds it for alive.
+    /// Whether the leader considers the node alive.
     pub alive: bool,
-    /// What is wrong with it.
+    /// The node's problems.
     pub causes: Vec<Cause>,
-    /// Its own report; absent when it did not answer.
+    /// The node's own report, or `None` if it did not respond.
     pub report: Option<NodeReport>,
 }
 
-/// The whole cluster.
+/// The status of the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ClusterStatus {
-    /// Identity of the cluster.
     pub cluster_id: String,
-    /// How well it is.
     pub status: Health,
-    /// Which node answered.
+    /// The name of the responding node.
     pub answered_by: String,
-    /// Whether the answering node is cut off from the majority: what it knows may be old, and it refuses writes.
+    /// Whether the responding node is cut off from the majority. Its data may then be stale, and it rejects writes.
     pub minority: bool,
-    /// Who leads, as far as the answering node knows.
+    /// The leader, as far as the responding node knows.
     pub leader: Option<LeaderStatus>,
     /// The Raft term.
     pub term: u64,
-    /// The PostgreSQL rule in force.
-    pub database: Option<Rule>,
+    /// The current PostgreSQL replication configuration.
+    pub database: Option<ReplicationConfig>,
     /// Version of the file manifest.
     pub files_version: u64,
-    /// Everything that is wrong, over all nodes.
+    /// The problems of the cluster and of all nodes.
     pub causes: Vec<Cause>,
-    /// The nodes.
     pub nodes: Vec<NodeStatus>,
 }
 
 impl NodeStatus {
-    /// Judges a node by its report, or by the lack of one.
-    pub(crate) fn judge(
-        record: &conclave_catalog::NodeRecord,
-        answer: Result<NodeReport, String>,
+    /// Derives a node's status from its report, or from the error that occurred instead.
+    pub(crate) fn from_report(
+        record: &conclave_cluster_state::NodeRecord,
+        response: Result<NodeReport, String>,
         skew: Option<SignedDuration>,
         is_me: bool,
     ) -> Self {
         let mut causes = Vec::new();
-        let report = match answer {
+        let report = match response {
             Ok(report) => {
                 causes.extend(
                     report
                         .parts
                         .iter()
-                        .filter_map(|(part, state)| cause(&record.name, part, state)),
+                        .filter_map(|(component, state)| cause(&record.name, component, state)),
                 );
                 Some(report)
             }
@@ -147,7 +137,7 @@ impl NodeStatus {
     }
 }
 
-fn cause(node: &str, part: &str, state: &Part) -> Option<Cause> {
+fn cause(node: &str, component: &str, state: &ComponentHealth) -> Option<Cause> {
     if state.healthy {
         return None;
     }
@@ -156,45 +146,46 @@ fn cause(node: &str, part: &str, state: &Part) -> Option<Cause> {
         .clone()
         .unwrap_or_else(|| "unhealthy; the node reports no cause".into());
     Some(Cause {
-        what: format!("{node}/{part}"),
+        what: format!("{node}/{component}"),
         why,
         since: Some(state.since),
     })
 }
 
 impl ClusterStatus {
-    /// Says since when what concerns the cluster as a whole has been so, where nothing else says it.
-    pub(crate) fn date_own_causes(&mut self, since: jiff::Timestamp) {
-        let own = self
+    /// Sets the start time of the cluster-wide causes that have none.
+    pub(crate) fn set_cluster_causes_since(&mut self, since: jiff::Timestamp) {
+        let cluster_causes = self
             .causes
             .iter_mut()
-            .filter(|cause| cause.what == WHOLE && cause.since.is_none());
-        own.for_each(|cause| cause.since = Some(since));
+            .filter(|cause| cause.what == CLUSTER_SUBJECT && cause.since.is_none());
+        cluster_causes.for_each(|cause| cause.since = Some(since));
     }
 
-    /// Whether the cluster as a whole serves: it needs a leader, a majority and a primary.
-    pub(crate) fn judge_whole(&mut self, has_primary: bool) {
-        let mut own = Vec::new();
+    /// Computes the overall health and the list of causes. To be available, the cluster needs a leader, a majority and
+    /// a primary.
+    pub(crate) fn compute_health(&mut self, has_primary: bool) {
+        let mut cluster_causes = Vec::new();
         if self.minority {
-            own.push("this node has no quorum; it rejects writes until it reconnects to a majority");
+            cluster_causes.push("this node has no quorum; it rejects writes until it reconnects to a majority");
         }
         if self.leader.is_none() {
-            own.push("there is no leader; an election is in progress, or the cluster has no quorum");
+            cluster_causes.push("there is no leader; an election is in progress, or the cluster has no quorum");
         }
         if !has_primary {
-            own.push("no PostgreSQL primary is available");
+            cluster_causes.push("no PostgreSQL primary is available");
         }
-        self.causes = own
+        self.causes = cluster_causes
             .iter()
             .map(|why| Cause {
-                what: WHOLE.into(),
+                what: CLUSTER_SUBJECT.into(),
                 why: (*why).into(),
                 since: None,
             })
             .collect();
         self.causes
             .extend(self.nodes.iter().flat_map(|node| node.causes.clone()));
-        self.status = if !own.is_empty() {
+        self.status = if !cluster_causes.is_empty() {
             Health::Unavailable
         } else if self.causes.is_empty() {
             Health::Healthy
@@ -210,8 +201,8 @@ mod tests {
 
     use super::*;
 
-    fn record(alive: bool) -> conclave_catalog::NodeRecord {
-        conclave_catalog::NodeRecord {
+    fn record(alive: bool) -> conclave_cluster_state::NodeRecord {
+        conclave_cluster_state::NodeRecord {
             id: NodeId(1),
             name: "node1".into(),
             address: "127.0.0.11".into(),
@@ -223,7 +214,7 @@ mod tests {
     }
 
     fn report(healthy: bool) -> NodeReport {
-        let part = Part {
+        let component = ComponentHealth {
             healthy,
             cause: (!healthy).then(|| "starting".into()),
             since: jiff::Timestamp::UNIX_EPOCH,
@@ -237,11 +228,11 @@ mod tests {
             started_at: None,
             clock: jiff::Timestamp::UNIX_EPOCH,
             ready: true,
-            parts: BTreeMap::from([("broker".to_owned(), part)]),
+            parts: BTreeMap::from([("broker".to_owned(), component)]),
         }
     }
 
-    fn whole(node: NodeStatus, leader: bool) -> ClusterStatus {
+    fn cluster_status(node: NodeStatus, leader: bool) -> ClusterStatus {
         ClusterStatus {
             cluster_id: "c".into(),
             status: Health::Healthy,
@@ -260,58 +251,61 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_as_well_as_its_parts() {
+    fn node_health_reflects_component_health() {
         assert_eq!(
-            NodeStatus::judge(&record(true), Ok(report(true)), None, false).status,
+            NodeStatus::from_report(&record(true), Ok(report(true)), None, false).status,
             Health::Healthy
         );
-        let degraded = NodeStatus::judge(&record(true), Ok(report(false)), None, false);
+        let degraded = NodeStatus::from_report(&record(true), Ok(report(false)), None, false);
         assert_eq!(degraded.status, Health::Degraded);
         assert_eq!(
             (degraded.causes[0].what.as_str(), degraded.causes[0].why.as_str()),
             ("node1/broker", "starting")
         );
-        let silent = NodeStatus::judge(&record(false), Err("connection refused".into()), None, false);
-        assert_eq!(silent.status, Health::Unavailable);
-        assert_eq!(silent.causes[0].why, "connection refused");
-        let late = NodeStatus::judge(
+        let unreachable = NodeStatus::from_report(&record(false), Err("connection refused".into()), None, false);
+        assert_eq!(unreachable.status, Health::Unavailable);
+        assert_eq!(unreachable.causes[0].why, "connection refused");
+        let skewed = NodeStatus::from_report(
             &record(true),
             Ok(report(true)),
             Some(SignedDuration::from_secs(-9)),
             false,
         );
         assert_eq!(
-            (late.status, late.causes[0].what.as_str()),
+            (skewed.status, skewed.causes[0].what.as_str()),
             (Health::Degraded, "node1/clock")
         );
     }
 
     #[test]
-    fn a_node_that_answers_but_is_held_for_dead_is_degraded() {
+    fn responding_node_marked_dead_is_degraded() {
         assert_eq!(
-            NodeStatus::judge(&record(false), Ok(report(true)), None, false).status,
+            NodeStatus::from_report(&record(false), Ok(report(true)), None, false).status,
             Health::Degraded
         );
     }
 
     #[test]
-    fn the_cluster_needs_leader_and_primary() {
-        let node = NodeStatus::judge(&record(true), Ok(report(true)), None, false);
-        let mut status = whole(node.clone(), true);
-        status.judge_whole(true);
+    fn cluster_is_unavailable_without_leader_or_primary() {
+        let node = NodeStatus::from_report(&record(true), Ok(report(true)), None, false);
+        let mut status = cluster_status(node.clone(), true);
+        status.compute_health(true);
         assert_eq!(status.status, Health::Healthy);
-        status.judge_whole(false);
+        status.compute_health(false);
         assert_eq!(status.status, Health::Unavailable);
-        let mut leaderless = whole(node, false);
-        leaderless.judge_whole(true);
+        let mut leaderless = cluster_status(node, false);
+        leaderless.compute_health(true);
         assert_eq!(leaderless.status, Health::Unavailable);
         assert!(leaderless.causes[0].why.contains("leader"));
     }
 
     #[test]
-    fn one_bad_part_degrades_the_cluster_and_is_named() {
-        let mut status = whole(NodeStatus::judge(&record(true), Ok(report(false)), None, false), true);
-        status.judge_whole(true);
+    fn unhealthy_component_degrades_cluster_and_is_reported() {
+        let mut status = cluster_status(
+            NodeStatus::from_report(&record(true), Ok(report(false)), None, false),
+            true,
+        );
+        status.compute_health(true);
         assert_eq!(status.status, Health::Degraded);
         assert_eq!(status.causes[0].what, "node1/broker");
     }

@@ -1,27 +1,29 @@
-//! Who may do what (docs/reference/consul.md#access).
+//! Access control (docs/reference/consul.md#access).
 //!
-//! One token opens everything; without it what the cluster's status shows anyway is open, lists of keys, sessions and
-//! services are empty, and the rest is refused. The token derives from the members' keys, so every node knows it, nothing stores
-//! it, and it changes with them. A connection that proved to be a node of this cluster needs none.
+//! A single token grants all access. Without it, information that the cluster status shows anyway is public, lists of
+//! keys, sessions and services are empty, and all other requests are rejected. The token is derived from the member
+//! keys, so every node knows it, it is not stored, and it changes when the keys are rotated. A connection that is
+//! authenticated as a node of this cluster needs no token.
 
-use conclave_catalog::{ClusterState, NodeId};
+use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_net::{MemberKeys, NodeIdentity, PeerIdentity, sha256_hex};
 use serde_json::Value;
 
 use super::error::ApiError;
 
-/// The cluster setting that switches tokens off when it says `disabled`.
+/// The cluster setting that turns off token checks when its value is `disabled`.
 pub const ACL_SETTING: &str = "consul_acl";
 const DISABLED: &str = "disabled";
-/// Consul's name for nobody.
+/// Consul's anonymous token.
 const ANONYMOUS: &str = "anonymous";
 
-/// The token that opens the Consul API of the identity's cluster.
+/// Returns the Consul API token of the cluster that `identity` belongs to.
 pub fn token(identity: &NodeIdentity) -> String {
     tokens(&identity.member_keys).remove(0)
 }
 
-/// The tokens that hold. The first is the one to give out; there is another while members change their keys.
+/// Returns the valid tokens. The first is the one to hand out. A second one is valid while the member keys are being
+/// rotated.
 fn tokens(keys: &MemberKeys) -> Vec<String> {
     keys.passwords("consul-api/management")
         .iter()
@@ -30,44 +32,44 @@ fn tokens(keys: &MemberKeys) -> Vec<String> {
 }
 
 fn token_from(secret: &str) -> String {
-    // In the form of a UUID, as Consul's own tokens are; 122 bits of it are secret.
+    // The token has the form of a UUID, like Consul's tokens. 122 of its bits are secret.
     let bytes: Vec<u8> = (0..16)
-        .filter_map(|place| u8::from_str_radix(secret.get(2 * place..2 * place + 2)?, 16).ok())
+        .filter_map(|position| u8::from_str_radix(secret.get(2 * position..2 * position + 2)?, 16).ok())
         .collect();
     let bytes: [u8; 16] = bytes.try_into().unwrap_or_default();
     uuid::Builder::from_random_bytes(bytes).into_uuid().to_string()
 }
 
-/// Judges callers.
+/// Authorizes requests.
 #[derive(Clone)]
-pub(crate) struct Access {
+pub(crate) struct AccessControl {
     cluster_id: String,
     keys: MemberKeys,
 }
 
-/// What a call needs.
+/// The access that an endpoint requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Need {
-    /// Nothing.
-    Nothing,
-    /// Without a token its lists are empty.
+pub(super) enum RequiredAccess {
+    /// The endpoint needs no token.
+    Public,
+    /// The endpoint returns empty lists without a token.
     Filtered,
-    /// The token.
+    /// The endpoint requires the token.
     Token,
 }
 
-impl Access {
+impl AccessControl {
     pub(crate) fn new(cluster_id: String, keys: MemberKeys) -> Self {
         Self { cluster_id, keys }
     }
 
-    /// Whether tokens are asked for.
+    /// Returns whether token checks are enabled.
     pub(super) fn is_enforced(&self, state: &ClusterState) -> bool {
         state.settings().get(ACL_SETTING).and_then(Value::as_str) != Some(DISABLED)
     }
 
-    /// Whether the caller is trusted with everything.
-    pub(super) fn judge(
+    /// Returns whether the caller has full access. Fails if the caller presents an unknown token.
+    pub(super) fn authorize(
         &self,
         state: &ClusterState,
         token: Option<&str>,
@@ -86,14 +88,14 @@ impl Access {
         }
     }
 
-    /// Hashes are compared, so that the time it takes tells nothing of the token.
-    fn is_valid(&self, shown: &str) -> bool {
-        let shown = sha256_hex(shown.as_bytes());
+    /// Checks a token. It compares hashes so that the timing reveals nothing about the valid token.
+    fn is_valid(&self, presented: &str) -> bool {
+        let presented = sha256_hex(presented.as_bytes());
         let mut valid = tokens(&self.keys).into_iter();
-        valid.any(|token| sha256_hex(token.as_bytes()) == shown)
+        valid.any(|token| sha256_hex(token.as_bytes()) == presented)
     }
 
-    /// The token itself, for whoever has shown it.
+    /// Returns the current token, for a caller that is already authorized.
     pub(super) fn token(&self) -> String {
         tokens(&self.keys).remove(0)
     }
@@ -106,27 +108,30 @@ mod tests {
     use super::*;
 
     fn keys() -> MemberKeys {
-        let authority = CertificateAuthority::create("c").unwrap();
+        let ca = CertificateAuthority::create("c").unwrap();
         let (key, request) = new_key_and_request("node1").unwrap();
-        let certificate = authority.sign(&request, "c", 1, "node1", "127.0.0.1").unwrap();
-        let generations = Generations::first(authority.certificate_pem(), &ClusterKey::generate().unwrap());
+        let certificate = ca.sign(&request, "c", 1, "node1", "127.0.0.1").unwrap();
+        let generations = Generations::first(ca.certificate_pem(), &ClusterKey::generate().unwrap());
         MemberKeys::new(generations, certificate, key).unwrap()
     }
 
     #[test]
-    fn the_token_opens_and_no_other() {
-        let (access, state) = (Access::new("c".into(), keys()), ClusterState::default());
+    fn only_cluster_token_grants_access() {
+        let (access, state) = (AccessControl::new("c".into(), keys()), ClusterState::default());
         assert!(access.is_enforced(&state));
         assert!(access.token().parse::<uuid::Uuid>().is_ok());
-        assert!(matches!(access.judge(&state, Some(&access.token()), None), Ok(true)));
-        assert!(matches!(access.judge(&state, None, None), Ok(false)));
-        assert!(matches!(access.judge(&state, Some("anonymous"), None), Ok(false)));
-        let other = access.judge(&state, Some("6ff1c4f8-1bf4-4b7c-9f3e-6a4d1a0d6d50"), None);
+        assert!(matches!(
+            access.authorize(&state, Some(&access.token()), None),
+            Ok(true)
+        ));
+        assert!(matches!(access.authorize(&state, None, None), Ok(false)));
+        assert!(matches!(access.authorize(&state, Some("anonymous"), None), Ok(false)));
+        let other = access.authorize(&state, Some("6ff1c4f8-1bf4-4b7c-9f3e-6a4d1a0d6d50"), None);
         assert!(matches!(other, Err(ApiError::UnknownToken)));
-        let stranger = PeerIdentity {
+        let non_member = PeerIdentity {
             cluster_id: "c".into(),
             node_id: 9,
         };
-        assert!(matches!(access.judge(&state, None, Some(&stranger)), Ok(false)));
+        assert!(matches!(access.authorize(&state, None, Some(&non_member)), Ok(false)));
     }
 }

@@ -3,19 +3,19 @@
 use serde_json::json;
 
 use super::Api;
-use super::answer::Answer;
-use super::call::Call;
 use super::error::ApiError;
+use super::request::ApiRequest;
+use super::response::ApiResponse;
 
-/// The caller's token, as Consul describes its own.
-pub(super) fn token_self(api: &Api, call: &Call) -> Result<Answer, ApiError> {
+/// Describes the caller's token in Consul's format.
+pub(super) fn token_self(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     if !api.access.is_enforced(&api.state()) {
         return Err(ApiError::AclDisabled);
     }
-    if !call.trusted {
+    if !request.authorized {
         return Err(ApiError::UnknownToken);
     }
-    call.json(&json!({
+    request.json(&json!({
         "AccessorID": "00000000-0000-4000-8000-000000000000",
         "SecretID": api.access.token(),
         "Description": "the cluster's own token",
@@ -26,7 +26,7 @@ pub(super) fn token_self(api: &Api, call: &Call) -> Result<Answer, ApiError> {
     }))
 }
 
-/// Tokens and policies of the client's own are not kept.
-pub(super) fn refuse() -> Result<Answer, ApiError> {
+/// Rejects the other ACL endpoints, because custom tokens and policies are not supported.
+pub(super) fn reject() -> Result<ApiResponse, ApiError> {
     Err(ApiError::AclDisabled)
 }

@@ -1,19 +1,20 @@
-//! `/v1/agent/…`: the answering node itself (docs/reference/consul.md#status-and-agent).
+//! `/v1/agent/…`: information about the responding node (docs/reference/consul.md#status-and-agent).
 
 use std::collections::BTreeMap;
 
-use conclave_catalog::NodeRecord;
-use conclave_catalog::directory::member_uuid;
+use conclave_cluster_state::NodeRecord;
+use conclave_cluster_state::consul::member_uuid;
 use serde_json::{Value, json};
 
-use super::answer::Answer;
-use super::call::Call;
 use super::error::ApiError;
+use super::request::ApiRequest;
+use super::response::ApiResponse;
 use super::{Api, DATACENTER};
 
-/// What this API is compatible with (docs/consul-api.md); clients branch on it.
+/// The Consul version that this API is compatible with (docs/consul-api.md). Clients change their behaviour based on
+/// it.
 pub(super) const CONSUL_VERSION: &str = "1.8.7";
-/// Gossip's port, shown with every member.
+/// The gossip port that is shown for every member.
 const SERF_PORT: u16 = 8301;
 const ALIVE: u8 = 1;
 const FAILED: u8 = 4;
@@ -52,17 +53,17 @@ fn member(api: &Api, node: &NodeRecord) -> Value {
     })
 }
 
-pub(super) fn members(api: &Api, call: &Call) -> Result<Answer, ApiError> {
+pub(super) fn members(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     let state = api.state();
     let members: Vec<_> = state.nodes().values().map(|node| member(api, node)).collect();
-    call.json(&members)
+    request.json(&members)
 }
 
 fn text(number: Option<u64>) -> String {
     number.unwrap_or(0).to_string()
 }
 
-pub(super) fn own(api: &Api, call: &Call) -> Result<Answer, ApiError> {
+pub(super) fn agent_self(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     let state = api.state();
     let me = state.nodes().get(&api.consensus.me());
     let failed = state.nodes().values().filter(|node| !node.alive).count();
@@ -74,14 +75,14 @@ pub(super) fn own(api: &Api, call: &Call) -> Result<Answer, ApiError> {
             "Revision": "conclave",
             "Server": true,
             "Version": CONSUL_VERSION,
-            // Absent in Consul when it is the default; Patroni then takes 10 s for it.
+            // Consul omits this field when it has the default value. Patroni then assumes 10 s.
             "SessionTTLMin": u64::try_from(api.session_ttl_min.as_nanos()).unwrap_or(u64::MAX),
         },
         "DebugConfig": {
             "Datacenter": DATACENTER,
             "NodeName": api.node_name(),
             "ServerMode": true,
-            "SessionTTLMin": super::duration::show(api.session_ttl_min),
+            "SessionTTLMin": super::duration::format_duration(api.session_ttl_min),
             "Version": CONSUL_VERSION,
         },
         "Coord": {"Vec": vec![0; 8], "Error": 1.5, "Adjustment": 0, "Height": 0.00001},
@@ -89,20 +90,20 @@ pub(super) fn own(api: &Api, call: &Call) -> Result<Answer, ApiError> {
         "Stats": stats(api, state.nodes().len(), failed),
         "Meta": {"consul-network-segment": ""},
     });
-    call.json(&body)
+    request.json(&body)
 }
 
-/// Figures by group; Consul's are all texts.
+/// Returns statistics by group. All values are strings, as in Consul.
 fn stats(api: &Api, members: usize, failed: usize) -> BTreeMap<&'static str, BTreeMap<&'static str, String>> {
-    let (facts, state) = (api.consensus.facts(), api.state());
+    let (facts, state) = (api.consensus.raft_status(), api.state());
     let leadership = api.consensus.leadership().borrow().clone();
     let leader = leadership.leader.and_then(|id| state.nodes().get(&id));
     let voters = facts.members.values().filter(|member| member.voter).count();
-    let own = state.directory().services().node(&api.node_name());
+    let local_node = state.consul().services().node(&api.node_name());
     let count = |count: Option<usize>| count.unwrap_or(0).to_string();
     let contact = facts
         .last_contact
-        .map_or_else(|| "never".to_owned(), super::duration::show);
+        .map_or_else(|| "never".to_owned(), super::duration::format_duration);
     let group = |pairs: Vec<(&'static str, String)>| pairs.into_iter().collect::<BTreeMap<_, _>>();
     BTreeMap::from([
         (
@@ -110,8 +111,8 @@ fn stats(api: &Api, members: usize, failed: usize) -> BTreeMap<&'static str, BTr
             group(vec![
                 ("check_monitors", "0".into()),
                 ("check_ttls", "0".into()),
-                ("checks", count(own.map(|node| node.checks.len()))),
-                ("services", count(own.map(|node| node.services.len()))),
+                ("checks", count(local_node.map(|node| node.checks.len()))),
+                ("services", count(local_node.map(|node| node.services.len()))),
             ]),
         ),
         (
@@ -159,7 +160,7 @@ fn stats(api: &Api, members: usize, failed: usize) -> BTreeMap<&'static str, BTr
                 ("latest_configuration_index", facts.membership_index.to_string()),
                 ("num_peers", voters.saturating_sub(1).to_string()),
                 ("protocol_version", "3".into()),
-                ("state", super::operator::title(facts.role.as_str())),
+                ("state", super::operator::capitalize(facts.role.as_str())),
                 ("term", facts.term.to_string()),
             ]),
         ),
@@ -186,8 +187,8 @@ fn stats(api: &Api, members: usize, failed: usize) -> BTreeMap<&'static str, BTr
     ])
 }
 
-pub(super) fn version(call: &Call) -> Result<Answer, ApiError> {
-    call.json(&json!({
+pub(super) fn version(request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    request.json(&json!({
         "SHA": "conclave",
         "HumanVersion": CONSUL_VERSION,
         "FIPS": "",
@@ -195,22 +196,26 @@ pub(super) fn version(call: &Call) -> Result<Answer, ApiError> {
     }))
 }
 
-pub(super) fn metrics(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    if call.value("format") == Some("prometheus") {
+pub(super) fn metrics(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    if request.value("format") == Some("prometheus") {
         let text = api.metrics_text();
-        return Ok(Answer::of_type("text/plain; version=0.0.4; charset=utf-8", text));
+        return Ok(ApiResponse::with_content_type(
+            "text/plain; version=0.0.4; charset=utf-8",
+            text,
+        ));
     }
-    call.json(&api.metrics_json())
+    request.json(&api.metrics_json())
 }
 
-/// Members come with tokens and go by an operator's word, with the programs of the cluster.
-pub(super) fn refuse_membership(_call: &Call) -> Result<Answer, ApiError> {
+/// Rejects Consul's join and leave requests. Nodes join with a token and are removed by an operator, using
+/// `conclave cluster`.
+pub(super) fn reject_membership(_call: &ApiRequest) -> Result<ApiResponse, ApiError> {
     Err(ApiError::Forbidden(
         "Permission denied: members join and leave this cluster with `conclave cluster join` and `conclave cluster remove`".into(),
     ))
 }
 
-/// There is nothing to read again: what can be changed while the node runs is in the replicated state.
-pub(super) fn reload() -> Answer {
-    Answer::empty()
+/// Does nothing, because all settings that can change at run time are in the replicated state.
+pub(super) fn reload() -> ApiResponse {
+    ApiResponse::empty()
 }

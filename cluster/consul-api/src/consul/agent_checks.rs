@@ -1,33 +1,33 @@
-//! Checks of the answering node (docs/reference/consul.md#services-and-checks).
+//! The checks of the responding node (docs/reference/consul.md#services-and-checks).
 
-use conclave_catalog::directory::{CheckKind, CheckStatus, DirectoryCommand, Registration, cut_output};
+use conclave_cluster_state::consul::{CheckKind, CheckStatus, ConsulCommand, Registration, truncate_output};
 use serde_json::Map;
 
-use super::answer::Answer;
-use super::call::Call;
-use super::catalog::refuse_filter;
+use super::catalog::reject_filter;
 use super::error::ApiError;
 use super::fields::{Fields, object};
+use super::request::ApiRequest;
+use super::response::ApiResponse;
 use super::{Api, registration, rows};
-use crate::keeper::Timer;
+use crate::expiry::Timer;
 
-pub(super) async fn list(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    refuse_filter(call)?;
-    let state = api.visible(call).await;
+pub(super) async fn list(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    reject_filter(request)?;
+    let state = api.visible_state(request).await;
     let node = state.services().node(&api.node_name());
     let checks = node
         .into_iter()
         .flat_map(|node| node.checks.values().map(move |check| (node, check)));
-    // The check of the cluster itself was registered by nobody.
-    let own = checks.filter(|(_, check)| *check.id != *conclave_catalog::directory::SERF_HEALTH);
-    let shown: Map<_, _> = own
+    // The built-in `serfHealth` check is omitted, because no client registered it.
+    let registered = checks.filter(|(_, check)| *check.id != *conclave_cluster_state::consul::SERF_HEALTH);
+    let checks_by_id: Map<_, _> = registered
         .map(|(node, check)| (check.id.to_string(), rows::check(node, check)))
         .collect();
-    call.json(&shown)
+    request.json(&checks_by_id)
 }
 
-pub(super) async fn register(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    let body = object(&call.body)?;
+pub(super) async fn register(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let body = object(&request.body)?;
     let check = registration::agent_check(&Fields::new(&body))?;
     let registration = Registration {
         node: api.node_name(),
@@ -36,53 +36,54 @@ pub(super) async fn register(api: &Api, call: &Call) -> Result<Answer, ApiError>
         checks: vec![check],
         replace_checks: false,
     };
-    api.propose(DirectoryCommand::Register(Box::new(registration))).await?;
-    Ok(Answer::empty())
+    api.propose(ConsulCommand::Register(Box::new(registration))).await?;
+    Ok(ApiResponse::empty())
 }
 
-pub(super) async fn deregister(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    let command = DirectoryCommand::Deregister {
+pub(super) async fn deregister(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let command = ConsulCommand::Deregister {
         node: api.node_name(),
         service: None,
-        check: Some(call.rest.clone()),
+        check: Some(request.path_suffix.clone()),
     };
     api.propose(command).await?;
-    Ok(Answer::empty())
+    Ok(ApiResponse::empty())
 }
 
-pub(super) async fn pass(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    report(api, call, CheckStatus::Passing, noted(call)).await
+pub(super) async fn pass(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    report(api, request, CheckStatus::Passing, note(request)).await
 }
 
-pub(super) async fn warn(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    report(api, call, CheckStatus::Warning, noted(call)).await
+pub(super) async fn warn(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    report(api, request, CheckStatus::Warning, note(request)).await
 }
 
-pub(super) async fn fail(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    report(api, call, CheckStatus::Critical, noted(call)).await
+pub(super) async fn fail(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    report(api, request, CheckStatus::Critical, note(request)).await
 }
 
-fn noted(call: &Call) -> String {
-    call.value("note").unwrap_or_default().to_owned()
+fn note(request: &ApiRequest) -> String {
+    request.value("note").unwrap_or_default().to_owned()
 }
 
-pub(super) async fn update(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    let body = object(&call.body)?;
+pub(super) async fn update(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let body = object(&request.body)?;
     let fields = Fields::new(&body);
-    let text = fields.text_or_empty("Status")?;
+    let text = fields.string_or_empty("Status")?;
     let malformed = |()| ApiError::BadRequest(format!("Invalid check status: '{text}'"));
     let status = text.parse().map_err(malformed)?;
-    report(api, call, status, fields.text_or_empty("Output")?).await
+    report(api, request, status, fields.string_or_empty("Output")?).await
 }
 
-/// A result goes into the log when it says something new; that it came at all is told to the leader, who measures.
-async fn report(api: &Api, call: &Call, status: CheckStatus, output: String) -> Result<Answer, ApiError> {
-    let (node, id) = (api.node_name(), call.rest.as_str());
-    // Confirmed: a result that this node takes for known may have been overtaken by an expiry.
-    api.barrier.pass().await?;
+/// Records the result of a TTL check. The result is written to the Raft log only if it changed. Unless it is critical,
+/// the TTL is also renewed on the leader.
+async fn report(api: &Api, request: &ApiRequest, status: CheckStatus, output: String) -> Result<ApiResponse, ApiError> {
+    let (node, id) = (api.node_name(), request.path_suffix.as_str());
+    // The read must be linearizable, because the TTL may have expired since the result that this node has.
+    api.barrier.wait().await?;
     let state = api.state();
     let found = state
-        .directory()
+        .consul()
         .services()
         .node(&node)
         .and_then(|node| node.checks.get(id))
@@ -90,9 +91,9 @@ async fn report(api: &Api, call: &Call, status: CheckStatus, output: String) -> 
     let Some(check) = found.filter(|check| matches!(check.definition.kind, CheckKind::Ttl { .. })) else {
         return Err(ApiError::Failed(format!("CheckID {id:?} does not have associated TTL")));
     };
-    let output = cut_output(output);
+    let output = truncate_output(output);
     if check.status != status || check.output != output {
-        let command = DirectoryCommand::UpdateCheck {
+        let command = ConsulCommand::UpdateCheck {
             node: node.clone(),
             check: id.to_owned(),
             status,
@@ -101,7 +102,7 @@ async fn report(api: &Api, call: &Call, status: CheckStatus, output: String) -> 
         api.propose(command).await?;
     }
     if status != CheckStatus::Critical {
-        api.renewing.renew(&Timer::Check(node.into(), id.into())).await?;
+        api.renewer.renew(&Timer::Check(node.into(), id.into())).await?;
     }
-    Ok(Answer::empty())
+    Ok(ApiResponse::empty())
 }

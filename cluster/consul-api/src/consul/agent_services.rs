@@ -1,65 +1,67 @@
-//! Services of the answering node (docs/reference/consul.md#services-and-checks).
+//! The services of the responding node (docs/reference/consul.md#services-and-checks).
 //!
-//! They live in the replicated catalog under this node's name, so they survive a restart of its process.
+//! They are stored in the replicated catalog under this node's name, so they survive a restart of the process.
 
-use conclave_catalog::directory::{CheckDefinition, CheckSpec, CheckStatus, DirectoryCommand, Registration};
+use conclave_cluster_state::consul::{CheckDefinition, CheckSpec, CheckStatus, ConsulCommand, Registration};
 use http::StatusCode;
 use serde_json::{Map, Value, json};
 
-use super::answer::Answer;
-use super::call::Call;
-use super::catalog::refuse_filter;
+use super::catalog::reject_filter;
 use super::error::ApiError;
 use super::fields::{Fields, object};
-use super::health::worst;
+use super::health::worst_status;
+use super::request::ApiRequest;
+use super::response::ApiResponse;
 use super::{Api, registration, rows};
 
-/// The check that maintenance adds to a service, before its id.
-const MAINTENANCE: &str = "_service_maintenance:";
-/// The check that maintenance adds to the node.
+/// Prefix of the ID of the check that maintenance mode adds to a service. The service ID follows it.
+const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
+/// The ID of the check that maintenance mode adds to the node.
 const NODE_MAINTENANCE: &str = "_node_maintenance";
-const NO_REASON: &str =
+const DEFAULT_MAINTENANCE_REASON: &str =
     "Maintenance mode is enabled for this service, but no reason was provided. This is a default message.";
 
-pub(super) async fn list(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    refuse_filter(call)?;
-    let state = api.visible(call).await;
+pub(super) async fn list(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    reject_filter(request)?;
+    let state = api.visible_state(request).await;
     let node = state.services().node(&api.node_name());
     let services = node.into_iter().flat_map(|node| node.services.iter());
-    // The service of the cluster itself was registered by nobody.
-    let own = services.filter(|(id, _)| &***id != conclave_catalog::directory::CONSUL_SERVICE);
-    let shown: Map<_, _> = own.map(|(id, service)| (id.to_string(), local(service))).collect();
-    call.json(&shown)
+    // The built-in `consul` service is omitted, because no client registered it.
+    let registered = services.filter(|(id, _)| &***id != conclave_cluster_state::consul::CONSUL_SERVICE);
+    let services_by_id: Map<_, _> = registered
+        .map(|(id, service)| (id.to_string(), agent_service_row(service)))
+        .collect();
+    request.json(&services_by_id)
 }
 
-/// A service without what the catalog adds.
-fn local(service: &conclave_catalog::directory::Service) -> Value {
+/// Formats a service for the agent endpoints, without the fields that only the catalog has.
+fn agent_service_row(service: &conclave_cluster_state::consul::Service) -> Value {
     let mut row = rows::service(service);
     if let Some(fields) = row.as_object_mut() {
-        for catalogs in ["Proxy", "Connect", "CreateIndex", "ModifyIndex"] {
-            fields.shift_remove(catalogs);
+        for catalog_field in ["Proxy", "Connect", "CreateIndex", "ModifyIndex"] {
+            fields.shift_remove(catalog_field);
         }
         fields.insert("Datacenter".into(), super::DATACENTER.into());
     }
     row
 }
 
-pub(super) async fn one(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    let state = api.visible(call).await;
+pub(super) async fn get_service(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let state = api.visible_state(request).await;
     let node = state.services().node(&api.node_name());
-    let service = node.and_then(|node| node.services.get(call.rest.as_str()));
-    let unknown = || ApiError::NotFound(format!("unknown service ID: {}", call.rest));
-    let mut row = local(service.ok_or_else(unknown)?);
+    let service = node.and_then(|node| node.services.get(request.path_suffix.as_str()));
+    let unknown = || ApiError::NotFound(format!("unknown service ID: {}", request.path_suffix));
+    let mut row = agent_service_row(service.ok_or_else(unknown)?);
     let hash = conclave_net::sha256_hex(row.to_string().as_bytes());
     let hash = hash.get(..16).unwrap_or_default().to_owned();
     if let Some(fields) = row.as_object_mut() {
         fields.insert("ContentHash".into(), hash.as_str().into());
     }
-    Ok(call.json(&row)?.with_header("x-consul-contenthash", &hash))
+    Ok(request.json(&row)?.with_header("x-consul-contenthash", &hash))
 }
 
-pub(super) async fn register(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    let body = object(&call.body)?;
+pub(super) async fn register(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let body = object(&request.body)?;
     let fields = Fields::new(&body);
     let service = registration::agent_service(&fields)?;
     let checks = registration::service_checks(&fields, &service)?;
@@ -68,62 +70,67 @@ pub(super) async fn register(api: &Api, call: &Call) -> Result<Answer, ApiError>
         facts: None,
         service: Some(service),
         checks,
-        replace_checks: call.has("replace-existing-checks"),
+        replace_checks: request.has("replace-existing-checks"),
     };
-    api.propose(DirectoryCommand::Register(Box::new(registration))).await?;
-    Ok(Answer::empty())
+    api.propose(ConsulCommand::Register(Box::new(registration))).await?;
+    Ok(ApiResponse::empty())
 }
 
-pub(super) async fn deregister(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    let command = DirectoryCommand::Deregister {
+pub(super) async fn deregister(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let command = ConsulCommand::Deregister {
         node: api.node_name(),
-        service: Some(call.rest.clone()),
+        service: Some(request.path_suffix.clone()),
         check: None,
     };
     api.propose(command).await?;
-    Ok(Answer::empty())
+    Ok(ApiResponse::empty())
 }
 
-pub(super) async fn maintenance(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    if call.rest.is_empty() {
+pub(super) async fn maintenance(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    if request.path_suffix.is_empty() {
         return Err(ApiError::BadRequest("Missing service ID".into()));
     }
-    api.barrier.pass().await?;
+    api.barrier.wait().await?;
     let state = api.state();
-    let node = state.directory().services().node(&api.node_name()).cloned();
-    if !node.is_some_and(|node| node.services.contains_key(call.rest.as_str())) {
+    let node = state.consul().services().node(&api.node_name()).cloned();
+    if !node.is_some_and(|node| node.services.contains_key(request.path_suffix.as_str())) {
         return Err(ApiError::NotFound(format!(
             "No service registered with ID {:?}",
-            call.rest
+            request.path_suffix
         )));
     }
-    maintain(
+    set_maintenance(
         api,
-        call,
-        format!("{MAINTENANCE}{}", call.rest),
-        Some(call.rest.clone()),
+        request,
+        format!("{SERVICE_MAINTENANCE_PREFIX}{}", request.path_suffix),
+        Some(request.path_suffix.clone()),
     )
     .await
 }
 
-pub(super) async fn node_maintenance(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    maintain(api, call, NODE_MAINTENANCE.into(), None).await
+pub(super) async fn node_maintenance(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    set_maintenance(api, request, NODE_MAINTENANCE.into(), None).await
 }
 
-async fn maintain(api: &Api, call: &Call, id: String, service_id: Option<String>) -> Result<Answer, ApiError> {
+async fn set_maintenance(
+    api: &Api,
+    request: &ApiRequest,
+    id: String,
+    service_id: Option<String>,
+) -> Result<ApiResponse, ApiError> {
     let missing = || ApiError::BadRequest("Missing value for enable".into());
-    let enable = match call.value("enable") {
+    let enable = match request.value("enable") {
         None => return Err(missing()),
-        Some(_) => call
-            .truth("enable")
+        Some(_) => request
+            .bool_param("enable")
             .ok_or_else(|| ApiError::BadRequest("Invalid value for enable".into()))?,
     };
     let node = api.node_name();
     let command = if enable {
-        let reason = call
+        let reason = request
             .value("reason")
             .filter(|reason| !reason.is_empty())
-            .unwrap_or(NO_REASON);
+            .unwrap_or(DEFAULT_MAINTENANCE_REASON);
         let check = CheckSpec {
             id,
             name: if service_id.is_some() {
@@ -138,7 +145,7 @@ async fn maintain(api: &Api, call: &Call, id: String, service_id: Option<String>
             service_id,
             definition: CheckDefinition::default(),
         };
-        DirectoryCommand::Register(Box::new(Registration {
+        ConsulCommand::Register(Box::new(Registration {
             node,
             facts: None,
             service: None,
@@ -146,14 +153,14 @@ async fn maintain(api: &Api, call: &Call, id: String, service_id: Option<String>
             replace_checks: false,
         }))
     } else {
-        DirectoryCommand::Deregister {
+        ConsulCommand::Deregister {
             node,
             service: None,
             check: Some(id),
         }
     };
     api.propose(command).await?;
-    Ok(Answer::empty())
+    Ok(ApiResponse::empty())
 }
 
 fn status_code(status: CheckStatus) -> StatusCode {
@@ -164,64 +171,68 @@ fn status_code(status: CheckStatus) -> StatusCode {
     }
 }
 
-async fn health_row(
+async fn health_rows(
     api: &Api,
-    call: &Call,
-    wanted: impl Fn(&conclave_catalog::directory::Service) -> bool,
+    request: &ApiRequest,
+    is_selected: impl Fn(&conclave_cluster_state::consul::Service) -> bool,
 ) -> Vec<(CheckStatus, Value)> {
-    let state = api.visible(call).await;
+    let state = api.visible_state(request).await;
     let node = state.services().node(&api.node_name());
     let services = node
         .into_iter()
         .flat_map(|node| node.services.values().map(move |service| (node, service)));
     services
-        .filter(|(_, service)| wanted(service))
+        .filter(|(_, service)| is_selected(service))
         .map(|(node, service)| {
-            let status = worst(node, service);
+            let status = worst_status(node, service);
             let checks: Vec<_> = node
                 .checks_of(&service.spec.id)
                 .map(|check| rows::check(node, check))
                 .collect();
             (
                 status,
-                json!({"AggregatedStatus": status.as_str(), "Service": local(service), "Checks": checks}),
+                json!({"AggregatedStatus": status.as_str(), "Service": agent_service_row(service), "Checks": checks}),
             )
         })
         .collect()
 }
 
-/// The status in words alone, for load balancers that ask so.
-fn worded(call: &Call, status: &str, body: &Value) -> Result<Answer, ApiError> {
-    if call.value("format") == Some("text") {
-        return Ok(Answer::of_type("text/plain; charset=utf-8", status.to_owned()));
+/// Responds with only the status string if the request has `?format=text`, which load balancers use. Otherwise responds
+/// with `body` as JSON.
+fn health_response(request: &ApiRequest, status: &str, body: &Value) -> Result<ApiResponse, ApiError> {
+    if request.value("format") == Some("text") {
+        return Ok(ApiResponse::with_content_type(
+            "text/plain; charset=utf-8",
+            status.to_owned(),
+        ));
     }
-    call.json(body)
+    request.json(body)
 }
 
-pub(super) async fn health_by_id(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    let rows = health_row(api, call, |service| service.spec.id == call.rest).await;
+pub(super) async fn health_by_id(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let rows = health_rows(api, request, |service| service.spec.id == request.path_suffix).await;
     let Some((status, row)) = rows.into_iter().next() else {
-        let why = format!("ServiceId {} not found", call.rest);
+        let reason = format!("ServiceId {} not found", request.path_suffix);
         let body = json!({"AggregatedStatus": "critical", "Service": null, "Checks": null});
-        return Ok(worded(call, &why, &body)?
+        return Ok(health_response(request, &reason, &body)?
             .with_status(StatusCode::NOT_FOUND)
-            .with_header("x-consul-reason", &why));
+            .with_header("x-consul-reason", &reason));
     };
-    Ok(worded(call, status.as_str(), &row)?
+    Ok(health_response(request, status.as_str(), &row)?
         .with_status(status_code(status))
         .with_header("x-consul-reason", status.as_str()))
 }
 
-pub(super) async fn health_by_name(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    let rows = health_row(api, call, |service| service.spec.name == call.rest).await;
+pub(super) async fn health_by_name(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let rows = health_rows(api, request, |service| service.spec.name == request.path_suffix).await;
     let Some(status) = rows.iter().map(|(status, _)| *status).max() else {
-        let why = format!("ServiceName {} Not Found", call.rest);
-        return Ok(worded(call, &why, &json!([]))?
+        let reason = format!("ServiceName {} Not Found", request.path_suffix);
+        return Ok(health_response(request, &reason, &json!([]))?
             .with_status(StatusCode::NOT_FOUND)
-            .with_header("x-consul-reason", &why));
+            .with_header("x-consul-reason", &reason));
     };
     let rows: Vec<Value> = rows.into_iter().map(|(_, row)| row).collect();
-    Ok(worded(call, status.as_str(), &rows.into())?
+    Ok(health_response(request, status.as_str(), &rows.into())?
         .with_status(status_code(status))
         .with_header("x-consul-reason", status.as_str()))
 }

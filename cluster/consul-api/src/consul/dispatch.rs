@@ -1,4 +1,4 @@
-//! From a request to its handler.
+//! Routes requests to their handlers.
 
 use std::sync::Arc;
 
@@ -6,39 +6,39 @@ use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use http::{HeaderValue, Method, StatusCode, header};
 
-use super::access::Need;
-use super::answer::Answer;
-use super::call::{Call, peer, query_of, token};
+use super::access::RequiredAccess;
 use super::error::ApiError;
-use super::routes::{Endpoint, Found, find};
+use super::request::{ApiRequest, parse_query, peer, token};
+use super::response::ApiResponse;
+use super::routes::{Endpoint, RouteMatch, find_route};
 use super::{
     Api, DATACENTER, acl, agent, agent_checks, agent_services, catalog, health, kv, operator, session, snapshot,
     status, txn,
 };
 
-/// Answers a request on a path of Consul's.
+/// Handles a request to the Consul API.
 pub(crate) async fn handle(State(api): State<Arc<Api>>, request: Request) -> Response {
-    api.metrics.request();
-    let Some(found) = find(request.uri().path()) else {
+    api.metrics.record_request();
+    let Some(route) = find_route(request.uri().path()) else {
         return StatusCode::NOT_FOUND.into_response();
     };
     let method = request.method().clone();
-    let endpoint = found
+    let endpoint = route
         .methods
         .iter()
-        .find(|(own, _)| *own == method)
+        .find(|(route_method, _)| *route_method == method)
         .map(|(_, endpoint)| *endpoint);
     let Some(endpoint) = endpoint else {
-        return other_method(&found, &method);
+        return options_or_method_not_allowed(&route, &method);
     };
-    let rest = found.rest.to_owned();
-    answer(&api, endpoint, request, &rest)
+    let path_suffix = route.path_suffix.to_owned();
+    api_response(&api, endpoint, request, &path_suffix)
         .await
         .unwrap_or_else(IntoResponse::into_response)
 }
 
-fn other_method(found: &Found<'_>, method: &Method) -> Response {
-    let methods = found.methods.iter().map(|(own, _)| own.as_str());
+fn options_or_method_not_allowed(route: &RouteMatch<'_>, method: &Method) -> Response {
+    let methods = route.methods.iter().map(|(route_method, _)| route_method.as_str());
     let allowed: Vec<&str> = std::iter::once("OPTIONS").chain(methods).collect();
     let mut response = if method == Method::OPTIONS {
         StatusCode::OK.into_response()
@@ -52,83 +52,91 @@ fn other_method(found: &Found<'_>, method: &Method) -> Response {
     response
 }
 
-async fn answer(api: &Api, endpoint: Endpoint, request: Request, rest: &str) -> Result<Response, ApiError> {
+async fn api_response(
+    api: &Api,
+    endpoint: Endpoint,
+    request: Request,
+    path_suffix: &str,
+) -> Result<Response, ApiError> {
     let (request_peer, query) = (peer(&request).cloned(), {
         let (parts, body) = request.into_parts();
-        let query = query_of(&parts)?;
+        let query = parse_query(&parts)?;
         (Request::from_parts(parts, body), query)
     });
     let (request, query) = query;
-    let trusted = api
+    let authorized = api
         .access
-        .judge(&api.state(), token(request.headers(), &query), request_peer.as_ref())?;
-    if !trusted && endpoint.need() == Need::Token {
+        .authorize(&api.state(), token(request.headers(), &query), request_peer.as_ref())?;
+    if !authorized && endpoint.required_access() == RequiredAccess::Token {
         return Err(ApiError::PermissionDenied);
     }
-    let call = Call::read(request, rest, query, trusted, endpoint.body_bytes_max()).await?;
-    if call.value("dc").is_some_and(|dc| !dc.is_empty() && dc != DATACENTER) {
+    let api_request = ApiRequest::read(request, path_suffix, query, authorized, endpoint.max_body_bytes()).await?;
+    if api_request
+        .value("dc")
+        .is_some_and(|dc| !dc.is_empty() && dc != DATACENTER)
+    {
         return Err(ApiError::OtherDatacenter);
     }
-    let answer = carry_out(api, endpoint, &call).await?;
-    Ok(answer.into_response(call.takes_gzip()))
+    let api_response = dispatch(api, endpoint, &api_request).await?;
+    Ok(api_response.into_response(api_request.accepts_gzip()))
 }
 
-async fn carry_out(api: &Api, endpoint: Endpoint, call: &Call) -> Result<Answer, ApiError> {
+async fn dispatch(api: &Api, endpoint: Endpoint, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     match endpoint {
-        Endpoint::KvGet => kv::get(api, call).await,
-        Endpoint::KvPut => kv::put(api, call).await,
-        Endpoint::KvDelete => kv::delete(api, call).await,
-        Endpoint::Txn => txn::put(api, call).await,
-        Endpoint::SessionCreate => session::create(api, call).await,
-        Endpoint::SessionDestroy => session::destroy(api, call).await,
-        Endpoint::SessionRenew => session::renew(api, call).await,
-        Endpoint::SessionInfo => session::info(api, call).await,
-        Endpoint::SessionList => session::list(api, call).await,
-        Endpoint::SessionNode => session::of_node(api, call).await,
-        Endpoint::StatusLeader => status::leader(api, call),
-        Endpoint::StatusPeers => status::peers(api, call),
-        Endpoint::AgentSelf => agent::own(api, call),
-        Endpoint::AgentMembers => agent::members(api, call),
-        Endpoint::AgentVersion => agent::version(call),
-        Endpoint::AgentMetrics => agent::metrics(api, call),
-        Endpoint::AgentMembership => agent::refuse_membership(call),
+        Endpoint::KvGet => kv::get(api, request).await,
+        Endpoint::KvPut => kv::put(api, request).await,
+        Endpoint::KvDelete => kv::delete(api, request).await,
+        Endpoint::Txn => txn::put(api, request).await,
+        Endpoint::SessionCreate => session::create(api, request).await,
+        Endpoint::SessionDestroy => session::destroy(api, request).await,
+        Endpoint::SessionRenew => session::renew(api, request).await,
+        Endpoint::SessionInfo => session::info(api, request).await,
+        Endpoint::SessionList => session::list(api, request).await,
+        Endpoint::SessionNode => session::list_for_node(api, request).await,
+        Endpoint::StatusLeader => status::leader(api, request),
+        Endpoint::StatusPeers => status::peers(api, request),
+        Endpoint::AgentSelf => agent::agent_self(api, request),
+        Endpoint::AgentMembers => agent::members(api, request),
+        Endpoint::AgentVersion => agent::version(request),
+        Endpoint::AgentMetrics => agent::metrics(api, request),
+        Endpoint::AgentMembership => agent::reject_membership(request),
         Endpoint::AgentReload => Ok(agent::reload()),
-        Endpoint::AgentMaintenance => agent_services::node_maintenance(api, call).await,
-        Endpoint::AgentServices => agent_services::list(api, call).await,
-        Endpoint::AgentService => agent_services::one(api, call).await,
-        Endpoint::ServiceRegister => agent_services::register(api, call).await,
-        Endpoint::ServiceDeregister => agent_services::deregister(api, call).await,
-        Endpoint::ServiceMaintenance => agent_services::maintenance(api, call).await,
-        Endpoint::ServiceHealthById => agent_services::health_by_id(api, call).await,
-        Endpoint::ServiceHealthByName => agent_services::health_by_name(api, call).await,
-        Endpoint::AgentChecks => agent_checks::list(api, call).await,
-        Endpoint::CheckRegister => agent_checks::register(api, call).await,
-        Endpoint::CheckDeregister => agent_checks::deregister(api, call).await,
-        Endpoint::CheckPass => agent_checks::pass(api, call).await,
-        Endpoint::CheckWarn => agent_checks::warn(api, call).await,
-        Endpoint::CheckFail => agent_checks::fail(api, call).await,
-        Endpoint::CheckUpdate => agent_checks::update(api, call).await,
-        Endpoint::Datacenters => catalog::datacenters(call),
-        Endpoint::CatalogNodes => catalog::nodes(api, call).await,
-        Endpoint::CatalogServices => catalog::services(api, call).await,
-        Endpoint::CatalogService => catalog::service(api, call).await,
-        Endpoint::CatalogNode => catalog::node(api, call).await,
-        Endpoint::CatalogRegister => catalog::register(api, call).await,
-        Endpoint::CatalogDeregister => catalog::deregister(api, call).await,
-        Endpoint::HealthNode => health::of_node(api, call).await,
-        Endpoint::HealthChecks => health::of_service(api, call).await,
-        Endpoint::HealthState => health::state(api, call).await,
-        Endpoint::HealthService => health::service(api, call).await,
-        Endpoint::RaftConfiguration => operator::configuration(api, call).await,
-        Endpoint::RaftRemovePeer => operator::remove_peer(api, call).await,
-        Endpoint::RaftTransferLeader => operator::transfer_leader(api, call).await,
-        Endpoint::AutopilotHealth => operator::autopilot_health(api, call).await,
-        Endpoint::AutopilotConfiguration => operator::autopilot_configuration(call),
-        Endpoint::SnapshotSave => snapshot::save(api, call).await,
-        Endpoint::SnapshotRestore => snapshot::restore(api, call).await,
-        Endpoint::TokenSelf => acl::token_self(api, call),
-        Endpoint::Acl => acl::refuse(),
-        // Clients probe for these; there are none.
-        Endpoint::EmptyList => Ok(call.json(&[(); 0])?.with_header("x-consul-index", "1")),
+        Endpoint::AgentMaintenance => agent_services::node_maintenance(api, request).await,
+        Endpoint::AgentServices => agent_services::list(api, request).await,
+        Endpoint::AgentService => agent_services::get_service(api, request).await,
+        Endpoint::ServiceRegister => agent_services::register(api, request).await,
+        Endpoint::ServiceDeregister => agent_services::deregister(api, request).await,
+        Endpoint::ServiceMaintenance => agent_services::maintenance(api, request).await,
+        Endpoint::ServiceHealthById => agent_services::health_by_id(api, request).await,
+        Endpoint::ServiceHealthByName => agent_services::health_by_name(api, request).await,
+        Endpoint::AgentChecks => agent_checks::list(api, request).await,
+        Endpoint::CheckRegister => agent_checks::register(api, request).await,
+        Endpoint::CheckDeregister => agent_checks::deregister(api, request).await,
+        Endpoint::CheckPass => agent_checks::pass(api, request).await,
+        Endpoint::CheckWarn => agent_checks::warn(api, request).await,
+        Endpoint::CheckFail => agent_checks::fail(api, request).await,
+        Endpoint::CheckUpdate => agent_checks::update(api, request).await,
+        Endpoint::Datacenters => catalog::datacenters(request),
+        Endpoint::CatalogNodes => catalog::nodes(api, request).await,
+        Endpoint::CatalogServices => catalog::services(api, request).await,
+        Endpoint::CatalogService => catalog::service(api, request).await,
+        Endpoint::CatalogNode => catalog::node(api, request).await,
+        Endpoint::CatalogRegister => catalog::register(api, request).await,
+        Endpoint::CatalogDeregister => catalog::deregister(api, request).await,
+        Endpoint::HealthNode => health::node_checks(api, request).await,
+        Endpoint::HealthChecks => health::service_checks(api, request).await,
+        Endpoint::HealthState => health::state(api, request).await,
+        Endpoint::HealthService => health::service(api, request).await,
+        Endpoint::RaftConfiguration => operator::configuration(api, request).await,
+        Endpoint::RaftRemovePeer => operator::remove_peer(api, request).await,
+        Endpoint::RaftTransferLeader => operator::transfer_leader(api, request).await,
+        Endpoint::AutopilotHealth => operator::autopilot_health(api, request).await,
+        Endpoint::AutopilotConfiguration => operator::autopilot_configuration(request),
+        Endpoint::SnapshotSave => snapshot::save(api, request).await,
+        Endpoint::SnapshotRestore => snapshot::restore(api, request).await,
+        Endpoint::TokenSelf => acl::token_self(api, request),
+        Endpoint::Acl => acl::reject(),
+        // Clients probe these endpoints. The features are not supported, so the lists are empty.
+        Endpoint::EmptyList => Ok(request.json(&[(); 0])?.with_header("x-consul-index", "1")),
     }
 }

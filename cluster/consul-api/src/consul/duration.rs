@@ -1,4 +1,4 @@
-//! Durations as Go writes and reads them (docs/reference/consul.md#conventions).
+//! Parses and formats durations in Go's syntax (docs/reference/consul.md#conventions).
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ const UNITS: [(&str, f64); 7] = [
     ("h", 3600e9),
 ];
 
-/// Reads `1m30s`, `15.0s`, `500ms`; `None` when it is malformed or negative.
+/// Parses a duration such as `1m30s`, `15.0s` or `500ms`. Returns `None` if it is malformed or negative.
 pub(super) fn parse(text: &str) -> Option<Duration> {
     let mut rest = text.strip_prefix('+').unwrap_or(text);
     if rest == "0" {
@@ -26,20 +26,20 @@ pub(super) fn parse(text: &str) -> Option<Duration> {
         let digits = rest.find(|letter: char| !letter.is_ascii_digit() && letter != '.')?;
         let number: f64 = rest[..digits].parse().ok()?;
         rest = &rest[digits..];
-        // The longer unit first: `ms` is no `m` with an `s` behind it.
-        let (unit, worth) = UNITS
+        // The longest unit wins, so that `ms` is not read as `m` followed by `s`.
+        let (unit, unit_nanos) = UNITS
             .iter()
             .filter(|(unit, _)| rest.starts_with(unit))
             .max_by_key(|(unit, _)| unit.len())?;
-        nanos += number * worth;
+        nanos += number * unit_nanos;
         rest = &rest[unit.len()..];
     }
-    // An hour in nanoseconds is exact in a float; centuries are not needed.
+    // A float represents an hour in nanoseconds exactly, and very long durations are not needed.
     (nanos.is_finite() && nanos < 1e18).then(|| Duration::from_nanos(nanos.round() as u64))
 }
 
-/// As Go prints it, for whole milliseconds: `18ms`, `1.5s`, `2m0s`.
-pub(super) fn show(duration: Duration) -> String {
+/// Formats a duration as Go does, with millisecond precision: `18ms`, `1.5s`, `2m0s`.
+pub(super) fn format_duration(duration: Duration) -> String {
     let millis = duration.as_millis();
     if millis == 0 {
         return if duration.is_zero() {
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_read_and_show_as_in_go() {
+    fn durations_parse_and_format_as_in_go() {
         let cases = [
             ("10s", 10_000),
             ("1m30s", 90_000),
@@ -96,7 +96,7 @@ mod tests {
             (90_000, "1m30s"),
             (86_400_000, "24h0m0s"),
         ] {
-            assert_eq!(show(Duration::from_millis(millis)), text);
+            assert_eq!(format_duration(Duration::from_millis(millis)), text);
         }
     }
 }

@@ -1,16 +1,16 @@
-//! What a call can end with other than an answer. Clients match on the texts (docs/reference/consul.md#errors), so nothing is
-//! ever put before them.
+//! Error responses of the Consul API. Clients match on the start of the messages (docs/reference/consul.md#errors), so
+//! they never get a prefix.
 
 use axum::response::{IntoResponse, Response};
-use conclave_catalog::directory::DirectoryRefusal;
+use conclave_cluster_state::consul::ConsulRejection;
 use http::{HeaderValue, StatusCode, header};
 
-use crate::barrier::NotConfirmed;
+use crate::read_barrier::NotConfirmed;
 
-/// Largest body of a key's value or of a registration.
-pub(super) const BODY_BYTES_MAX: usize = 524_288;
+/// Maximum body size for a key's value or a registration.
+pub(super) const MAX_BODY_BYTES: usize = 524_288;
 
-/// Why a call was not carried out.
+/// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ApiError {
     #[error("{0}")]
@@ -36,7 +36,7 @@ pub(super) enum ApiError {
     #[error("No cluster leader")]
     NoLeader,
     #[error(transparent)]
-    Refused(#[from] DirectoryRefusal),
+    Rejected(#[from] ConsulRejection),
     #[error("{0}")]
     Failed(String),
 }
@@ -49,7 +49,7 @@ impl ApiError {
             Self::PermissionDenied | Self::UnknownToken | Self::Forbidden(_) => StatusCode::FORBIDDEN,
             Self::NotFound(_) => StatusCode::NOT_FOUND,
             Self::BodyTooLarge(..) | Self::TxnTooLong(..) => StatusCode::PAYLOAD_TOO_LARGE,
-            Self::OtherDatacenter | Self::NoLeader | Self::Refused(_) | Self::Failed(_) => {
+            Self::OtherDatacenter | Self::NoLeader | Self::Rejected(_) | Self::Failed(_) => {
                 StatusCode::INTERNAL_SERVER_ERROR
             }
         }

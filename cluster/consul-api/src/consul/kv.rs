@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
-use conclave_catalog::directory::{DirectoryAnswer, DirectoryCommand, KvEntry, KvOp, KvWrite, SessionId};
+use conclave_cluster_state::consul::{ConsulCommand, ConsulResponse, KvEntry, KvOp, KvWrite, SessionId};
 use serde::Serialize;
 
 use super::Api;
-use super::answer::Answer;
-use super::call::Call;
 use super::error::ApiError;
+use super::request::ApiRequest;
+use super::response::ApiResponse;
 use crate::watch::Topic;
 
-/// An entry as Consul shows it.
+/// A key-value entry in Consul's JSON format.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Row<'a> {
+pub(super) struct KvRow<'a> {
     lock_index: u64,
     key: &'a str,
     flags: u64,
@@ -25,7 +25,7 @@ pub(super) struct Row<'a> {
     modify_index: u64,
 }
 
-impl<'a> Row<'a> {
+impl<'a> KvRow<'a> {
     pub(super) fn new(entry: &'a KvEntry, with_value: bool) -> Self {
         Self {
             lock_index: entry.lock_index,
@@ -39,125 +39,134 @@ impl<'a> Row<'a> {
     }
 }
 
-pub(super) async fn get(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    if call.has("keys") {
-        return keys(api, call).await;
+pub(super) async fn get(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    if request.has("keys") {
+        return keys(api, request).await;
     }
-    if call.has("recurse") {
-        return list(api, call).await;
+    if request.has("recurse") {
+        return list(api, request).await;
     }
-    let key = call.rest.as_str();
+    let key = request.path_suffix.as_str();
     if key.is_empty() {
         return Err(ApiError::BadRequest("Missing key name".into()));
     }
-    // A list shows nothing without a token; a single key would tell whether it is there.
-    if !call.trusted {
+    // Lists are empty without a token. A single key is rejected instead, because the response would reveal whether it
+    // exists.
+    if !request.authorized {
         return Err(ApiError::PermissionDenied);
     }
-    let show = |state: &conclave_catalog::directory::Directory| match state.kv().get(key) {
-        None => Ok(Answer::missing()),
-        Some(entry) if call.has("raw") => {
-            let raw = Answer::of_type("text/plain; charset=utf-8", entry.value.bytes().to_vec());
+    let render = |state: &conclave_cluster_state::consul::ConsulState| match state.kv().get(key) {
+        None => Ok(ApiResponse::not_found()),
+        Some(entry) if request.has("raw") => {
+            let raw = ApiResponse::with_content_type("text/plain; charset=utf-8", entry.value.bytes().to_vec());
             Ok(raw
                 .with_header("x-content-type-options", "nosniff")
                 .with_header("content-security-policy", "sandbox"))
         }
-        Some(entry) => call.json(&[Row::new(entry, true)]),
+        Some(entry) => request.json(&[KvRow::new(entry, true)]),
     };
     let topic = Topic::Key(key.to_owned());
-    api.read(call, topic, |state| state.kv().index_of_key(key), show).await
+    api.read(request, topic, |state| state.kv().index_of_key(key), render)
+        .await
 }
 
-async fn list(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    let prefix = call.rest.as_str();
+async fn list(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let prefix = request.path_suffix.as_str();
     let topic = Topic::Prefix(prefix.to_owned());
-    let index = |state: &conclave_catalog::directory::Directory| state.kv().index_of_prefix(prefix);
-    api.read(call, topic, index, |state| {
-        let rows: Vec<_> = state.kv().list(prefix).map(|entry| Row::new(entry, true)).collect();
+    let index = |state: &conclave_cluster_state::consul::ConsulState| state.kv().index_of_prefix(prefix);
+    api.read(request, topic, index, |state| {
+        let rows: Vec<_> = state.kv().list(prefix).map(|entry| KvRow::new(entry, true)).collect();
         if rows.is_empty() {
-            Ok(Answer::missing())
+            Ok(ApiResponse::not_found())
         } else {
-            call.json(&rows)
+            request.json(&rows)
         }
     })
     .await
 }
 
-async fn keys(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    let prefix = call.rest.as_str();
+async fn keys(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let prefix = request.path_suffix.as_str();
     let topic = Topic::Prefix(prefix.to_owned());
-    let index = |state: &conclave_catalog::directory::Directory| state.kv().index_of_prefix(prefix);
-    api.read(call, topic, index, |state| {
-        let names = state.kv().names(prefix, call.value("separator"));
+    let index = |state: &conclave_cluster_state::consul::ConsulState| state.kv().index_of_prefix(prefix);
+    api.read(request, topic, index, |state| {
+        let names = state.kv().names(prefix, request.value("separator"));
         if names.is_empty() {
-            Ok(Answer::missing())
+            Ok(ApiResponse::not_found())
         } else {
-            call.json(&names)
+            request.json(&names)
         }
     })
     .await
 }
 
-/// Two conditions at once have no meaning.
-fn refuse_conflict(call: &Call, flags: &[&str]) -> Result<(), ApiError> {
-    if flags.iter().filter(|flag| call.has(flag)).count() > 1 {
-        return Err(ApiError::BadRequest(format!("Conflicting flags: {}", call.raw_query())));
+/// Rejects a request that has more than one of these mutually exclusive flags.
+fn reject_conflict(request: &ApiRequest, flags: &[&str]) -> Result<(), ApiError> {
+    if flags.iter().filter(|flag| request.has(flag)).count() > 1 {
+        return Err(ApiError::BadRequest(format!(
+            "Conflicting flags: {}",
+            request.raw_query()
+        )));
     }
     Ok(())
 }
 
 fn session(text: &str) -> Result<SessionId, ApiError> {
-    // The same beginning as for a session that has ended: to a client it is as good as that.
+    // The message starts like the one for an invalidated session, because the two cases are equivalent for a client.
     text.parse()
         .map_err(|_| ApiError::Failed(format!("invalid session {text:?}")))
 }
 
-fn key(call: &Call) -> Result<Arc<str>, ApiError> {
-    if call.rest.is_empty() {
+fn key(request: &ApiRequest) -> Result<Arc<str>, ApiError> {
+    if request.path_suffix.is_empty() {
         return Err(ApiError::BadRequest("Missing key name".into()));
     }
-    Ok(Arc::from(call.rest.as_str()))
+    Ok(Arc::from(request.path_suffix.as_str()))
 }
 
-pub(super) async fn put(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    refuse_conflict(call, &["cas", "acquire", "release"])?;
+pub(super) async fn put(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    reject_conflict(request, &["cas", "acquire", "release"])?;
     let write = KvWrite {
-        key: key(call)?,
-        value: call.body.as_ref().into(),
-        flags: call.number("flags")?.unwrap_or(0),
+        key: key(request)?,
+        value: request.body.as_ref().into(),
+        flags: request.number_param("flags")?.unwrap_or(0),
     };
-    let operation = match (call.number("cas")?, call.value("acquire"), call.value("release")) {
+    let operation = match (
+        request.number_param("cas")?,
+        request.value("acquire"),
+        request.value("release"),
+    ) {
         (Some(index), _, _) => KvOp::Cas { write, index },
-        (None, Some(by), _) => KvOp::Lock {
+        (None, Some(session_id), _) => KvOp::Lock {
             write,
-            session: session(by)?,
+            session: session(session_id)?,
         },
-        (None, None, Some(by)) => KvOp::Unlock {
+        (None, None, Some(session_id)) => KvOp::Unlock {
             write,
-            session: session(by)?,
+            session: session(session_id)?,
         },
         (None, None, None) => KvOp::Set(write),
     };
-    operate(api, call, operation).await
+    propose_op(api, request, operation).await
 }
 
-pub(super) async fn delete(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    refuse_conflict(call, &["recurse", "cas"])?;
-    let operation = if call.has("recurse") {
+pub(super) async fn delete(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    reject_conflict(request, &["recurse", "cas"])?;
+    let operation = if request.has("recurse") {
         KvOp::DeleteTree {
-            prefix: Arc::from(call.rest.as_str()),
+            prefix: Arc::from(request.path_suffix.as_str()),
         }
     } else {
-        let key = key(call)?;
-        match call.number("cas")? {
+        let key = key(request)?;
+        match request.number_param("cas")? {
             Some(index) => KvOp::DeleteCas { key, index },
             None => KvOp::Delete { key },
         }
     };
-    operate(api, call, operation).await
+    propose_op(api, request, operation).await
 }
 
-async fn operate(api: &Api, call: &Call, operation: KvOp) -> Result<Answer, ApiError> {
-    let answer = api.propose(DirectoryCommand::Kv(operation)).await?;
-    call.json(&(answer == DirectoryAnswer::Written(true)))
+async fn propose_op(api: &Api, request: &ApiRequest, operation: KvOp) -> Result<ApiResponse, ApiError> {
+    let response = api.propose(ConsulCommand::Kv(operation)).await?;
+    request.json(&(response == ConsulResponse::Written(true)))
 }

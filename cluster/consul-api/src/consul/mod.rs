@@ -1,16 +1,14 @@
-//! Consul's HTTP API, as its clients use it (docs/reference/consul.md).
+//! The parts of Consul's HTTP API that its clients use (docs/reference/consul.md).
 //!
-//! Every node answers every call: writes go to the leader inside, reads are confirmed by it unless the client takes stale
-//! ones. Handlers hold no rule of their own: what a write does is the directory's business, here requests are read and
-//! answers written.
+//! Every node serves every request. Writes are forwarded to the leader internally, and the leader confirms reads unless
+//! the client accepts stale data. Handlers only parse requests and format responses; the semantics of writes are
+//! implemented in the replicated Consul state.
 
 mod access;
 mod acl;
 mod agent;
 mod agent_checks;
 mod agent_services;
-mod answer;
-mod call;
 mod catalog;
 mod dispatch;
 mod duration;
@@ -21,6 +19,8 @@ mod kv;
 mod operator;
 mod read;
 mod registration;
+mod request;
+mod response;
 mod routes;
 mod rows;
 mod session;
@@ -31,56 +31,57 @@ mod txn;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_catalog::directory::{Directory, DirectoryAnswer, DirectoryCommand};
-use conclave_catalog::{ClusterState, Command, NodeId, Refusal, Response};
+use conclave_cluster_state::consul::{ConsulCommand, ConsulResponse, ConsulState};
+use conclave_cluster_state::{ClusterState, Command, NodeId, Rejection, Response};
 use conclave_consensus::{Consensus, ConsensusError};
 use conclave_runtime::Shutdown;
 use serde_json::Value;
 use tokio::time::Instant;
 
-pub(crate) use access::Access;
+pub(crate) use access::AccessControl;
 pub use access::{ACL_SETTING, token};
-use call::Call;
 use error::ApiError;
+use request::ApiRequest;
 
-use crate::barrier::Barrier;
-use crate::keeper::Renewing;
-use crate::metrics::{Kind, Metrics};
-use crate::patience::Patience;
-use crate::watch::Hub;
+use crate::expiry::Renewer;
+use crate::leader_timeout::LeaderTimeout;
+use crate::metrics::{Metrics, WriteKind};
+use crate::read_barrier::ReadBarrier;
+use crate::watch::WatchHub;
 
-/// The cluster is one datacenter, with Consul's own name for it.
+/// The name of the cluster's only datacenter, which is Consul's default.
 pub(crate) const DATACENTER: &str = "dc1";
-/// How long a write is tried while there is a leader. Consul's clients give up before, and their writes with them.
-const WRITE_LIMIT: Duration = Duration::from_secs(7);
+/// Timeout for committing a write while there is a leader. Consul clients time out earlier, which cancels their writes.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// What the handlers work with.
+/// The state that all handlers share.
 pub(crate) struct Api {
     pub(crate) consensus: Consensus,
-    pub(crate) barrier: Barrier,
-    pub(crate) hub: Hub,
-    pub(crate) renewing: Renewing,
-    pub(crate) patience: Patience,
-    pub(crate) access: Access,
+    pub(crate) barrier: ReadBarrier,
+    pub(crate) hub: WatchHub,
+    pub(crate) renewer: Renewer,
+    pub(crate) leader_timeout: LeaderTimeout,
+    pub(crate) access: AccessControl,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) session_ttl_min: Duration,
     pub(crate) shutdown: Shutdown,
 }
 
 impl Api {
-    /// This node's state, as far as it has come.
+    /// Returns this node's local state, which may be stale.
     fn state(&self) -> Arc<ClusterState> {
         Arc::clone(&self.consensus.state().borrow())
     }
 
-    /// Who leads, as far as this node is in touch with a majority: a leader that is cut off from it leads nobody.
+    /// Returns the leader if this node is connected to a majority. A leader that is cut off from the majority does not
+    /// count.
     fn leader(&self) -> Option<NodeId> {
         let leadership = self.consensus.leadership();
         let leadership = leadership.borrow();
         leadership.leader.filter(|_| leadership.has_quorum)
     }
 
-    /// This node's name.
+    /// Returns this node's name.
     fn node_name(&self) -> String {
         let state = self.state();
         let me = self.consensus.me();
@@ -90,36 +91,37 @@ impl Api {
             .map_or_else(|| format!("node-{me}"), |node| node.name.clone())
     }
 
-    /// The directory for questions about this node: as fresh as can be had, and answered without a leader too.
-    async fn visible(&self, call: &Call) -> Directory {
-        if !call.trusted {
-            return Directory::default();
+    /// Returns the Consul state for queries about this node. The read is linearizable if there is a leader and falls
+    /// back to the local state otherwise. An unauthorized caller gets an empty state.
+    async fn visible_state(&self, request: &ApiRequest) -> ConsulState {
+        if !request.authorized {
+            return ConsulState::default();
         }
-        if self.barrier.pass().await.is_err() {
+        if self.barrier.wait().await.is_err() {
             tracing::debug!("served from this node's local state because there is no leader");
         }
-        self.state().directory().clone()
+        self.state().consul().clone()
     }
 
-    async fn propose(&self, command: DirectoryCommand) -> Result<DirectoryAnswer, ApiError> {
-        match self.propose_any(Command::Directory(command)).await? {
-            Response::Directory(answer) => Ok(answer),
+    async fn propose(&self, command: ConsulCommand) -> Result<ConsulResponse, ApiError> {
+        match self.propose_command(Command::Consul(command)).await? {
+            Response::Consul(response) => Ok(response),
             other => Err(ApiError::Failed(format!("unexpected response: {other:?}"))),
         }
     }
 
-    async fn propose_any(&self, command: Command) -> Result<Response, ApiError> {
-        let begun = Instant::now();
-        let limit = match self.patience.leaderless_since() {
-            None => WRITE_LIMIT,
-            Some(_) => self.patience.deadline().saturating_duration_since(begun),
+    async fn propose_command(&self, command: Command) -> Result<Response, ApiError> {
+        let started = Instant::now();
+        let timeout = match self.leader_timeout.leaderless_since() {
+            None => WRITE_TIMEOUT,
+            Some(_) => self.leader_timeout.deadline().saturating_duration_since(started),
         };
-        let kind = Kind::of(&command);
-        let outcome = self.consensus.propose_within(command, limit).await;
-        self.metrics.proposal(kind, begun.elapsed(), outcome.is_ok());
+        let kind = WriteKind::from_command(&command);
+        let outcome = self.consensus.propose_within(command, timeout).await;
+        self.metrics.record_proposal(kind, started.elapsed(), outcome.is_ok());
         outcome.map_err(|error| match error {
-            ConsensusError::Refused(Refusal::Directory(refusal)) => ApiError::Refused(refusal),
-            ConsensusError::Refused(refusal) => ApiError::Failed(refusal.to_string()),
+            ConsensusError::Rejected(Rejection::Consul(rejection)) => ApiError::Rejected(rejection),
+            ConsensusError::Rejected(rejection) => ApiError::Failed(rejection.to_string()),
             ConsensusError::Unavailable(_) if self.leader().is_none() => ApiError::NoLeader,
             ConsensusError::Unavailable(why) => {
                 tracing::warn!(why, "a write was not committed in time");
@@ -131,12 +133,12 @@ impl Api {
 
     fn metrics_text(&self) -> String {
         self.metrics
-            .consul_text(&self.consensus, self.renewing.keeper.sessions())
+            .consul_text(&self.consensus, self.renewer.expiry_manager.sessions())
     }
 
     fn metrics_json(&self) -> Value {
         self.metrics
-            .consul_json(&self.consensus, self.renewing.keeper.sessions())
+            .consul_json(&self.consensus, self.renewer.expiry_manager.sessions())
     }
 }
 

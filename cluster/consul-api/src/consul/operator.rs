@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
-use conclave_catalog::directory::member_uuid;
-use conclave_catalog::{NodeId, NodeRecord};
+use conclave_cluster_state::consul::member_uuid;
+use conclave_cluster_state::{NodeId, NodeRecord};
 use conclave_consensus::Role;
 use http::StatusCode;
 use serde_json::{Value, json};
 
 use super::agent::CONSUL_VERSION;
-use super::answer::Answer;
-use super::call::Call;
 use super::error::ApiError;
+use super::request::ApiRequest;
+use super::response::ApiResponse;
 use super::{Api, duration};
 
-/// Autopilot's defaults: a server that lags by more, or is silent for longer, is not healthy.
-const TRAILING_MAX: u64 = 250;
-const SILENCE_MAX: Duration = Duration::from_millis(700);
+/// Autopilot's thresholds. A server is unhealthy if it lags by more entries or has been out of contact for longer.
+const MAX_TRAILING_LOGS: u64 = 250;
+const LAST_CONTACT_THRESHOLD: Duration = Duration::from_millis(700);
 
-/// `leader` as `Leader`.
-pub(super) fn title(word: &str) -> String {
+/// Capitalizes the first letter: `leader` becomes `Leader`.
+pub(super) fn capitalize(word: &str) -> String {
     let mut letters = word.chars();
     letters
         .next()
@@ -32,7 +32,7 @@ fn address(node: &NodeRecord) -> String {
 }
 
 fn servers(api: &Api) -> Vec<Value> {
-    let (facts, state) = (api.consensus.facts(), api.state());
+    let (facts, state) = (api.consensus.raft_status(), api.state());
     let leader = api.leader();
     let members = facts
         .members
@@ -52,7 +52,7 @@ fn servers(api: &Api) -> Vec<Value> {
         .collect()
 }
 
-/// The configuration in one line, as Consul's statistics have it.
+/// Formats the Raft configuration on one line, as in Consul's statistics.
 pub(super) fn configuration_text(api: &Api) -> String {
     let servers = servers(api);
     let servers = servers.iter().map(|server| {
@@ -63,19 +63,19 @@ pub(super) fn configuration_text(api: &Api) -> String {
     format!("[{}]", servers.collect::<Vec<_>>().join(" "))
 }
 
-pub(super) async fn configuration(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    if !call.has("stale") {
-        api.barrier.pass().await?;
+pub(super) async fn configuration(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    if !request.has("stale") {
+        api.barrier.wait().await?;
     }
-    let index = api.consensus.facts().membership_index;
-    call.json(&json!({"Servers": servers(api), "Index": index}))
+    let index = api.consensus.raft_status().membership_index;
+    request.json(&json!({"Servers": servers(api), "Index": index}))
 }
 
-/// A member by its id, as Consul has ids or as a number, or by its address.
-fn find(api: &Api, call: &Call) -> Result<NodeRecord, ApiError> {
+/// Finds a member by its address or by its ID, which can be a Consul UUID or a node number.
+fn find_member(api: &Api, request: &ApiRequest) -> Result<NodeRecord, ApiError> {
     let state = api.state();
-    let (id, wanted) = (call.value("id"), call.value("address"));
-    let (kind, text) = match (id, wanted) {
+    let (id, requested_address) = (request.value("id"), request.value("address"));
+    let (kind, text) = match (id, requested_address) {
         (Some(id), None) => ("id", id),
         (None, Some(address)) => ("address", address),
         _ => {
@@ -84,17 +84,17 @@ fn find(api: &Api, call: &Call) -> Result<NodeRecord, ApiError> {
             ));
         }
     };
-    let is_it = |node: &&NodeRecord| match kind {
+    let is_match = |node: &&NodeRecord| match kind {
         "id" => member_uuid(node.id) == text || node.id.to_string() == text,
         _ => address(node) == text,
     };
-    let found = state.nodes().values().find(is_it).cloned();
+    let found = state.nodes().values().find(is_match).cloned();
     found.ok_or_else(|| ApiError::Failed(format!("{kind} {text:?} was not found in the Raft configuration")))
 }
 
-pub(super) async fn remove_peer(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    let node = find(api, call)?;
-    let facts = api.consensus.facts();
+pub(super) async fn remove_peer(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let node = find_member(api, request)?;
+    let facts = api.consensus.raft_status();
     let voters = facts.members.iter().filter(|(_, member)| member.voter);
     let state = api.state();
     let others: Vec<NodeId> = voters.map(|(id, _)| *id).filter(|id| *id != node.id).collect();
@@ -102,99 +102,104 @@ pub(super) async fn remove_peer(api: &Api, call: &Call) -> Result<Answer, ApiErr
         .iter()
         .filter(|id| state.nodes().get(id).is_some_and(|node| node.alive))
         .count();
-    // What remains must be able to decide without those that are dead already.
+    // The remaining voters must have a quorum without the nodes that are already dead.
     if others.is_empty() || alive < others.len() / 2 + 1 {
         return Err(ApiError::Failed(format!(
             "cannot remove {}: the remaining servers would have no quorum",
             node.name
         )));
     }
-    api.propose_any(conclave_catalog::Command::RemoveNode(node.id)).await?;
-    call.json(&true)
+    api.propose_command(conclave_cluster_state::Command::RemoveNode(node.id))
+        .await?;
+    request.json(&true)
 }
 
-pub(super) async fn transfer_leader(api: &Api, call: &Call) -> Result<Answer, ApiError> {
+pub(super) async fn transfer_leader(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     let leadership = api.consensus.leadership().borrow().clone();
     if !leadership.is_leader {
         return Err(ApiError::Failed(
             "send the leadership transfer request to the leader".into(),
         ));
     }
-    let target = if call.has("id") || call.has("address") {
-        find(api, call)?.id
+    let target = if request.has("id") || request.has("address") {
+        find_member(api, request)?.id
     } else {
-        let facts = api.consensus.facts();
-        let fit = facts
+        let facts = api.consensus.raft_status();
+        let candidates = facts
             .members
             .iter()
             .filter(|(id, member)| member.voter && **id != api.consensus.me());
-        let best = fit.max_by_key(|(_, member)| member.matched).map(|(id, _)| *id);
+        let best = candidates.max_by_key(|(_, member)| member.matched).map(|(id, _)| *id);
         best.ok_or_else(|| ApiError::Failed("there is no other voter".into()))?
     };
-    let moved = api.consensus.transfer_leader(target).await;
-    moved.map_err(|error| ApiError::Failed(error.to_string()))?;
-    call.json(&json!({"Success": true}))
+    let result = api.consensus.transfer_leader(target).await;
+    result.map_err(|error| ApiError::Failed(error.to_string()))?;
+    request.json(&json!({"Success": true}))
 }
 
-/// Only the leader knows how far the others are: every node asks it for its view.
-pub(super) async fn autopilot_health(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    let (facts, state) = (api.consensus.facts(), api.state());
+/// Reports the health of each server from this node's Raft metrics. Only the leader knows the replication progress of
+/// the others.
+pub(super) async fn autopilot_health(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let (facts, state) = (api.consensus.raft_status(), api.state());
     let leader = api.leader();
     if leader.is_none() {
         return Err(ApiError::NoLeader);
     }
     let last = facts.last_log_index.unwrap_or(0);
-    let mut shown = Vec::new();
+    let mut server_rows = Vec::new();
     let (mut healthy_voters, mut voters) = (0_usize, 0_usize);
     for (id, member) in &facts.members {
         let Some(node) = state.nodes().get(id) else { continue };
-        let leads = leader == Some(*id);
-        let lags = member.matched.is_some_and(|matched| matched + TRAILING_MAX < last) && !leads;
-        let silent = member.silence.is_some_and(|silence| silence > SILENCE_MAX) && !leads;
-        let healthy = node.alive && !lags && !silent;
+        let is_leader = leader == Some(*id);
+        let is_lagging = member.matched.is_some_and(|matched| matched + MAX_TRAILING_LOGS < last) && !is_leader;
+        let is_unresponsive = member
+            .since_last_ack
+            .is_some_and(|silence| silence > LAST_CONTACT_THRESHOLD)
+            && !is_leader;
+        let healthy = node.alive && !is_lagging && !is_unresponsive;
         voters += usize::from(member.voter);
         healthy_voters += usize::from(member.voter && healthy);
-        let contact = if leads {
+        let contact = if is_leader {
             Duration::ZERO
         } else {
-            member.silence.unwrap_or_default()
+            member.since_last_ack.unwrap_or_default()
         };
-        shown.push(json!({
+        server_rows.push(json!({
             "ID": member_uuid(*id),
             "Name": node.name,
             "Address": address(node),
             "SerfStatus": if node.alive { "alive" } else { "failed" },
             "Version": CONSUL_VERSION,
-            "Leader": leads,
-            "LastContact": duration::show(contact),
+            "Leader": is_leader,
+            "LastContact": duration::format_duration(contact),
             "LastTerm": facts.term,
-            "LastIndex": if leads { last } else { member.matched.unwrap_or(last) },
+            "LastIndex": if is_leader { last } else { member.matched.unwrap_or(last) },
             "Healthy": healthy,
             "Voter": member.voter,
             "StableSince": node.down_since.unwrap_or(node.joined_at).to_string(),
         }));
     }
     let quorum = voters / 2 + 1;
-    let all = shown.iter().all(|server| server["Healthy"] == true);
+    let all_healthy = server_rows.iter().all(|server| server["Healthy"] == true);
     let body = json!({
-        "Healthy": all && facts.role != Role::Stopped,
+        "Healthy": all_healthy && facts.role != Role::Stopped,
         "FailureTolerance": healthy_voters.saturating_sub(quorum),
-        "Servers": shown,
+        "Servers": server_rows,
     });
     let status = if body["Healthy"] == true {
         StatusCode::OK
     } else {
         StatusCode::TOO_MANY_REQUESTS
     };
-    Ok(call.json(&body)?.with_status(status))
+    Ok(request.json(&body)?.with_status(status))
 }
 
-/// What is in force; membership looks after itself by other rules, which are not settings.
-pub(super) fn autopilot_configuration(call: &Call) -> Result<Answer, ApiError> {
-    call.json(&json!({
+/// Returns the thresholds in use. Membership is managed automatically by other rules, which are not configurable.
+pub(super) fn autopilot_configuration(request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    request.json(&json!({
         "CleanupDeadServers": false,
-        "LastContactThreshold": duration::show(SILENCE_MAX),
-        "MaxTrailingLogs": TRAILING_MAX,
+        "LastContactThreshold": duration::format_duration(LAST_CONTACT_THRESHOLD),
+        "MaxTrailingLogs": MAX_TRAILING_LOGS,
         "MinQuorum": 0,
         "ServerStabilizationTime": "0s",
         "RedundancyZoneTag": "",

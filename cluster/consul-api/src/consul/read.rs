@@ -1,29 +1,30 @@
-//! Reads: how fresh they are, and how long they wait for a change (docs/reference/consul.md#reads).
+//! Read consistency and blocking queries (docs/reference/consul.md#reads).
 
 use std::time::Duration;
 
-use conclave_catalog::directory::Directory;
+use conclave_cluster_state::consul::ConsulState;
 use tokio::time::Instant;
 
-use super::answer::Answer;
-use super::call::Call;
 use super::error::ApiError;
+use super::request::ApiRequest;
+use super::response::ApiResponse;
 use super::{Api, duration};
 use crate::watch::Topic;
 
-const WAIT_DEFAULT: Duration = Duration::from_secs(300);
-const WAIT_MAX: Duration = Duration::from_secs(600);
-/// A wait is lengthened by up to this part of it, so that many waiters do not come back at once.
-const JITTER_PART: u32 = 16;
+const DEFAULT_WAIT: Duration = Duration::from_secs(300);
+const MAX_WAIT: Duration = Duration::from_secs(600);
+/// A wait is extended by up to this fraction (1/16) as jitter, so that many blocking queries do not return at the same
+/// time.
+const JITTER_DIVISOR: u32 = 16;
 
-/// How fresh an answer has to be.
+/// The consistency mode of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Consistency {
-    /// By default: as `consistent` here. A leader's lease would rest on clocks.
+    /// The default, which behaves like `consistent` here, because a leader lease would depend on clocks.
     Default,
-    /// It sees every write acknowledged before it.
+    /// The read sees every write that was acknowledged before it.
     Consistent,
-    /// It is what this node has, also without a leader.
+    /// The read returns this node's local state, even without a leader.
     Stale,
 }
 
@@ -37,37 +38,37 @@ impl Consistency {
     }
 }
 
-/// What a blocking query waits for.
+/// The parameters of a blocking query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Wait {
-    /// An index above this.
+struct BlockingQuery {
+    /// The query waits for an index above this one.
     index: u64,
-    /// No longer than this.
-    limit: Duration,
+    /// The maximum time to wait.
+    timeout: Duration,
 }
 
-impl Wait {
-    fn of(call: &Call) -> Result<Option<Self>, ApiError> {
-        let limit = match call.value("wait") {
-            None | Some("") => WAIT_DEFAULT,
+impl BlockingQuery {
+    fn from_request(request: &ApiRequest) -> Result<Option<Self>, ApiError> {
+        let timeout = match request.value("wait") {
+            None | Some("") => DEFAULT_WAIT,
             Some(text) => duration::parse(text).ok_or_else(|| ApiError::BadRequest("Invalid wait time".into()))?,
         };
-        let index = match call.value("index") {
+        let index = match request.value("index") {
             None | Some("") => 0,
             Some(text) => text.parse().map_err(|_| ApiError::BadRequest("Invalid index".into()))?,
         };
-        let limit = if limit.is_zero() {
-            WAIT_DEFAULT
+        let timeout = if timeout.is_zero() {
+            DEFAULT_WAIT
         } else {
-            limit.min(WAIT_MAX)
+            timeout.min(MAX_WAIT)
         };
-        let limit = limit + rand::random_range(Duration::ZERO..=limit / JITTER_PART);
-        Ok((index > 0).then_some(Self { index, limit }))
+        let timeout = timeout + rand::random_range(Duration::ZERO..=timeout / JITTER_DIVISOR);
+        Ok((index > 0).then_some(Self { index, timeout }))
     }
 }
 
-pub(super) fn consistency(call: &Call) -> Result<Consistency, ApiError> {
-    match (call.has("stale"), call.has("consistent")) {
+pub(super) fn consistency(request: &ApiRequest) -> Result<Consistency, ApiError> {
+    match (request.has("stale"), request.has("consistent")) {
         (true, true) => Err(ApiError::BadRequest(
             "Cannot specify ?stale with ?consistent, conflicting semantics.".into(),
         )),
@@ -78,60 +79,61 @@ pub(super) fn consistency(call: &Call) -> Result<Consistency, ApiError> {
 }
 
 impl Api {
-    /// Answers a query of the directory: `index` is the index of what it looks at, `show` makes the answer.
+    /// Serves a query of the Consul state. `index` returns the index of the queried data, and `render` builds the
+    /// response.
     ///
-    /// A query that waits is confirmed once, at its start. When it is woken, this node's own state holds the change, and
-    /// whatever that state is by then was the newest at some moment after the query began.
+    /// A blocking query passes the read barrier only once, at its start. When it is woken, the local state already
+    /// contains the change, and that state was the latest at some point after the query started.
     pub(super) async fn read(
         &self,
-        call: &Call,
+        request: &ApiRequest,
         topic: Topic,
-        index: impl Fn(&Directory) -> u64,
-        show: impl FnOnce(&Directory) -> Result<Answer, ApiError>,
-    ) -> Result<Answer, ApiError> {
-        let consistency = consistency(call)?;
-        let wait = Wait::of(call)?;
-        self.metrics.query();
+        index: impl Fn(&ConsulState) -> u64,
+        render: impl FnOnce(&ConsulState) -> Result<ApiResponse, ApiError>,
+    ) -> Result<ApiResponse, ApiError> {
+        let consistency = consistency(request)?;
+        let wait = BlockingQuery::from_request(request)?;
+        self.metrics.record_query();
         if consistency != Consistency::Stale {
-            self.barrier.pass().await?;
+            self.barrier.wait().await?;
         }
-        let nothing = Directory::default();
-        // Without a token lists are empty, not refused.
-        let visible = |state: &conclave_catalog::ClusterState| -> Directory {
-            if call.trusted {
-                state.directory().clone()
+        let empty = ConsulState::default();
+        // Without a token, lists are empty instead of being rejected.
+        let visible = |state: &conclave_cluster_state::ClusterState| -> ConsulState {
+            if request.authorized {
+                state.consul().clone()
             } else {
-                nothing.clone()
+                empty.clone()
             }
         };
-        // No index is 0: to a client that would mean "do not wait".
-        let index = |state: &Directory| index(state).max(1);
-        let mut waiter = wait.map(|_| self.hub.wait_for(topic));
+        // The index is never 0, which a client would take to mean "do not block".
+        let index = |state: &ConsulState| index(state).max(1);
+        let mut waiter = wait.map(|_| self.hub.subscribe(topic));
         let state = self.consensus.state();
-        let mut seen = visible(&state.borrow());
+        let mut current = visible(&state.borrow());
         if let (Some(wait), Some(waiter)) = (wait, waiter.as_mut()) {
-            let end = Instant::now() + wait.limit;
-            while index(&seen) <= wait.index {
+            let deadline = Instant::now() + wait.timeout;
+            while index(&current) <= wait.index {
                 tokio::select! {
                     () = waiter.woken() => {}
-                    () = tokio::time::sleep_until(end) => break,
+                    () = tokio::time::sleep_until(deadline) => break,
                     () = self.shutdown.requested() => break,
                 }
-                seen = visible(&state.borrow());
+                current = visible(&state.borrow());
             }
         }
-        let answer = show(&seen)?.with_header("x-consul-index", &index(&seen).to_string());
-        Ok(self.with_freshness(answer, consistency))
+        let response = render(&current)?.with_header("x-consul-index", &index(&current).to_string());
+        Ok(self.with_consistency_headers(response, consistency))
     }
 
-    pub(super) fn with_freshness(&self, answer: Answer, consistency: Consistency) -> Answer {
+    pub(super) fn with_consistency_headers(&self, response: ApiResponse, consistency: Consistency) -> ApiResponse {
         let contact = match consistency {
-            Consistency::Stale => self.consensus.facts().last_contact.unwrap_or_default(),
+            Consistency::Stale => self.consensus.raft_status().last_contact.unwrap_or_default(),
             Consistency::Default | Consistency::Consistent => Duration::ZERO,
         };
-        let known = self.leader().is_some();
-        answer
-            .with_header("x-consul-knownleader", if known { "true" } else { "false" })
+        let has_leader = self.leader().is_some();
+        response
+            .with_header("x-consul-knownleader", if has_leader { "true" } else { "false" })
             .with_header("x-consul-lastcontact", &contact.as_millis().to_string())
             .with_header("x-consul-effective-consistency", consistency.as_str())
     }

@@ -1,8 +1,9 @@
-//! What clients register, in the forms of the agent's and the catalog's endpoints (docs/reference/consul.md#services-and-checks).
+//! Parses node, service and check registrations in the formats of the agent and catalog endpoints
+//! (docs/reference/consul.md#services-and-checks).
 
 use std::time::Duration;
 
-use conclave_catalog::directory::{
+use conclave_cluster_state::consul::{
     CheckDefinition, CheckKind, CheckSpec, CheckStatus, NodeSpec, ServiceAddress, ServiceSpec,
 };
 use serde_json::Value;
@@ -10,14 +11,14 @@ use serde_json::Value;
 use super::error::ApiError;
 use super::fields::Fields;
 
-const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
-const INTERVAL_DEFAULT: Duration = Duration::from_secs(10);
-/// Nothing is checked more often.
-const INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// A service whose check is critical is not deregistered sooner (docs/consul-api.md#checks).
-const DEREGISTER_MIN: Duration = Duration::from_secs(60);
-/// Kinds of checks that would run programs on the manager's machine, or that are not known here.
-const REFUSED: [&str; 8] = [
+const DEFAULT_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+const DEFAULT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum interval between two runs of a check.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time for which a check must be critical before its service is deregistered (docs/consul-api.md#checks).
+const MIN_DEREGISTER_DELAY: Duration = Duration::from_secs(60);
+/// Kinds of checks that are rejected, because they would run programs on the manager's host or are not implemented.
+const UNSUPPORTED_CHECK_KINDS: [&str; 8] = [
     "Script",
     "Args",
     "ScriptArgs",
@@ -28,13 +29,13 @@ const REFUSED: [&str; 8] = [
     "UDP",
 ];
 
-fn bad(text: impl Into<String>) -> ApiError {
+fn bad_request(text: impl Into<String>) -> ApiError {
     ApiError::BadRequest(text.into())
 }
 
 fn port(fields: &Fields<'_>, name: &str) -> Result<u16, ApiError> {
     let number = fields.number(name)?.unwrap_or(0);
-    u16::try_from(number).map_err(|_| bad(format!("Invalid {name}: {number} is not a port number")))
+    u16::try_from(number).map_err(|_| bad_request(format!("Invalid {name}: {number} is not a port number")))
 }
 
 fn millis(duration: Duration) -> u64 {
@@ -42,38 +43,38 @@ fn millis(duration: Duration) -> u64 {
 }
 
 pub(super) fn node(fields: &Fields<'_>, address: String) -> Result<NodeSpec, ApiError> {
-    let meta = fields.text_map("NodeMeta")?;
+    let meta = fields.string_map("NodeMeta")?;
     Ok(NodeSpec {
-        id: fields.text_or_empty("ID")?,
+        id: fields.string_or_empty("ID")?,
         address,
-        tagged_addresses: fields.text_map("TaggedAddresses")?,
+        tagged_addresses: fields.string_map("TaggedAddresses")?,
         meta,
     })
 }
 
-/// A service as the agent's endpoint takes it: `Name`.
+/// Parses a service for the agent endpoint, where the name is in `Name`.
 pub(super) fn agent_service(fields: &Fields<'_>) -> Result<ServiceSpec, ApiError> {
     service(fields, "Name", "Missing service name")
 }
 
-/// A service as the catalog's endpoint takes it: `Service`.
+/// Parses a service for the catalog endpoint, where the name is in `Service`.
 pub(super) fn catalog_service(fields: &Fields<'_>) -> Result<ServiceSpec, ApiError> {
     service(fields, "Service", "Must provide service name with ID")
 }
 
 fn service(fields: &Fields<'_>, name_field: &str, missing: &str) -> Result<ServiceSpec, ApiError> {
-    let name = fields.text_or_empty(name_field)?;
+    let name = fields.string_or_empty(name_field)?;
     if name.is_empty() {
-        return Err(bad(missing));
+        return Err(bad_request(missing));
     }
-    let id = fields.text("ID")?.filter(|id| !id.is_empty());
+    let id = fields.string("ID")?.filter(|id| !id.is_empty());
     let weights = match fields.get("Weights") {
         None => (1, 1),
         Some(weights) => {
-            let weights = Fields::of(weights)?;
+            let weights = Fields::from_value(weights)?;
             let weight = |name| -> Result<u32, ApiError> {
                 let number = weights.number(name)?.unwrap_or(1);
-                u32::try_from(number).map_err(|_| bad(format!("Invalid weight: {number}")))
+                u32::try_from(number).map_err(|_| bad_request(format!("Invalid weight: {number}")))
             };
             (weight("Passing")?, weight("Warning")?)
         }
@@ -84,9 +85,9 @@ fn service(fields: &Fields<'_>, name_field: &str, missing: &str) -> Result<Servi
             port: 0,
         }),
         other => {
-            let fields = Fields::of(other)?;
+            let fields = Fields::from_value(other)?;
             Ok(ServiceAddress {
-                address: fields.text_or_empty("Address")?,
+                address: fields.string_or_empty("Address")?,
                 port: port(&fields, "Port")?,
             })
         }
@@ -94,30 +95,33 @@ fn service(fields: &Fields<'_>, name_field: &str, missing: &str) -> Result<Servi
     Ok(ServiceSpec {
         id: id.unwrap_or_else(|| name.clone()),
         name,
-        tags: fields.texts("Tags")?.unwrap_or_default(),
-        address: fields.text_or_empty("Address")?,
+        tags: fields.strings("Tags")?.unwrap_or_default(),
+        address: fields.string_or_empty("Address")?,
         port: port(fields, "Port")?,
-        meta: fields.text_map("Meta")?,
+        meta: fields.string_map("Meta")?,
         tagged_addresses: fields.map("TaggedAddresses", address_of)?,
         weights,
         enable_tag_override: fields.flag("EnableTagOverride")?,
     })
 }
 
-/// The checks that come with a service. A single one has the service's own name, several are numbered.
+/// Parses the checks in a service registration. By default, a single check has the ID `service:ID`, and several checks
+/// are numbered.
 pub(super) fn service_checks(fields: &Fields<'_>, service: &ServiceSpec) -> Result<Vec<CheckSpec>, ApiError> {
-    let one = fields.get("Check").into_iter();
-    let given: Vec<&Value> = one.chain(fields.list("Checks")?.into_iter().flatten()).collect();
-    let single = given.len() == 1;
+    let single_check = fields.get("Check").into_iter();
+    let definitions: Vec<&Value> = single_check
+        .chain(fields.list("Checks")?.into_iter().flatten())
+        .collect();
+    let single = definitions.len() == 1;
     let mut checks = Vec::new();
-    for (number, value) in (1..).zip(given) {
-        let fields = Fields::of(value)?;
-        let own = id(&fields)?;
-        let id = own.unwrap_or_else(|| match single {
+    for (number, value) in (1..).zip(definitions) {
+        let fields = Fields::from_value(value)?;
+        let explicit_id = id(&fields)?;
+        let id = explicit_id.unwrap_or_else(|| match single {
             true => format!("service:{}", service.id),
             false => format!("service:{}:{number}", service.id),
         });
-        let name = fields.text("Name")?.filter(|name| !name.is_empty());
+        let name = fields.string("Name")?.filter(|name| !name.is_empty());
         checks.push(CheckSpec {
             id,
             name: name.unwrap_or_else(|| format!("Service '{}' check", service.name)),
@@ -129,19 +133,21 @@ pub(super) fn service_checks(fields: &Fields<'_>, service: &ServiceSpec) -> Resu
 }
 
 fn id(fields: &Fields<'_>) -> Result<Option<String>, ApiError> {
-    let own = fields.text("CheckID")?.filter(|id| !id.is_empty());
-    Ok(own.or(fields.text("ID")?.filter(|id| !id.is_empty())))
+    let explicit_id = fields.string("CheckID")?.filter(|id| !id.is_empty());
+    Ok(explicit_id.or(fields.string("ID")?.filter(|id| !id.is_empty())))
 }
 
-/// A check as the agent's endpoint takes it.
+/// Parses a check for the agent endpoint.
 pub(super) fn agent_check(fields: &Fields<'_>) -> Result<CheckSpec, ApiError> {
-    let name = fields.text_or_empty("Name")?;
+    let name = fields.string_or_empty("Name")?;
     if name.is_empty() {
-        return Err(bad("Missing check name"));
+        return Err(bad_request("Missing check name"));
     }
     let spec = check(fields)?;
     if spec.definition.kind == CheckKind::Passive {
-        return Err(bad("Check type is not known: a TTL, HTTP or TCP check is expected"));
+        return Err(bad_request(
+            "Check type is not known: a TTL, HTTP or TCP check is expected",
+        ));
     }
     Ok(CheckSpec {
         id: id(fields)?.unwrap_or_else(|| name.clone()),
@@ -150,30 +156,30 @@ pub(super) fn agent_check(fields: &Fields<'_>) -> Result<CheckSpec, ApiError> {
     })
 }
 
-/// A check as the catalog's endpoint takes it: a result, which nobody here carries out.
+/// Parses a check for the catalog endpoint. It only records a result; no node runs it.
 pub(super) fn catalog_check(fields: &Fields<'_>) -> Result<CheckSpec, ApiError> {
-    let name = fields.text_or_empty("Name")?;
+    let name = fields.string_or_empty("Name")?;
     let id = id(fields)?.unwrap_or_else(|| name.clone());
     if id.is_empty() {
-        return Err(bad("Must provide CheckID or Name"));
+        return Err(bad_request("Must provide CheckID or Name"));
     }
     Ok(CheckSpec {
         id,
         name,
-        notes: fields.text_or_empty("Notes")?,
+        notes: fields.string_or_empty("Notes")?,
         status: Some(status(fields)?.unwrap_or(CheckStatus::Critical)),
-        output: fields.text_or_empty("Output")?,
-        service_id: fields.text("ServiceID")?.filter(|id| !id.is_empty()),
+        output: fields.string_or_empty("Output")?,
+        service_id: fields.string("ServiceID")?.filter(|id| !id.is_empty()),
         definition: CheckDefinition::default(),
     })
 }
 
 fn status(fields: &Fields<'_>) -> Result<Option<CheckStatus>, ApiError> {
-    match fields.text("Status")?.as_deref() {
+    match fields.string("Status")?.as_deref() {
         None | Some("") => Ok(None),
         Some(text) => {
             let malformed = || {
-                bad(format!(
+                bad_request(format!(
                     "Bad check status {text:?}: passing, warning or critical is expected"
                 ))
             };
@@ -183,22 +189,22 @@ fn status(fields: &Fields<'_>) -> Result<Option<CheckStatus>, ApiError> {
 }
 
 fn check(fields: &Fields<'_>) -> Result<CheckSpec, ApiError> {
-    if let Some(kind) = REFUSED.iter().find(|kind| fields.get(kind).is_some()) {
-        return Err(bad(format!(
+    if let Some(kind) = UNSUPPORTED_CHECK_KINDS.iter().find(|kind| fields.get(kind).is_some()) {
+        return Err(bad_request(format!(
             "Invalid check: {kind} checks are disabled on this server; use TTL, HTTP or TCP"
         )));
     }
-    let text = |name: &str| fields.text(name).map(|text| text.filter(|text| !text.is_empty()));
+    let text = |name: &str| fields.string(name).map(|text| text.filter(|text| !text.is_empty()));
     let kind = if let Some(url) = text("HTTP")? {
         if !url.starts_with("http://") && !url.starts_with("https://") {
-            return Err(bad(format!("Invalid check: {url:?} is not a URL")));
+            return Err(bad_request(format!("Invalid check: {url:?} is not a URL")));
         }
         let headers = fields.map("Header", |value| match value {
             Value::String(one) => Ok(vec![one.clone()]),
             other => {
                 let list = other
                     .as_array()
-                    .ok_or_else(|| bad("Invalid check: Header: expected lists of strings"))?;
+                    .ok_or_else(|| bad_request("Invalid check: Header: expected lists of strings"))?;
                 Ok(list
                     .iter()
                     .filter_map(|value| value.as_str().map(str::to_owned))
@@ -207,11 +213,11 @@ fn check(fields: &Fields<'_>) -> Result<CheckSpec, ApiError> {
         });
         CheckKind::Http {
             url,
-            method: fields.text_or_empty("Method")?,
+            method: fields.string_or_empty("Method")?,
             headers: headers?,
-            body: fields.text_or_empty("Body")?,
+            body: fields.string_or_empty("Body")?,
             tls_skip_verify: fields.flag("TLSSkipVerify")?,
-            tls_server_name: fields.text_or_empty("TLSServerName")?,
+            tls_server_name: fields.string_or_empty("TLSServerName")?,
         }
     } else if let Some(address) = text("TCP")? {
         CheckKind::Tcp { address }
@@ -223,23 +229,23 @@ fn check(fields: &Fields<'_>) -> Result<CheckSpec, ApiError> {
     let probed = matches!(kind, CheckKind::Http { .. } | CheckKind::Tcp { .. });
     let interval = fields
         .duration("Interval")?
-        .unwrap_or(INTERVAL_DEFAULT)
-        .max(INTERVAL_MIN);
+        .unwrap_or(DEFAULT_CHECK_INTERVAL)
+        .max(MIN_CHECK_INTERVAL);
     let timeout = fields
         .duration("Timeout")?
-        .unwrap_or(TIMEOUT_DEFAULT)
+        .unwrap_or(DEFAULT_CHECK_TIMEOUT)
         .max(Duration::from_millis(1));
     let deregister = fields
         .duration("DeregisterCriticalServiceAfter")?
         .filter(|after| !after.is_zero())
-        .map(|after| after.max(DEREGISTER_MIN));
+        .map(|after| after.max(MIN_DEREGISTER_DELAY));
     Ok(CheckSpec {
         id: String::new(),
         name: String::new(),
-        notes: fields.text_or_empty("Notes")?,
+        notes: fields.string_or_empty("Notes")?,
         status: status(fields)?,
         output: String::new(),
-        service_id: fields.text("ServiceID")?.filter(|id| !id.is_empty()),
+        service_id: fields.string("ServiceID")?.filter(|id| !id.is_empty()),
         definition: CheckDefinition {
             kind,
             interval_ms: if probed { millis(interval) } else { 0 },

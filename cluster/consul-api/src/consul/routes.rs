@@ -1,12 +1,12 @@
-//! Which paths there are, what they take, and what they need (docs/reference/consul.md).
+//! The route table: paths, methods, required access and body size limits (docs/reference/consul.md).
 
 use http::Method;
 
-use super::access::Need;
-use super::error::BODY_BYTES_MAX;
-use super::snapshot::ARCHIVE_BYTES_MAX;
+use super::access::RequiredAccess;
+use super::error::MAX_BODY_BYTES;
+use super::snapshot::MAX_ARCHIVE_BYTES;
 
-/// A path and a method.
+/// A combination of path and method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Endpoint {
     KvGet,
@@ -66,10 +66,10 @@ pub(super) enum Endpoint {
 }
 
 impl Endpoint {
-    /// What a caller needs.
-    pub(super) fn need(self) -> Need {
+    /// Returns the access that a caller needs.
+    pub(super) fn required_access(self) -> RequiredAccess {
         match self {
-            // What the cluster's own status shows to everybody.
+            // These endpoints expose only what the public cluster status shows.
             Self::StatusLeader
             | Self::StatusPeers
             | Self::AgentSelf
@@ -82,8 +82,8 @@ impl Endpoint {
             | Self::AutopilotConfiguration
             | Self::EmptyList
             | Self::TokenSelf
-            | Self::Acl => Need::Nothing,
-            // A key alone is refused where it is read.
+            | Self::Acl => RequiredAccess::Public,
+            // The handler itself rejects a read of a single key without a token.
             Self::KvGet
             | Self::SessionInfo
             | Self::SessionList
@@ -100,7 +100,7 @@ impl Endpoint {
             | Self::HealthNode
             | Self::HealthChecks
             | Self::HealthState
-            | Self::HealthService => Need::Filtered,
+            | Self::HealthService => RequiredAccess::Filtered,
             Self::KvPut
             | Self::KvDelete
             | Self::Txn
@@ -124,22 +124,22 @@ impl Endpoint {
             | Self::RaftRemovePeer
             | Self::RaftTransferLeader
             | Self::SnapshotSave
-            | Self::SnapshotRestore => Need::Token,
+            | Self::SnapshotRestore => RequiredAccess::Token,
         }
     }
 
-    /// How large a body it takes.
-    pub(super) fn body_bytes_max(self) -> usize {
+    /// Returns the maximum size of the request body.
+    pub(super) fn max_body_bytes(self) -> usize {
         match self {
-            Self::SnapshotRestore => ARCHIVE_BYTES_MAX,
-            // Values are in base64 there.
-            Self::Txn => 2 * BODY_BYTES_MAX,
-            _ => BODY_BYTES_MAX,
+            Self::SnapshotRestore => MAX_ARCHIVE_BYTES,
+            // Transactions encode their values as base64.
+            Self::Txn => 2 * MAX_BODY_BYTES,
+            _ => MAX_BODY_BYTES,
         }
     }
 }
 
-/// A path below `/v1/`. One that ends in a slash takes whatever stands behind it.
+/// A path below `/v1/` with its methods. A path that ends in a slash matches any suffix.
 type Route = (&'static str, &'static [(Method, Endpoint)]);
 
 const ROUTES: [Route; 57] = [
@@ -251,29 +251,29 @@ const ROUTES: [Route; 57] = [
     ("event/list", &[(Method::GET, Endpoint::EmptyList)]),
 ];
 
-/// What a path leads to.
-pub(super) struct Found<'a> {
+/// The route that matches a path.
+pub(super) struct RouteMatch<'a> {
     pub(super) methods: &'static [(Method, Endpoint)],
-    /// What stands behind it, as it was written.
-    pub(super) rest: &'a str,
+    /// The part of the path after the route's prefix, not yet decoded.
+    pub(super) path_suffix: &'a str,
 }
 
-/// Looks a path up; it begins with `/v1/`.
-pub(super) fn find(path: &str) -> Option<Found<'_>> {
+/// Looks up a path that starts with `/v1/`. An exact match takes precedence over the longest prefix.
+pub(super) fn find_route(path: &str) -> Option<RouteMatch<'_>> {
     let path = path.strip_prefix("/v1/")?;
     let exact = ROUTES
         .iter()
-        .find(|(own, _)| *own == path)
+        .find(|(pattern, _)| *pattern == path)
         .map(|(_, methods)| (methods, ""));
-    let longer = || {
-        let fitting = ROUTES
+    let longest_prefix = || {
+        let matching = ROUTES
             .iter()
-            .filter(|(own, _)| own.ends_with('/') && path.starts_with(own));
-        let (own, methods) = fitting.max_by_key(|(own, _)| own.len())?;
-        Some((methods, &path[own.len()..]))
+            .filter(|(pattern, _)| pattern.ends_with('/') && path.starts_with(pattern));
+        let (pattern, methods) = matching.max_by_key(|(pattern, _)| pattern.len())?;
+        Some((methods, &path[pattern.len()..]))
     };
-    let (methods, rest) = exact.or_else(longer)?;
-    Some(Found { methods, rest })
+    let (methods, path_suffix) = exact.or_else(longest_prefix)?;
+    Some(RouteMatch { methods, path_suffix })
 }
 
 #[cfg(test)]
@@ -281,28 +281,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_lead_where_they_should() {
-        let lead = |path, method: Method| {
-            let found = find(path)?;
-            let endpoint = found.methods.iter().find(|(own, _)| *own == method)?.1;
-            Some((endpoint, found.rest))
+    fn paths_resolve_to_endpoints() {
+        let resolve = |path, method: Method| {
+            let found = find_route(path)?;
+            let endpoint = found
+                .methods
+                .iter()
+                .find(|(route_method, _)| *route_method == method)?
+                .1;
+            Some((endpoint, found.path_suffix))
         };
-        assert_eq!(lead("/v1/kv//a//b/", Method::PUT), Some((Endpoint::KvPut, "/a//b/")));
-        assert_eq!(lead("/v1/kv/", Method::GET), Some((Endpoint::KvGet, "")));
+        assert_eq!(resolve("/v1/kv//a//b/", Method::PUT), Some((Endpoint::KvPut, "/a//b/")));
+        assert_eq!(resolve("/v1/kv/", Method::GET), Some((Endpoint::KvGet, "")));
         assert_eq!(
-            lead("/v1/agent/service/register", Method::PUT),
+            resolve("/v1/agent/service/register", Method::PUT),
             Some((Endpoint::ServiceRegister, ""))
         );
         assert_eq!(
-            lead("/v1/agent/service/a%2Fb", Method::GET),
+            resolve("/v1/agent/service/a%2Fb", Method::GET),
             Some((Endpoint::AgentService, "a%2Fb"))
         );
         assert_eq!(
-            lead("/v1/agent/service/deregister/scope/name", Method::PUT),
+            resolve("/v1/agent/service/deregister/scope/name", Method::PUT),
             Some((Endpoint::ServiceDeregister, "scope/name"))
         );
-        assert_eq!(lead("/v1/acl/token/self", Method::GET), Some((Endpoint::TokenSelf, "")));
-        assert!(find("/v1/nothing").is_none());
-        assert!(find("/v2/kv/a").is_none());
+        assert_eq!(
+            resolve("/v1/acl/token/self", Method::GET),
+            Some((Endpoint::TokenSelf, ""))
+        );
+        assert!(find_route("/v1/nothing").is_none());
+        assert!(find_route("/v2/kv/a").is_none());
     }
 }

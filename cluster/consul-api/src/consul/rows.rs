@@ -1,6 +1,6 @@
-//! Nodes, services and checks as Consul shows them (docs/reference/consul.md#catalog-and-health).
+//! Formats nodes, services and checks as Consul's JSON (docs/reference/consul.md#catalog-and-health).
 
-use conclave_catalog::directory::{CatalogNode, Check, CheckKind, Service};
+use conclave_cluster_state::consul::{CatalogNode, Check, CheckKind, Service};
 use serde_json::{Map, Value, json};
 
 use super::DATACENTER;
@@ -21,7 +21,7 @@ pub(super) fn node(node: &CatalogNode) -> Value {
 
 fn tagged_addresses(service: &Service) -> Value {
     let pairs = service.spec.tagged_addresses.iter();
-    let pairs = pairs.map(|(name, own)| (name.clone(), json!({"Address": own.address, "Port": own.port})));
+    let pairs = pairs.map(|(name, tagged)| (name.clone(), json!({"Address": tagged.address, "Port": tagged.port})));
     Value::Object(pairs.collect::<Map<_, _>>())
 }
 
@@ -30,7 +30,7 @@ fn weights(service: &Service) -> Value {
     json!({"Passing": passing, "Warning": warning})
 }
 
-/// A service of a node that stands beside it.
+/// Formats a service for responses that list its node separately.
 pub(super) fn service(service: &Service) -> Value {
     let spec = &service.spec;
     json!({
@@ -50,7 +50,7 @@ pub(super) fn service(service: &Service) -> Value {
     })
 }
 
-/// A service with its node's facts.
+/// Formats a service together with the properties of its node.
 pub(super) fn catalog_service(node: &CatalogNode, service: &Service) -> Value {
     let spec = &service.spec;
     json!({
@@ -78,13 +78,13 @@ pub(super) fn catalog_service(node: &CatalogNode, service: &Service) -> Value {
 }
 
 fn millis(millis: u64) -> String {
-    duration::show(std::time::Duration::from_millis(millis))
+    duration::format_duration(std::time::Duration::from_millis(millis))
 }
 
-/// How a check is carried out. Headers and bodies may hold credentials and are not shown.
+/// Formats a check's definition. Headers and bodies are omitted, because they may contain credentials.
 fn definition(check: &Check) -> Value {
     let definition = &check.definition;
-    let mut shown = Map::new();
+    let mut fields = Map::new();
     match &definition.kind {
         CheckKind::Passive => return json!({}),
         CheckKind::Ttl { .. } => {}
@@ -94,22 +94,22 @@ fn definition(check: &Check) -> Value {
             tls_skip_verify,
             ..
         } => {
-            shown.insert("HTTP".into(), url.as_str().into());
-            shown.insert("Method".into(), method.as_str().into());
-            shown.insert("TLSSkipVerify".into(), (*tls_skip_verify).into());
+            fields.insert("HTTP".into(), url.as_str().into());
+            fields.insert("Method".into(), method.as_str().into());
+            fields.insert("TLSSkipVerify".into(), (*tls_skip_verify).into());
         }
         CheckKind::Tcp { address } => {
-            shown.insert("TCP".into(), address.as_str().into());
+            fields.insert("TCP".into(), address.as_str().into());
         }
     }
     if definition.interval_ms > 0 {
-        shown.insert("Interval".into(), millis(definition.interval_ms).into());
-        shown.insert("Timeout".into(), millis(definition.timeout_ms).into());
+        fields.insert("Interval".into(), millis(definition.interval_ms).into());
+        fields.insert("Timeout".into(), millis(definition.timeout_ms).into());
     }
     if let Some(after) = definition.deregister_after_ms {
-        shown.insert("DeregisterCriticalServiceAfter".into(), millis(after).into());
+        fields.insert("DeregisterCriticalServiceAfter".into(), millis(after).into());
     }
-    Value::Object(shown)
+    Value::Object(fields)
 }
 
 pub(super) fn check(node: &CatalogNode, check: &Check) -> Value {

@@ -2,22 +2,22 @@
 
 use std::time::Duration;
 
-use conclave_catalog::directory::{Behavior, DirectoryCommand, NewSession, SERF_HEALTH, Session, SessionId, Ttl};
+use conclave_cluster_state::consul::{Behavior, ConsulCommand, NewSession, SERF_HEALTH, Session, SessionId, Ttl};
 use serde_json::{Value, json};
 
-use super::answer::Answer;
-use super::call::Call;
 use super::error::ApiError;
 use super::fields::{Fields, object};
+use super::request::ApiRequest;
+use super::response::ApiResponse;
 use super::{Api, duration};
-use crate::keeper::{Renewal, Timer};
+use crate::expiry::{Renewal, Timer};
 use crate::watch::Topic;
 
-const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
-const LOCK_DELAY_DEFAULT: Duration = Duration::from_secs(15);
-const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
-/// A lock-delay that is a number below this means seconds, another one nanoseconds.
-const SECONDS_BELOW: f64 = 1000.0;
+const MAX_TTL: Duration = Duration::from_secs(24 * 3600);
+const DEFAULT_LOCK_DELAY: Duration = Duration::from_secs(15);
+const MAX_LOCK_DELAY: Duration = Duration::from_secs(60);
+/// A numeric lock-delay below this value means seconds. Other values mean nanoseconds.
+const LOCK_DELAY_SECONDS_THRESHOLD: f64 = 1000.0;
 
 fn row(session: &Session) -> Value {
     let service_checks: Vec<_> = session
@@ -48,59 +48,66 @@ fn id(text: &str) -> Result<SessionId, ApiError> {
         .map_err(|_| ApiError::Failed(format!("invalid session {text:?}")))
 }
 
-pub(super) async fn create(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    let body = object(&call.body)?;
+pub(super) async fn create(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let body = object(&request.body)?;
     let new = parse(api, &Fields::new(&body))?;
     let id = new.id;
-    api.propose(DirectoryCommand::CreateSession(new)).await?;
-    call.json(&json!({"ID": id}))
+    api.propose(ConsulCommand::CreateSession(new)).await?;
+    request.json(&json!({"ID": id}))
 }
 
 fn parse(api: &Api, fields: &Fields<'_>) -> Result<NewSession, ApiError> {
-    let behavior = match fields.text_or_empty("Behavior")?.as_str() {
+    let behavior = match fields.string_or_empty("Behavior")?.as_str() {
         "" | "release" => Behavior::Release,
         "delete" => Behavior::Delete,
         other => return Err(ApiError::Failed(format!("Invalid Behavior setting '{other}'"))),
     };
-    // No list means the default; an empty one means none.
-    let node_checks = match fields.texts("NodeChecks")? {
+    // A missing list means the default check, and an empty list means no checks.
+    let node_checks = match fields.strings("NodeChecks")? {
         Some(checks) => checks,
-        None => fields.texts("Checks")?.unwrap_or_else(|| vec![SERF_HEALTH.to_owned()]),
+        None => fields
+            .strings("Checks")?
+            .unwrap_or_else(|| vec![SERF_HEALTH.to_owned()]),
     };
     let service_checks = fields.list("ServiceChecks")?.into_iter().flatten();
     let service_checks = service_checks.map(|check| match check {
         Value::String(id) => Ok(id.clone()),
-        other => Fields::of(other)?.text_or_empty("ID"),
+        other => Fields::from_value(other)?.string_or_empty("ID"),
     });
     Ok(NewSession {
         id: SessionId(uuid::Uuid::new_v4()),
-        name: fields.text_or_empty("Name")?,
+        name: fields.string_or_empty("Name")?,
         node: fields
-            .text("Node")?
+            .string("Node")?
             .filter(|node| !node.is_empty())
             .unwrap_or_else(|| api.node_name()),
         lock_delay_ns: u64::try_from(lock_delay(fields)?.as_nanos()).unwrap_or(u64::MAX),
         behavior,
-        ttl: ttl(api, &fields.text_or_empty("TTL")?)?,
+        ttl: ttl(api, &fields.string_or_empty("TTL")?)?,
         node_checks,
         service_checks: service_checks.collect::<Result<_, _>>()?,
     })
 }
 
 fn lock_delay(fields: &Fields<'_>) -> Result<Duration, ApiError> {
-    let wrong = || ApiError::BadRequest("Request decode failed: LockDelay: a duration of 0s to 60s is expected".into());
+    let invalid =
+        || ApiError::BadRequest("Request decode failed: LockDelay: a duration of 0s to 60s is expected".into());
     let delay = match fields.get("LockDelay") {
-        None => LOCK_DELAY_DEFAULT,
-        Some(Value::String(text)) => duration::parse(text).ok_or_else(wrong)?,
+        None => DEFAULT_LOCK_DELAY,
+        Some(Value::String(text)) => duration::parse(text).ok_or_else(invalid)?,
         Some(Value::Number(number)) => {
-            let number = number.as_f64().filter(|number| *number >= 0.0).ok_or_else(wrong)?;
-            let seconds = if number < SECONDS_BELOW { number } else { number / 1e9 };
-            Duration::try_from_secs_f64(seconds).map_err(|_| wrong())?
+            let number = number.as_f64().filter(|number| *number >= 0.0).ok_or_else(invalid)?;
+            let seconds = if number < LOCK_DELAY_SECONDS_THRESHOLD {
+                number
+            } else {
+                number / 1e9
+            };
+            Duration::try_from_secs_f64(seconds).map_err(|_| invalid())?
         }
-        Some(_) => return Err(wrong()),
+        Some(_) => return Err(invalid()),
     };
-    if delay > LOCK_DELAY_MAX {
-        return Err(wrong());
+    if delay > MAX_LOCK_DELAY {
+        return Err(invalid());
     }
     Ok(delay)
 }
@@ -114,8 +121,11 @@ fn ttl(api: &Api, text: &str) -> Result<Option<Ttl>, ApiError> {
     if ttl.is_zero() {
         return Ok(None);
     }
-    if ttl < api.session_ttl_min || ttl > TTL_MAX {
-        let (min, max) = (duration::show(api.session_ttl_min), duration::show(TTL_MAX));
+    if ttl < api.session_ttl_min || ttl > MAX_TTL {
+        let (min, max) = (
+            duration::format_duration(api.session_ttl_min),
+            duration::format_duration(MAX_TTL),
+        );
         let nanos = ttl.as_nanos();
         return Err(ApiError::Failed(format!(
             "Invalid Session TTL '{nanos}', must be between [{min}={max}]"
@@ -128,34 +138,34 @@ fn ttl(api: &Api, text: &str) -> Result<Option<Ttl>, ApiError> {
     }))
 }
 
-pub(super) async fn destroy(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    api.propose(DirectoryCommand::EndSessions(vec![id(&call.rest)?]))
+pub(super) async fn destroy(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    api.propose(ConsulCommand::EndSessions(vec![id(&request.path_suffix)?]))
         .await?;
-    call.json(&true)
+    request.json(&true)
 }
 
-pub(super) async fn renew(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    let id = id(&call.rest)?;
+pub(super) async fn renew(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let id = id(&request.path_suffix)?;
     let unknown = || ApiError::NotFound(format!("Session id '{id}' not found"));
-    if api.renewing.renew(&Timer::Session(id)).await? == Renewal::Unknown {
+    if api.renewer.renew(&Timer::Session(id)).await? == Renewal::Unknown {
         return Err(unknown());
     }
-    let known = |api: &Api| api.state().directory().sessions().get(&id).cloned();
-    let session = match known(api) {
+    let lookup = |api: &Api| api.state().consul().sessions().get(&id).cloned();
+    let session = match lookup(api) {
         Some(session) => session,
         None => {
-            // This node lags behind the leader.
-            api.barrier.pass().await?;
-            known(api).ok_or_else(unknown)?
+            // This node lags behind the leader, so it catches up first.
+            api.barrier.wait().await?;
+            lookup(api).ok_or_else(unknown)?
         }
     };
-    call.json(&[row(&session)])
+    request.json(&[row(&session)])
 }
 
-pub(super) async fn info(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    let id = id(&call.rest)?;
+pub(super) async fn info(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let id = id(&request.path_suffix)?;
     api.read(
-        call,
+        request,
         Topic::Session(id),
         |state| state.sessions().index_of(&id),
         |state| {
@@ -165,32 +175,36 @@ pub(super) async fn info(api: &Api, call: &Call) -> Result<Answer, ApiError> {
                 .map(|session| row(session))
                 .into_iter()
                 .collect();
-            call.json(&rows)
+            request.json(&rows)
         },
     )
     .await
 }
 
-pub(super) async fn list(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    select(api, call, |_| true).await
+pub(super) async fn list(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    select(api, request, |_| true).await
 }
 
-pub(super) async fn of_node(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    select(api, call, |session| *session.node == *call.rest).await
+pub(super) async fn list_for_node(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    select(api, request, |session| *session.node == *request.path_suffix).await
 }
 
-async fn select(api: &Api, call: &Call, wanted: impl Fn(&Session) -> bool) -> Result<Answer, ApiError> {
+async fn select(
+    api: &Api,
+    request: &ApiRequest,
+    is_selected: impl Fn(&Session) -> bool,
+) -> Result<ApiResponse, ApiError> {
     api.read(
-        call,
+        request,
         Topic::Sessions,
         |state| state.sessions().index(),
         |state| {
             let sessions = state.sessions().entries().values();
             let rows: Vec<_> = sessions
-                .filter(|session| wanted(session))
+                .filter(|session| is_selected(session))
                 .map(|session| row(session))
                 .collect();
-            call.json(&rows)
+            request.json(&rows)
         },
     )
     .await

@@ -1,13 +1,13 @@
-//! `/v1/snapshot`: the keys as an archive (docs/reference/consul.md#operator).
+//! `/v1/snapshot`: saves and restores the key-value store as an archive (docs/reference/consul.md#operator).
 //!
-//! It holds keys, values and flags. Sessions, locks and registrations belong to those who made them and are not brought
-//! back; the state of Raft itself has snapshots of its own.
+//! The archive contains keys, values and flags. Sessions, locks and registrations belong to the clients that created
+//! them and are not restored. Raft's own snapshots are a separate mechanism.
 
 use std::io::Read;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use conclave_catalog::directory::{Directory, DirectoryCommand, KvWrite};
+use conclave_cluster_state::consul::{ConsulCommand, ConsulState, KvWrite};
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
@@ -15,19 +15,19 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::Api;
-use super::answer::Answer;
-use super::call::Call;
 use super::error::ApiError;
 use super::read::{Consistency, consistency};
+use super::request::ApiRequest;
+use super::response::ApiResponse;
 
-/// What is restored travels to the other nodes as one entry of the log.
-pub(super) const ARCHIVE_BYTES_MAX: usize = 48 << 20;
-/// No archive unpacks to more.
-const UNPACKED_BYTES_MAX: u64 = 48 << 20;
+/// Maximum size of an archive. The restored data is replicated as a single Raft log entry.
+pub(super) const MAX_ARCHIVE_BYTES: usize = 48 << 20;
+/// Maximum decompressed size of an archive.
+const MAX_UNPACKED_BYTES: u64 = 48 << 20;
 const META: &str = "meta.json";
 const STATE: &str = "state.bin";
 const SUMS: &str = "SHA256SUMS";
-/// Of the layout of `state.bin`.
+/// The format version of `state.bin`.
 const VERSION: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
@@ -38,56 +38,57 @@ struct Meta {
     size: usize,
 }
 
-/// Why an archive is not restored.
+/// The reason why an archive cannot be restored.
 #[derive(Debug, thiserror::Error)]
-enum Damage {
+enum InvalidArchive {
     #[error("failed to decompress snapshot: {0}")]
     Unreadable(#[from] std::io::Error),
     #[error("failed to read snapshot file: {0} is missing")]
     Missing(&'static str),
     #[error("failed checking integrity of snapshot: hash of {0} does not match")]
-    Sum(&'static str),
+    ChecksumMismatch(&'static str),
     #[error("failed to read snapshot file: {0}")]
     Malformed(#[from] serde_json::Error),
     #[error("failed to read snapshot file: its version {0} is not known")]
     Version(u32),
 }
 
-pub(super) async fn save(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    let consistency = consistency(call)?;
+pub(super) async fn save(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let consistency = consistency(request)?;
     if consistency != Consistency::Stale {
-        api.barrier.pass().await?;
+        api.barrier.wait().await?;
     }
     let state = api.state();
-    let index = state.directory().kv().index().max(1);
-    let packing = tokio::task::spawn_blocking(move || pack(state.directory()));
+    let index = state.consul().kv().index().max(1);
+    let packing = tokio::task::spawn_blocking(move || pack(state.consul()));
     let archive = packing
         .await
         .map_err(|error| ApiError::Failed(error.to_string()))?
         .map_err(|error| ApiError::Failed(format!("failed to write snapshot: {error}")))?;
-    let answer = Answer::of_type("application/x-gzip", archive).with_header("x-consul-index", &index.to_string());
-    // It is compressed already.
+    let response =
+        ApiResponse::with_content_type("application/x-gzip", archive).with_header("x-consul-index", &index.to_string());
+    // The archive is already compressed.
     Ok(api
-        .with_freshness(answer, consistency)
+        .with_consistency_headers(response, consistency)
         .with_header("content-encoding", "identity"))
 }
 
-pub(super) async fn restore(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    let archive = call.body.clone();
+pub(super) async fn restore(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let archive = request.body.clone();
     let unpacking = tokio::task::spawn_blocking(move || unpack(&archive));
     let entries = unpacking
         .await
         .map_err(|error| ApiError::Failed(error.to_string()))?
-        .map_err(|damage| ApiError::Failed(damage.to_string()))?;
-    api.propose(DirectoryCommand::Restore(entries)).await?;
-    Ok(Answer::empty())
+        .map_err(|invalid| ApiError::Failed(invalid.to_string()))?;
+    api.propose(ConsulCommand::Restore(entries)).await?;
+    Ok(ApiResponse::empty())
 }
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn pack(state: &Directory) -> Result<Bytes, std::io::Error> {
+fn pack(state: &ConsulState) -> Result<Bytes, std::io::Error> {
     let entries: Vec<KvWrite> = state
         .kv()
         .entries()
@@ -120,9 +121,9 @@ fn pack(state: &Directory) -> Result<Bytes, std::io::Error> {
     Ok(archive.into_inner()?.finish()?.into())
 }
 
-fn unpack(archive: &[u8]) -> Result<Vec<KvWrite>, Damage> {
+fn unpack(archive: &[u8]) -> Result<Vec<KvWrite>, InvalidArchive> {
     let (mut meta, mut body, mut sums) = (None, None, None);
-    let mut archive = tar::Archive::new(GzDecoder::new(archive).take(UNPACKED_BYTES_MAX));
+    let mut archive = tar::Archive::new(GzDecoder::new(archive).take(MAX_UNPACKED_BYTES));
     for entry in archive.entries()? {
         let mut entry = entry?;
         let name = entry.path()?.to_string_lossy().into_owned();
@@ -135,37 +136,40 @@ fn unpack(archive: &[u8]) -> Result<Vec<KvWrite>, Damage> {
             _ => {}
         }
     }
-    let (meta, body) = (meta.ok_or(Damage::Missing(META))?, body.ok_or(Damage::Missing(STATE))?);
-    let sums = sums.ok_or(Damage::Missing(SUMS))?;
+    let (meta, body) = (
+        meta.ok_or(InvalidArchive::Missing(META))?,
+        body.ok_or(InvalidArchive::Missing(STATE))?,
+    );
+    let sums = sums.ok_or(InvalidArchive::Missing(SUMS))?;
     for (name, content) in [(META, &meta), (STATE, &body)] {
         let expected = format!("{}  {name}", hex(&Sha256::digest(content)));
         if !sums.lines().any(|line| line == expected) {
-            return Err(Damage::Sum(name));
+            return Err(InvalidArchive::ChecksumMismatch(name));
         }
     }
     let meta: Meta = serde_json::from_slice(&meta)?;
     if meta.version != VERSION {
-        return Err(Damage::Version(meta.version));
+        return Err(InvalidArchive::Version(meta.version));
     }
     Ok(serde_json::from_slice(&body)?)
 }
 
 #[cfg(test)]
 mod tests {
-    use conclave_catalog::directory::{KvOp, Value};
+    use conclave_cluster_state::consul::{KvOp, Value};
 
     use super::*;
 
     #[test]
-    fn what_was_saved_comes_back_whole_or_not_at_all() {
-        let mut state = Directory::default();
+    fn archive_round_trips_and_corruption_is_detected() {
+        let mut state = ConsulState::default();
         for (index, key) in (1..).zip(["a", "b/c", "ü"]) {
             let write = KvWrite {
                 key: key.into(),
                 value: Value::from(vec![0, 255, index as u8]),
                 flags: u64::MAX - index,
             };
-            state.apply(index, DirectoryCommand::Kv(KvOp::Set(write))).unwrap();
+            state.apply(index, ConsulCommand::Kv(KvOp::Set(write))).unwrap();
         }
         let archive = pack(&state).unwrap();
         let entries = unpack(&archive).unwrap();

@@ -1,27 +1,27 @@
-//! `/v1/status/…` (docs/reference/consul.md#status-and-agent): open to everybody.
+//! `/v1/status/…` (docs/reference/consul.md#status-and-agent). These endpoints need no token.
 
 use super::Api;
-use super::answer::Answer;
-use super::call::Call;
 use super::error::ApiError;
+use super::request::ApiRequest;
+use super::response::ApiResponse;
 
-/// Where the leader is reached; nothing when there is none.
-pub(super) fn leader(api: &Api, call: &Call) -> Result<Answer, ApiError> {
+/// Returns the leader's address, or an empty string if there is no leader.
+pub(super) fn leader(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     let state = api.state();
     let address = api
         .leader()
         .and_then(|id| state.nodes().get(&id))
         .map(|node| format!("{}:{}", node.address, node.ports.peer));
-    call.json(&address.unwrap_or_default())
+    request.json(&address.unwrap_or_default())
 }
 
-/// Where those who vote are reached.
-pub(super) fn peers(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    let (facts, state) = (api.consensus.facts(), api.state());
+/// Returns the addresses of the voters.
+pub(super) fn peers(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let (facts, state) = (api.consensus.raft_status(), api.state());
     let voters = facts.members.iter().filter(|(_, member)| member.voter);
     let addresses = voters.filter_map(|(id, _)| state.nodes().get(id));
     let addresses: Vec<_> = addresses
         .map(|node| format!("{}:{}", node.address, node.ports.peer))
         .collect();
-    call.json(&addresses)
+    request.json(&addresses)
 }

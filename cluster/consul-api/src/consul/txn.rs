@@ -1,32 +1,32 @@
-//! `/v1/txn`: several operations on keys, all or none (docs/reference/consul.md#transactions).
+//! `/v1/txn`: atomic transactions on keys (docs/reference/consul.md#transactions).
 
 use std::sync::Arc;
 
-use conclave_catalog::directory::{
-    DirectoryAnswer, DirectoryCommand, KvOp, KvWrite, SessionId, TxnError, TxnRow, Value,
+use conclave_cluster_state::consul::{
+    ConsulCommand, ConsulResponse, KvOp, KvWrite, SessionId, TxnError, TxnRow, Value,
 };
 use http::StatusCode;
 use serde_json::json;
 
 use super::Api;
-use super::answer::Answer;
-use super::call::Call;
 use super::error::ApiError;
 use super::fields::Fields;
-use super::kv::Row;
+use super::kv::KvRow;
 use super::read::{Consistency, consistency};
+use super::request::ApiRequest;
+use super::response::ApiResponse;
 
-/// Longer lists are refused.
-const OPERATIONS_MAX: usize = 64;
+/// Maximum number of operations in a transaction.
+const MAX_OPERATIONS: usize = 64;
 
-pub(super) async fn put(api: &Api, call: &Call) -> Result<Answer, ApiError> {
-    let body: serde_json::Value = serde_json::from_slice(&call.body)
+pub(super) async fn put(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let body: serde_json::Value = serde_json::from_slice(&request.body)
         .map_err(|error| ApiError::BadRequest(format!("Failed to parse body: {error}")))?;
     let list = body
         .as_array()
         .ok_or_else(|| ApiError::BadRequest("Failed to parse body: a list is expected".into()))?;
-    if list.len() > OPERATIONS_MAX {
-        return Err(ApiError::TxnTooLong(list.len(), OPERATIONS_MAX));
+    if list.len() > MAX_OPERATIONS {
+        return Err(ApiError::TxnTooLong(list.len(), MAX_OPERATIONS));
     }
     let (mut operations, mut errors) = (Vec::new(), Vec::new());
     for (operation, entry) in list.iter().enumerate() {
@@ -36,40 +36,44 @@ pub(super) async fn put(api: &Api, call: &Call) -> Result<Answer, ApiError> {
         }
     }
     if !errors.is_empty() {
-        return show(call, Err(&errors), None);
+        return render(request, Err(&errors), None);
     }
     if operations.iter().all(KvOp::is_read) {
-        return read_only(api, call, &operations).await;
+        return read_only(api, request, &operations).await;
     }
-    match api.propose(DirectoryCommand::Txn(operations)).await? {
-        DirectoryAnswer::Txn(Ok(rows)) => show(call, Ok(&rows), None),
-        DirectoryAnswer::Txn(Err(errors)) => show(call, Err(&errors), None),
-        DirectoryAnswer::Done | DirectoryAnswer::Written(_) => {
+    match api.propose(ConsulCommand::Txn(operations)).await? {
+        ConsulResponse::Txn(Ok(rows)) => render(request, Ok(&rows), None),
+        ConsulResponse::Txn(Err(errors)) => render(request, Err(&errors), None),
+        ConsulResponse::Done | ConsulResponse::Written(_) => {
             Err(ApiError::Failed("unexpected response to a transaction".into()))
         }
     }
 }
 
-async fn read_only(api: &Api, call: &Call, operations: &[KvOp]) -> Result<Answer, ApiError> {
-    let consistency = consistency(call)?;
+async fn read_only(api: &Api, request: &ApiRequest, operations: &[KvOp]) -> Result<ApiResponse, ApiError> {
+    let consistency = consistency(request)?;
     if consistency != Consistency::Stale {
-        api.barrier.pass().await?;
+        api.barrier.wait().await?;
     }
     let state = api.state();
-    let outcome = state.directory().read_txn(operations);
-    let index = state.directory().kv().index().max(1);
-    let answer = show(call, outcome.as_deref().map_err(Vec::as_slice), Some(index))?;
-    let answer = answer.with_header("x-consul-index", &index.to_string());
-    Ok(api.with_freshness(answer, consistency))
+    let outcome = state.consul().read_txn(operations);
+    let index = state.consul().kv().index().max(1);
+    let response = render(request, outcome.as_deref().map_err(Vec::as_slice), Some(index))?;
+    let response = response.with_header("x-consul-index", &index.to_string());
+    Ok(api.with_consistency_headers(response, consistency))
 }
 
-/// 200 with what was read and written, or 409 with what did not hold.
-fn show(call: &Call, outcome: Result<&[TxnRow], &[TxnError]>, read_index: Option<u64>) -> Result<Answer, ApiError> {
+/// Responds with 200 and the results, or with 409 and the errors.
+fn render(
+    request: &ApiRequest,
+    outcome: Result<&[TxnRow], &[TxnError]>,
+    read_index: Option<u64>,
+) -> Result<ApiResponse, ApiError> {
     match outcome {
         Ok(rows) => {
             let results: Vec<_> = rows
                 .iter()
-                .map(|row| json!({"KV": Row::new(&row.entry, row.with_value)}))
+                .map(|row| json!({"KV": KvRow::new(&row.entry, row.with_value)}))
                 .collect();
             let mut body = json!({"Results": results, "Errors": null});
             if let (Some(index), Some(fields)) = (read_index, body.as_object_mut()) {
@@ -78,7 +82,7 @@ fn show(call: &Call, outcome: Result<&[TxnRow], &[TxnError]>, read_index: Option
                 fields.insert("KnownLeader".into(), true.into());
                 fields.insert("ConsistencyLevel".into(), "leader".into());
             }
-            call.json(&body)
+            request.json(&body)
         }
         Err(errors) => {
             let errors: Vec<_> = errors
@@ -86,14 +90,14 @@ fn show(call: &Call, outcome: Result<&[TxnRow], &[TxnError]>, read_index: Option
                 .map(|error| json!({"OpIndex": error.operation, "What": error.what}))
                 .collect();
             let body = json!({"Results": null, "Errors": errors});
-            Ok(call.json(&body)?.with_status(StatusCode::CONFLICT))
+            Ok(request.json(&body)?.with_status(StatusCode::CONFLICT))
         }
     }
 }
 
-/// An operation; or why it fails the transaction (inner), or the whole request (outer).
+/// Parses one operation. The inner error fails the transaction, and the outer error fails the entire request.
 fn parse(entry: &serde_json::Value) -> Result<Result<KvOp, String>, ApiError> {
-    let entry = Fields::of(entry)?;
+    let entry = Fields::from_value(entry)?;
     let Some(kv) = entry.get("KV") else {
         let other = ["Node", "Service", "Check"]
             .into_iter()
@@ -103,16 +107,16 @@ fn parse(entry: &serde_json::Value) -> Result<Result<KvOp, String>, ApiError> {
             None => "unknown operation type".into(),
         }));
     };
-    let kv = Fields::of(kv)?;
-    let verb = kv.text_or_empty("Verb")?;
-    let key: Arc<str> = Arc::from(kv.text_or_empty("Key")?);
-    let value = match kv.text("Value")? {
+    let kv = Fields::from_value(kv)?;
+    let verb = kv.string_or_empty("Verb")?;
+    let key: Arc<str> = Arc::from(kv.string_or_empty("Key")?);
+    let value = match kv.string("Value")? {
         None => Value::default(),
         Some(text) => Value::from_base64(&text)
             .ok_or_else(|| ApiError::BadRequest("Failed to parse body: Value is not valid base64".into()))?,
     };
     let index = kv.number("Index")?.unwrap_or(0);
-    let session = kv.text_or_empty("Session")?;
+    let session = kv.string_or_empty("Session")?;
     let write = KvWrite {
         key: Arc::clone(&key),
         value,

@@ -1,32 +1,32 @@
-//! The figures that Consul's dashboards know, under their names (docs/reference/prometheus.md#consul-metrics).
+//! Metrics under the names that Consul dashboards use (docs/reference/prometheus.md#consul-metrics).
 
-use conclave_consensus::{Consensus, Role, Spent};
+use conclave_consensus::{Consensus, DurationStats, Role};
 use serde_json::{Value, json};
 
-use super::page::Page;
-use super::{Metrics, load, process, resident_bytes};
+use super::page::MetricsPage;
+use super::{Metrics, load, resident_bytes, write_process_metrics};
 
-/// Figures under Consul's names. Those of times are in milliseconds.
-struct Figures<'a> {
+/// Metric values under Consul's names. Durations are in milliseconds.
+struct ConsulMetrics<'a> {
     gauges: Vec<(&'static str, f64)>,
     counters: Vec<(&'static str, u64)>,
-    spent: [(&'static str, &'a Spent); 8],
+    timings: [(&'static str, &'a DurationStats); 8],
 }
 
 impl Metrics {
-    fn figures<'a>(&'a self, consensus: &'a Consensus, sessions: usize) -> Figures<'a> {
-        let (facts, state) = (consensus.facts(), consensus.state());
+    fn consul_metrics<'a>(&'a self, consensus: &'a Consensus, sessions: usize) -> ConsulMetrics<'a> {
+        let (facts, state) = (consensus.raft_status(), consensus.state());
         let nodes = state.borrow().nodes().clone();
         let alive = nodes.values().filter(|node| node.alive).count();
         let voters = facts.members.values().filter(|member| member.voter).count();
         let tolerated = alive.min(voters).saturating_sub(voters / 2 + 1);
         let flag = |on: bool| f64::from(u8::from(on));
-        let silences = facts.members.values().filter_map(|member| member.silence);
-        let silence = silences.max().unwrap_or_default().as_secs_f64() * 1000.0;
-        let tasks = tokio::runtime::Handle::try_current().map_or(0, |own| own.metrics().num_alive_tasks());
+        let contact_ages = facts.members.values().filter_map(|member| member.since_last_ack);
+        let last_contact_ms = contact_ages.max().unwrap_or_default().as_secs_f64() * 1000.0;
+        let tasks = tokio::runtime::Handle::try_current().map_or(0, |handle| handle.metrics().num_alive_tasks());
         let committed = facts.committed.max(facts.applied).unwrap_or(0);
         let gauges = vec![
-            ("consul_raft_leader_lastContact", silence),
+            ("consul_raft_leader_lastContact", last_contact_ms),
             ("consul_raft_commitIndex", committed as f64),
             ("consul_raft_appliedIndex", facts.applied.unwrap_or(0) as f64),
             ("consul_session_ttl_active", sessions as f64),
@@ -35,7 +35,7 @@ impl Metrics {
             ("consul_raft_state_leader", flag(facts.role == Role::Leader)),
             ("consul_raft_state_candidate", flag(facts.role == Role::Candidate)),
             ("consul_runtime_alloc_bytes", resident_bytes().unwrap_or(0) as f64),
-            // Tasks are to this runtime what goroutines are to Go's.
+            // Tokio tasks are the equivalent of goroutines.
             ("consul_runtime_num_goroutines", tasks as f64),
             ("consul_server_isLeader", flag(facts.role == Role::Leader)),
         ];
@@ -46,7 +46,7 @@ impl Metrics {
             ("consul_rpc_query", load(&self.queries)),
         ];
         let [dispatch, apply, append, heartbeat] = raft_steps(consensus);
-        let spent = [
+        let timings = [
             ("consul_raft_commitTime", &self.all),
             dispatch,
             apply,
@@ -56,20 +56,20 @@ impl Metrics {
             ("consul_txn_apply", &self.transactions),
             ("consul_session_apply", &self.sessions),
         ];
-        Figures {
+        ConsulMetrics {
             gauges,
             counters,
-            spent,
+            timings,
         }
     }
 
     pub(crate) fn consul_text(&self, consensus: &Consensus, sessions: usize) -> String {
-        let Figures {
+        let ConsulMetrics {
             gauges,
             counters,
-            spent,
-        } = self.figures(consensus, sessions);
-        let mut page = Page::default();
+            timings,
+        } = self.consul_metrics(consensus, sessions);
+        let mut page = MetricsPage::default();
         for (name, value) in gauges {
             page.gauge(name, name, value);
         }
@@ -77,21 +77,21 @@ impl Metrics {
             page.kind(name, "counter", name);
             page.line(name, "", value);
         }
-        for (name, spent) in spent {
-            page.summary(name, millis(spent), spent.count());
+        for (name, timings) in timings {
+            page.summary(name, millis(timings), timings.count());
         }
-        self.counters(&mut page);
-        process(&mut page);
+        self.write_counters(&mut page);
+        write_process_metrics(&mut page);
         page.text
     }
 
     pub(crate) fn consul_json(&self, consensus: &Consensus, sessions: usize) -> Value {
-        let Figures {
+        let ConsulMetrics {
             gauges,
             counters,
-            spent,
-        } = self.figures(consensus, sessions);
-        // Consul's names have dots here.
+            timings,
+        } = self.consul_metrics(consensus, sessions);
+        // In the JSON format, Consul's names contain dots.
         let dotted = |name: &str| name.replace('_', ".");
         let gauges: Vec<_> = gauges
             .iter()
@@ -106,10 +106,10 @@ impl Metrics {
                 })
             })
             .collect();
-        let samples: Vec<_> = spent
+        let samples: Vec<_> = timings
             .iter()
-            .map(|(name, spent)| {
-                let (count, millis) = (spent.count(), millis(spent));
+            .map(|(name, timings)| {
+                let (count, millis) = (timings.count(), millis(timings));
                 let mean = if count > 0 { millis / count as f64 } else { 0.0 };
                 json!({
                     "Name": dotted(name), "Count": count, "Rate": 0, "Sum": millis, "Min": 0, "Max": mean, "Mean": mean,
@@ -124,8 +124,8 @@ impl Metrics {
     }
 }
 
-/// What Raft's steps take, as Consul calls them.
-fn raft_steps(consensus: &Consensus) -> [(&'static str, &Spent); 4] {
+/// Returns the timings of the Raft steps under Consul's names.
+fn raft_steps(consensus: &Consensus) -> [(&'static str, &DurationStats); 4] {
     let steps = consensus.timings();
     [
         ("consul_raft_leader_dispatchLog", &steps.dispatch),
@@ -135,13 +135,13 @@ fn raft_steps(consensus: &Consensus) -> [(&'static str, &Spent); 4] {
     ]
 }
 
-/// The same for a page.
-pub(super) fn raft_summaries(page: &mut Page, consensus: &Consensus) {
-    for (name, spent) in raft_steps(consensus) {
-        page.summary(name, millis(spent), spent.count());
+/// Writes the timings of the Raft steps as Prometheus summaries.
+pub(super) fn raft_summaries(page: &mut MetricsPage, consensus: &Consensus) {
+    for (name, timings) in raft_steps(consensus) {
+        page.summary(name, millis(timings), timings.count());
     }
 }
 
-fn millis(spent: &Spent) -> f64 {
-    1000.0 * spent.total().as_secs_f64()
+fn millis(timings: &DurationStats) -> f64 {
+    1000.0 * timings.total().as_secs_f64()
 }

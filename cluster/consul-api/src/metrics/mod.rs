@@ -1,6 +1,6 @@
-//! Figures for Prometheus and for Consul's own metrics endpoint.
+//! Metrics for Prometheus and for Consul's metrics endpoint.
 //!
-//! Counters are atomics; gauges are read from Raft, the state and the node's report when somebody asks.
+//! Counters are atomics. Gauges are read from Raft, the cluster state and the node's report at each scrape.
 
 mod consul;
 mod page;
@@ -8,46 +8,46 @@ mod page;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use conclave_catalog::Command;
-use conclave_catalog::directory::DirectoryCommand;
-use conclave_consensus::{Consensus, Role, Spent};
-use conclave_runtime::{Lane, LongTurns};
+use conclave_cluster_state::Command;
+use conclave_cluster_state::consul::ConsulCommand;
+use conclave_consensus::{Consensus, DurationStats, Role};
+use conclave_runtime::{RuntimeKind, SlowPolls};
 use serde_json::Value;
 
-use self::page::{Page, label};
+use self::page::{MetricsPage, label};
 use crate::NodeReport;
 
 /// Upper bounds of the histogram's buckets, in milliseconds.
 const BUCKETS_MS: [u64; 12] = [1, 2, 3, 5, 10, 15, 25, 50, 100, 250, 1000, 5000];
 
-/// What this node has counted since its start.
+/// This node's counters since it started.
 #[derive(Default)]
 pub(crate) struct Metrics {
     requests: AtomicU64,
     queries: AtomicU64,
     failures: AtomicU64,
     buckets: [AtomicU64; BUCKETS_MS.len()],
-    all: Spent,
-    keys: Spent,
-    transactions: Spent,
-    sessions: Spent,
+    all: DurationStats,
+    keys: DurationStats,
+    transactions: DurationStats,
+    sessions: DurationStats,
 }
 
-/// What a write is about, where dashboards tell writes apart.
+/// The kinds of writes that dashboards distinguish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum WriteKind {
     Key,
     Transaction,
     Session,
     Other,
 }
 
-impl Kind {
-    pub(crate) fn of(command: &Command) -> Self {
+impl WriteKind {
+    pub(crate) fn from_command(command: &Command) -> Self {
         match command {
-            Command::Directory(DirectoryCommand::Kv(_)) => Self::Key,
-            Command::Directory(DirectoryCommand::Txn(_)) => Self::Transaction,
-            Command::Directory(DirectoryCommand::CreateSession(_) | DirectoryCommand::EndSessions(_)) => Self::Session,
+            Command::Consul(ConsulCommand::Kv(_)) => Self::Key,
+            Command::Consul(ConsulCommand::Txn(_)) => Self::Transaction,
+            Command::Consul(ConsulCommand::CreateSession(_) | ConsulCommand::EndSessions(_)) => Self::Session,
             _ => Self::Other,
         }
     }
@@ -58,56 +58,56 @@ fn load(counter: &AtomicU64) -> u64 {
 }
 
 impl Metrics {
-    pub(crate) fn request(&self) {
+    pub(crate) fn record_request(&self) {
         self.requests.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn query(&self) {
+    pub(crate) fn record_query(&self) {
         self.queries.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A write took so long from here to its answer.
-    pub(crate) fn proposal(&self, kind: Kind, took: Duration, succeeded: bool) {
-        self.all.add(took);
+    /// Records the latency of a write, from its arrival at this node until its response.
+    pub(crate) fn record_proposal(&self, kind: WriteKind, latency: Duration, succeeded: bool) {
+        self.all.add(latency);
         match kind {
-            Kind::Key => self.keys.add(took),
-            Kind::Transaction => self.transactions.add(took),
-            Kind::Session => self.sessions.add(took),
-            Kind::Other => {}
+            WriteKind::Key => self.keys.add(latency),
+            WriteKind::Transaction => self.transactions.add(latency),
+            WriteKind::Session => self.sessions.add(latency),
+            WriteKind::Other => {}
         }
         if !succeeded {
             self.failures.fetch_add(1, Ordering::Relaxed);
         }
-        let fitting = BUCKETS_MS
+        let bucket_index = BUCKETS_MS
             .iter()
-            .position(|bound| took <= Duration::from_millis(*bound));
-        if let Some(bucket) = fitting.and_then(|place| self.buckets.get(place)) {
+            .position(|bound| latency <= Duration::from_millis(*bound));
+        if let Some(bucket) = bucket_index.and_then(|index| self.buckets.get(index)) {
             bucket.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Everything about this node, in Prometheus' text format.
+    /// Returns all metrics of this node in the Prometheus text format.
     pub(crate) fn text(
         &self,
         consensus: &Consensus,
-        sessions_measured: usize,
+        tracked_sessions: usize,
         waiters: usize,
         report: &Value,
     ) -> String {
-        let mut page = Page::default();
-        raft(&mut page, consensus);
-        directory(&mut page, consensus, sessions_measured, waiters);
+        let mut page = MetricsPage::default();
+        write_raft_metrics(&mut page, consensus);
+        consul_state(&mut page, consensus, tracked_sessions, waiters);
         if let Ok(report) = serde_json::from_value::<NodeReport>(report.clone()) {
-            parts(&mut page, &report);
+            write_component_metrics(&mut page, &report);
         }
-        self.counters(&mut page);
+        self.write_counters(&mut page);
         consul::raft_summaries(&mut page, consensus);
-        process(&mut page);
-        turns(&mut page);
+        write_process_metrics(&mut page);
+        write_thread_metrics(&mut page);
         page.text
     }
 
-    fn counters(&self, page: &mut Page) {
+    fn write_counters(&self, page: &mut MetricsPage) {
         page.kind(
             "conclave_consul_requests_total",
             "counter",
@@ -138,8 +138,8 @@ impl Metrics {
     }
 }
 
-fn raft(page: &mut Page, consensus: &Consensus) {
-    let (facts, state) = (consensus.facts(), consensus.state().borrow().clone());
+fn write_raft_metrics(page: &mut MetricsPage, consensus: &Consensus) {
+    let (facts, state) = (consensus.raft_status(), consensus.state().borrow().clone());
     let leadership = consensus.leadership().borrow().clone();
     let roles = [
         Role::Leader,
@@ -154,8 +154,8 @@ fn raft(page: &mut Page, consensus: &Consensus) {
         "1 for the Raft role that this node has, and 0 for the other roles.",
     );
     for role in roles {
-        let is = u8::from(role == facts.role);
-        page.line("conclave_raft_role", &label("role", role.as_str()), is);
+        let is_current = u8::from(role == facts.role);
+        page.line("conclave_raft_role", &label("role", role.as_str()), is_current);
     }
     page.gauge("conclave_raft_term", "The current Raft term.", facts.term);
     page.gauge(
@@ -210,16 +210,16 @@ fn raft(page: &mut Page, consensus: &Consensus) {
     for node in state.nodes().values() {
         page.line("conclave_node_alive", &label("node", &node.name), u8::from(node.alive));
     }
-    if let Some(rule) = &state.database().rule {
+    if let Some(config) = &state.database().replication_config {
         page.gauge(
             "conclave_database_epoch",
             "Epoch of the current PostgreSQL replication configuration.",
-            rule.epoch,
+            config.epoch,
         );
         page.gauge(
             "conclave_database_timeline",
             "Timeline of the current PostgreSQL primary.",
-            rule.timeline,
+            config.timeline,
         );
         page.kind(
             "conclave_database_primary",
@@ -230,7 +230,7 @@ fn raft(page: &mut Page, consensus: &Consensus) {
             page.line(
                 "conclave_database_primary",
                 &label("node", &node.name),
-                u8::from(node.id == rule.primary),
+                u8::from(node.id == config.primary),
             );
         }
     }
@@ -254,34 +254,34 @@ fn format_float(value: f64) -> String {
     }
 }
 
-fn directory(page: &mut Page, consensus: &Consensus, sessions_measured: usize, waiters: usize) {
+fn consul_state(page: &mut MetricsPage, consensus: &Consensus, tracked_sessions: usize, waiters: usize) {
     let state = consensus.state().borrow().clone();
-    let directory = state.directory();
-    page.gauge("conclave_kv_keys", "Number of Consul keys.", directory.kv().len());
+    let consul_state = state.consul();
+    page.gauge("conclave_kv_keys", "Number of Consul keys.", consul_state.kv().len());
     page.gauge(
         "conclave_kv_index",
         "Raft index of the last change to a Consul key.",
-        directory.kv().index(),
+        consul_state.kv().index(),
     );
     page.gauge(
         "conclave_sessions",
         "Number of Consul sessions.",
-        directory.sessions().entries().len(),
+        consul_state.sessions().entries().len(),
     );
     page.gauge(
         "conclave_sessions_measured",
         "Number of Consul sessions whose TTL this node tracks.",
-        sessions_measured,
+        tracked_sessions,
     );
     page.gauge(
         "conclave_lock_delays",
         "Number of active Consul lock-delays.",
-        directory.delays().entries().len(),
+        consul_state.delays().entries().len(),
     );
     page.gauge(
         "conclave_services",
         "Number of distinct Consul service names.",
-        directory.services().by_name().len(),
+        consul_state.services().by_name().len(),
     );
     page.gauge(
         "conclave_watchers",
@@ -290,27 +290,31 @@ fn directory(page: &mut Page, consensus: &Consensus, sessions_measured: usize, w
     );
 }
 
-/// Health of the node's parts, and every figure among their details.
-fn parts(page: &mut Page, report: &NodeReport) {
+/// Writes the health of the node's components and the numeric values in their details.
+fn write_component_metrics(page: &mut MetricsPage, report: &NodeReport) {
     page.gauge(
         "conclave_ready",
         "1 if this node accepts write requests.",
         u8::from(report.ready),
     );
     page.kind("conclave_part_healthy", "gauge", "1 if the component is healthy.");
-    for (name, part) in &report.parts {
-        page.line("conclave_part_healthy", &label("part", name), u8::from(part.healthy));
+    for (name, component) in &report.parts {
+        page.line(
+            "conclave_part_healthy",
+            &label("part", name),
+            u8::from(component.healthy),
+        );
     }
     page.kind(
         "conclave_part_since_seconds",
         "gauge",
         "Unix time at which the component's health last changed.",
     );
-    for (name, part) in &report.parts {
+    for (name, component) in &report.parts {
         page.line(
             "conclave_part_since_seconds",
             &label("part", name),
-            part.since.as_second(),
+            component.since.as_second(),
         );
     }
     page.kind(
@@ -318,15 +322,15 @@ fn parts(page: &mut Page, report: &NodeReport) {
         "gauge",
         "Numeric details of a component, as in the status API.",
     );
-    for (name, part) in &report.parts {
-        details(page, name, "", &part.details);
+    for (name, component) in &report.parts {
+        write_details(page, name, "", &component.details);
     }
 }
 
-/// Details within details have a dot between their names; times are Unix times.
-fn details(page: &mut Page, name: &str, above: &str, within: &Value) {
-    for (detail, value) in within.as_object().into_iter().flatten() {
-        let detail = format!("{above}{detail}");
+/// Writes a component's details. Nested names are joined with a dot, and timestamps become Unix times.
+fn write_details(page: &mut MetricsPage, name: &str, prefix: &str, values: &Value) {
+    for (detail, value) in values.as_object().into_iter().flatten() {
+        let detail = format!("{prefix}{detail}");
         let labels = format!("{},{}", label("part", name), label("detail", &detail));
         match value {
             Value::Number(number) => page.line("conclave_part_detail", &labels, number),
@@ -340,13 +344,13 @@ fn details(page: &mut Page, name: &str, above: &str, within: &Value) {
                     page.line("conclave_part_detail", &labels, time.as_second());
                 }
             }
-            Value::Object(_) => details(page, name, &format!("{detail}."), value),
+            Value::Object(_) => write_details(page, name, &format!("{detail}."), value),
             _ => {}
         }
     }
 }
 
-fn process(page: &mut Page) {
+fn write_process_metrics(page: &mut MetricsPage) {
     if let Some(bytes) = resident_bytes() {
         page.gauge(
             "process_resident_memory_bytes",
@@ -356,22 +360,30 @@ fn process(page: &mut Page) {
     }
 }
 
-fn turns(page: &mut Page) {
+fn write_thread_metrics(page: &mut MetricsPage) {
     let name = "conclave_threads_held_total";
     let text = "Number of times that a task blocked a worker thread for more than 20 ms.";
     page.kind(name, "counter", text);
-    for lane in Lane::ALL {
-        page.line(name, &label("threads", lane.name()), LongTurns::of(lane).held());
+    for runtime in RuntimeKind::ALL {
+        page.line(
+            name,
+            &label("threads", runtime.name()),
+            SlowPolls::for_runtime(runtime).blocked(),
+        );
     }
     let name = "conclave_threads_starved_total";
     let text = "Number of times that a task took more than 20 ms because its thread waited for a CPU.";
     page.kind(name, "counter", text);
-    for lane in Lane::ALL {
-        page.line(name, &label("threads", lane.name()), LongTurns::of(lane).starved());
+    for runtime in RuntimeKind::ALL {
+        page.line(
+            name,
+            &label("threads", runtime.name()),
+            SlowPolls::for_runtime(runtime).starved(),
+        );
     }
 }
 
-/// From the kernel's account of this process: the second field of `statm`, in pages of 4 KiB.
+/// Returns the resident memory of this process, from the second field of `statm`, which counts 4 KiB pages.
 fn resident_bytes() -> Option<u64> {
     let statm = std::fs::read_to_string("/proc/self/statm").ok()?;
     let pages: u64 = statm.split_whitespace().nth(1)?.parse().ok()?;
@@ -383,13 +395,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_histogram_counts_each_write_once() {
+    fn histogram_counts_each_write_once() {
         let metrics = Metrics::default();
         for millis in [0, 2, 4, 80, 9000] {
-            metrics.proposal(Kind::Key, Duration::from_millis(millis), millis < 1000);
+            metrics.record_proposal(WriteKind::Key, Duration::from_millis(millis), millis < 1000);
         }
-        let mut page = Page::default();
-        metrics.counters(&mut page);
+        let mut page = MetricsPage::default();
+        metrics.write_counters(&mut page);
         for line in [
             "conclave_proposal_seconds_bucket{le=\"0.002\"} 2",
             "conclave_proposal_seconds_bucket{le=\"0.005\"} 3",
@@ -398,7 +410,7 @@ mod tests {
             "conclave_proposal_failures_total 1",
         ] {
             assert!(
-                page.text.lines().any(|own| own == line),
+                page.text.lines().any(|actual| actual == line),
                 "{line} is not in\n{}",
                 page.text
             );

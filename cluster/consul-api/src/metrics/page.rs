@@ -1,16 +1,16 @@
-//! Writing Prometheus' text format.
+//! A writer for the Prometheus text format.
 
 use std::fmt::Write;
 
-/// A page in Prometheus' text format, version 0.0.4.
+/// A page in the Prometheus text format, version 0.0.4.
 #[derive(Default)]
-pub(super) struct Page {
+pub(super) struct MetricsPage {
     pub(super) text: String,
 }
 
-impl Page {
+impl MetricsPage {
     pub(super) fn kind(&mut self, name: &str, kind: &str, help: &str) {
-        // Writing to a text does not fail.
+        // Writing to a string cannot fail.
         let _infallible = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}");
     }
 
@@ -27,7 +27,7 @@ impl Page {
         self.line(name, "", value);
     }
 
-    /// A sum and a count, under a name of Consul's.
+    /// Writes the sum and count of a summary. The name is also used as the help text.
     pub(super) fn summary(&mut self, name: &str, sum: f64, count: u64) {
         self.kind(name, "summary", name);
         self.line(&format!("{name}_sum"), "", sum);
@@ -35,7 +35,7 @@ impl Page {
     }
 }
 
-/// A label with its value.
+/// Formats a label with its escaped value.
 pub(super) fn label(name: &str, value: &str) -> String {
     let escaped = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
     format!("{name}=\"{escaped}\"")

@@ -1,7 +1,8 @@
-//! Carries out the HTTP and TCP checks of this node's services (docs/reference/consul.md#services-and-checks).
+//! Runs the HTTP and TCP checks of this node's services (docs/reference/consul.md#services-and-checks).
 //!
-//! A reconciler: what is to be probed is what the replicated catalog says of this node, also after a restart. A result goes
-//! into the log when it changes the check's status; an output that merely reads differently does not.
+//! The prober is a reconciler: it runs the checks that the replicated catalog lists for this node, including after a
+//! restart. A result is written to the Raft log when it changes the check's status, but not when only the output
+//! differs.
 
 mod probe;
 
@@ -9,26 +10,26 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_catalog::Command;
-use conclave_catalog::directory::{CatalogNode, CheckDefinition, CheckKind, CheckStatus, DirectoryCommand};
+use conclave_cluster_state::Command;
+use conclave_cluster_state::consul::{CatalogNode, CheckDefinition, CheckKind, CheckStatus, ConsulCommand};
 use conclave_consensus::Consensus;
 use conclave_net::{NetError, NodeIdentity, ProbeClient};
 use conclave_runtime::{Shutdown, Tasks};
 
 use probe::Probe;
 
-/// A result that could not be committed is told again with the next one.
-const PROPOSE_LIMIT: Duration = Duration::from_secs(5);
+/// Timeout for committing a result. After a failure, the next run reports its result instead.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The prober of one node.
+/// Runs the checks of one node.
 pub(crate) struct Prober {
     consensus: Consensus,
     client: ProbeClient,
     tasks: Tasks,
 }
 
-/// A probe that runs.
-struct Running {
+/// A running probe task.
+struct RunningProbe {
     definition: CheckDefinition,
     tasks: Tasks,
 }
@@ -37,29 +38,29 @@ impl Prober {
     pub(crate) fn new(consensus: Consensus, identity: &NodeIdentity, tasks: &Tasks) -> Result<Self, NetError> {
         Ok(Self {
             consensus,
-            client: ProbeClient::new(identity.authorities.clone())?,
+            client: ProbeClient::new(identity.ca_bundle.clone())?,
             tasks: tasks.clone(),
         })
     }
 
     pub(crate) async fn run(self, shutdown: Shutdown) {
         let mut state = self.consensus.state();
-        let mut running: HashMap<Arc<str>, Running> = HashMap::new();
-        let mut known: Option<Arc<CatalogNode>> = None;
+        let mut running: HashMap<Arc<str>, RunningProbe> = HashMap::new();
+        let mut previous: Option<Arc<CatalogNode>> = None;
         loop {
-            let now = {
+            let current = {
                 let state = state.borrow_and_update();
                 let me = state.nodes().get(&self.consensus.me());
-                me.and_then(|me| state.directory().services().node(&me.name).cloned())
+                me.and_then(|me| state.consul().services().node(&me.name).cloned())
             };
-            let same = match (&known, &now) {
-                (Some(known), Some(now)) => Arc::ptr_eq(known, now),
+            let unchanged = match (&previous, &current) {
+                (Some(previous), Some(current)) => Arc::ptr_eq(previous, current),
                 (None, None) => true,
                 _ => false,
             };
-            if !same {
-                self.reconcile(now.as_ref(), &mut running);
-                known = now;
+            if !unchanged {
+                self.reconcile(current.as_ref(), &mut running);
+                previous = current;
             }
             if !matches!(shutdown.run_until(state.changed()).await, Some(Ok(()))) {
                 return;
@@ -67,21 +68,21 @@ impl Prober {
         }
     }
 
-    fn reconcile(&self, node: Option<&Arc<CatalogNode>>, running: &mut HashMap<Arc<str>, Running>) {
-        let wanted: HashMap<Arc<str>, CheckDefinition> = node
+    fn reconcile(&self, node: Option<&Arc<CatalogNode>>, running: &mut HashMap<Arc<str>, RunningProbe>) {
+        let desired: HashMap<Arc<str>, CheckDefinition> = node
             .into_iter()
             .flat_map(|node| node.checks.values())
             .filter(|check| matches!(check.definition.kind, CheckKind::Http { .. } | CheckKind::Tcp { .. }))
             .map(|check| (Arc::clone(&check.id), check.definition.clone()))
             .collect();
         running.retain(|id, probe| {
-            let stays = wanted.get(id) == Some(&probe.definition);
-            if !stays {
+            let keep = desired.get(id) == Some(&probe.definition);
+            if !keep {
                 probe.tasks.request_stop();
             }
-            stays
+            keep
         });
-        for (id, definition) in wanted {
+        for (id, definition) in desired {
             if running.contains_key(&id) {
                 continue;
             }
@@ -90,51 +91,54 @@ impl Prober {
             };
             let tasks = self.tasks.child("probe");
             let probe = Probe::new(&definition, self.client.clone());
-            let work = repeat(self.consensus.clone(), node, Arc::clone(&id), probe, tasks.shutdown());
+            let work = probe_loop(self.consensus.clone(), node, Arc::clone(&id), probe, tasks.shutdown());
             tasks.spawn("probe", work);
-            running.insert(id, Running { definition, tasks });
+            running.insert(id, RunningProbe { definition, tasks });
         }
     }
 }
 
-/// Probes until the end, the first time after a part of the interval, so that not all begin at once.
-async fn repeat(consensus: Consensus, node: Arc<str>, id: Arc<str>, probe: Probe, shutdown: Shutdown) {
-    let first = rand::random_range(Duration::ZERO..=probe.interval().min(Duration::from_secs(1)));
-    if !shutdown.sleep(first).await {
+/// Runs a probe periodically until shutdown. The first run has a random delay, so that the probes do not all start at
+/// the same time.
+async fn probe_loop(consensus: Consensus, node: Arc<str>, id: Arc<str>, probe: Probe, shutdown: Shutdown) {
+    let initial_delay = rand::random_range(Duration::ZERO..=probe.interval().min(Duration::from_secs(1)));
+    if !shutdown.sleep(initial_delay).await {
         return;
     }
     loop {
-        let Some((status, output)) = shutdown.run_until(probe.carry_out()).await else {
+        let Some((status, output)) = shutdown.run_until(probe.run()).await else {
             return;
         };
-        tell(&consensus, &node, &id, status, output).await;
+        record_result(&consensus, &node, &id, status, output).await;
         if !shutdown.sleep(probe.interval()).await {
             return;
         }
     }
 }
 
-async fn tell(consensus: &Consensus, node: &Arc<str>, id: &Arc<str>, status: CheckStatus, output: String) {
-    let known = {
+async fn record_result(consensus: &Consensus, node: &Arc<str>, id: &Arc<str>, status: CheckStatus, output: String) {
+    let recorded = {
         let state = consensus.state();
         let state = state.borrow();
-        let node = state.directory().services().node(node);
+        let node = state.consul().services().node(node);
         node.and_then(|node| node.checks.get(id))
             .map(|check| (check.status, check.output.is_empty()))
     };
-    // The first output is told in any case: it says that the probe was made.
-    let Some((was, silent)) = known else { return };
-    if was == status && !silent {
+    // The first output is always recorded, because it shows that the probe has run.
+    let Some((old_status, has_no_output)) = recorded else {
+        return;
+    };
+    if old_status == status && !has_no_output {
         return;
     }
-    let command = DirectoryCommand::UpdateCheck {
+    let command = ConsulCommand::UpdateCheck {
         node: node.to_string(),
         check: id.to_string(),
         status,
         output,
     };
     if let Err(error) = consensus
-        .propose_within(Command::Directory(command), PROPOSE_LIMIT)
+        .propose_within(Command::Consul(command), PROPOSE_TIMEOUT)
         .await
     {
         tracing::debug!(%error, check = %id, "failed to record a check result; the next result will be recorded");

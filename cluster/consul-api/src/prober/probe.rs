@@ -1,16 +1,16 @@
-//! One probe: a request or a connection, and what it means.
+//! Runs one HTTP or TCP probe and interprets the result.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_catalog::directory::{CheckDefinition, CheckKind, CheckStatus};
+use conclave_cluster_state::consul::{CheckDefinition, CheckKind, CheckStatus};
 use conclave_net::{ProbeClient, ProbeTls};
 use tokio::net::TcpStream;
 
-/// How much of an answer is kept as output.
-const SHOWN_BYTES: usize = 1024;
+/// Maximum number of characters of the response body to keep in the output.
+const MAX_OUTPUT_CHARS: usize = 1024;
 
-/// How a check is carried out.
+/// The configuration of one HTTP or TCP probe.
 pub(super) struct Probe {
     kind: CheckKind,
     interval: Duration,
@@ -32,18 +32,18 @@ impl Probe {
         self.interval
     }
 
-    pub(super) async fn carry_out(&self) -> (CheckStatus, String) {
+    pub(super) async fn run(&self) -> (CheckStatus, String) {
         match &self.kind {
-            CheckKind::Tcp { address } => self.connect(address).await,
-            CheckKind::Http { .. } => match self.ask().await {
+            CheckKind::Tcp { address } => self.probe_tcp(address).await,
+            CheckKind::Http { .. } => match self.probe_http().await {
                 Ok(result) => result,
-                Err(why) => (CheckStatus::Critical, why),
+                Err(error) => (CheckStatus::Critical, error),
             },
             CheckKind::Passive | CheckKind::Ttl { .. } => (CheckStatus::Critical, "nothing to probe".into()),
         }
     }
 
-    async fn connect(&self, address: &str) -> (CheckStatus, String) {
+    async fn probe_tcp(&self, address: &str) -> (CheckStatus, String) {
         match tokio::time::timeout(self.timeout, TcpStream::connect(address)).await {
             Ok(Ok(_)) => (CheckStatus::Passing, format!("TCP connect {address}: Success")),
             Ok(Err(error)) => (CheckStatus::Critical, format!("TCP connect {address}: {error}")),
@@ -51,7 +51,7 @@ impl Probe {
         }
     }
 
-    async fn ask(&self) -> Result<(CheckStatus, String), String> {
+    async fn probe_http(&self) -> Result<(CheckStatus, String), String> {
         let CheckKind::Http {
             url,
             method,
@@ -80,21 +80,21 @@ impl Probe {
             skip_verify: *tls_skip_verify,
             server_name: Some(tls_server_name.clone()).filter(|name| !name.is_empty()),
         };
-        let answer = self
+        let response = self
             .client
             .send(request, &tls, self.timeout)
             .await
             .map_err(|error| error.to_string())?;
-        let text = String::from_utf8_lossy(&answer.body);
-        let shown: String = text.chars().take(SHOWN_BYTES).collect();
-        let status = match answer.status {
+        let text = String::from_utf8_lossy(&response.body);
+        let output: String = text.chars().take(MAX_OUTPUT_CHARS).collect();
+        let status = match response.status {
             200..=299 => CheckStatus::Passing,
             429 => CheckStatus::Warning,
             _ => CheckStatus::Critical,
         };
         Ok((
             status,
-            format!("HTTP {method} {url}: {} Output: {shown}", answer.status),
+            format!("HTTP {method} {url}: {} Output: {output}", response.status),
         ))
     }
 }

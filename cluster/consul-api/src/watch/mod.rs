@@ -1,42 +1,42 @@
-//! Waking those who wait for a change, and nobody else.
+//! Wakes the blocking queries that a change affects, and no others.
 //!
-//! A waiter names what it looks at ([`Topic`]). When the state has changed, the two versions are compared, at the cost of
-//! what differs, and the topics of what differs are woken: a write wakes the watchers of its key and of the prefixes
-//! before it, however many others there are.
+//! Each waiter subscribes to a [`Topic`]. When the state changes, the two versions are compared, at a cost proportional
+//! to their difference, and the topics that differ are notified. A write wakes only the watchers of its key and of that
+//! key's prefixes, regardless of how many other watchers there are.
 
 mod topics;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use conclave_catalog::ClusterState;
-use conclave_catalog::directory::Directory;
+use conclave_cluster_state::ClusterState;
+use conclave_cluster_state::consul::ConsulState;
 use conclave_runtime::Shutdown;
 use tokio::sync::watch;
 
 pub(crate) use topics::Topic;
 use topics::Topics;
 
-/// Where waiters line up. Cheap to clone.
+/// The registry of waiters. It is cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Hub {
+pub(crate) struct WatchHub {
     topics: Arc<Mutex<Topics>>,
 }
 
-/// A place in the line. Leaving it is dropping it.
+/// A subscription to a topic. Dropping it unsubscribes.
 pub(crate) struct Waiter {
-    hub: Hub,
+    hub: WatchHub,
     topic: Topic,
     woken: watch::Receiver<()>,
 }
 
-impl Hub {
+impl WatchHub {
     fn lock(&self) -> MutexGuard<'_, Topics> {
         self.topics.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lines up. Whatever changes from now on wakes the waiter; what it looks at must be looked at after this.
-    pub(crate) fn wait_for(&self, topic: Topic) -> Waiter {
-        let woken = self.lock().join(&topic);
+    /// Subscribes to `topic`. Every later change wakes the waiter, so the caller must read the state after this call.
+    pub(crate) fn subscribe(&self, topic: Topic) -> Waiter {
+        let woken = self.lock().subscribe(&topic);
         Waiter {
             hub: self.clone(),
             topic,
@@ -44,35 +44,35 @@ impl Hub {
         }
     }
 
-    /// How many wait.
+    /// Returns the number of waiters.
     pub(crate) fn waiters(&self) -> usize {
         self.lock().waiters()
     }
 
-    /// Wakes whoever looks at what differs.
-    pub(crate) fn wake(&self, old: &Directory, new: &Directory) {
+    /// Wakes the waiters of every topic that differs between `old` and `new`.
+    pub(crate) fn wake(&self, old: &ConsulState, new: &ConsulState) {
         let topics = self.lock();
         if topics.waiters() > 0 {
             topics.wake(old, new);
         }
     }
 
-    /// Follows the state until the end.
-    pub(crate) async fn follow(self, mut state: watch::Receiver<Arc<ClusterState>>, shutdown: Shutdown) {
-        let mut known = Arc::clone(&state.borrow_and_update());
+    /// Watches the state and wakes waiters until shutdown.
+    pub(crate) async fn run(self, mut state: watch::Receiver<Arc<ClusterState>>, shutdown: Shutdown) {
+        let mut previous = Arc::clone(&state.borrow_and_update());
         while let Some(Ok(())) = shutdown.run_until(state.changed()).await {
-            let now = Arc::clone(&state.borrow_and_update());
-            self.wake(known.directory(), now.directory());
-            known = now;
+            let current = Arc::clone(&state.borrow_and_update());
+            self.wake(previous.consul(), current.consul());
+            previous = current;
         }
     }
 }
 
 impl Waiter {
-    /// Resolves at the next change of what it looks at since the last call.
+    /// Waits until the topic has changed since the previous call.
     pub(crate) async fn woken(&mut self) {
         if self.woken.changed().await.is_err() {
-            // The line exists as long as one of its waiters does.
+            // This cannot happen, because the channel exists as long as it has a waiter.
             std::future::pending::<()>().await;
         }
     }
@@ -80,6 +80,6 @@ impl Waiter {
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        self.hub.lock().leave(&self.topic);
+        self.hub.lock().unsubscribe(&self.topic);
     }
 }

@@ -1,25 +1,25 @@
-//! Who waits for what.
+//! The topics of blocking queries and their subscribers.
 
 use std::collections::{BTreeMap, HashMap};
 
-use conclave_catalog::directory::{Directory, SessionId};
+use conclave_cluster_state::consul::{ConsulState, SessionId};
 use imbl::ordmap::DiffItem;
 use tokio::sync::watch;
 
-/// What a waiter looks at.
+/// The data that a blocking query watches.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Topic {
     /// One key.
     Key(String),
-    /// The keys that begin so.
+    /// The keys with this prefix.
     Prefix(String),
     /// One session.
     Session(SessionId),
     /// The list of sessions.
     Sessions,
-    /// One service: its instances, their checks, their nodes.
+    /// One service, with its instances, their checks and their nodes.
     Service(String),
-    /// One node and all on it.
+    /// One node, with its services and checks.
     Node(String),
     /// The list of nodes.
     Nodes,
@@ -29,53 +29,55 @@ pub(crate) enum Topic {
     Checks,
 }
 
-struct Line {
+struct TopicChannel {
     sender: watch::Sender<()>,
     waiters: usize,
 }
 
-/// All lines.
+/// The notification channels of all topics that have waiters.
 #[derive(Default)]
 pub(super) struct Topics {
-    keys: HashMap<String, Line>,
-    prefixes: HashMap<String, Line>,
-    /// How many lines there are for prefixes of each length: only these lengths of a changed key are looked up.
+    keys: HashMap<String, TopicChannel>,
+    prefixes: HashMap<String, TopicChannel>,
+    /// The number of watched prefixes of each length. Only prefixes of these lengths are looked up for a changed key.
     lengths: BTreeMap<usize, usize>,
-    others: HashMap<Topic, Line>,
+    others: HashMap<Topic, TopicChannel>,
     waiters: usize,
 }
 
-fn join<K: std::hash::Hash + Eq>(lines: &mut HashMap<K, Line>, key: K) -> (watch::Receiver<()>, bool) {
+fn subscribe<K: std::hash::Hash + Eq>(channels: &mut HashMap<K, TopicChannel>, key: K) -> (watch::Receiver<()>, bool) {
     let mut is_new = false;
-    let line = lines.entry(key).or_insert_with(|| {
+    let channel = channels.entry(key).or_insert_with(|| {
         is_new = true;
-        Line {
+        TopicChannel {
             sender: watch::Sender::new(()),
             waiters: 0,
         }
     });
-    line.waiters += 1;
-    (line.sender.subscribe(), is_new)
+    channel.waiters += 1;
+    (channel.sender.subscribe(), is_new)
 }
 
-/// Whether the line is gone with its last waiter.
-fn leave<K, Q>(lines: &mut HashMap<K, Line>, key: &Q) -> bool
+/// Removes one waiter. Returns whether it was the last one, in which case the channel is removed too.
+fn unsubscribe<K, Q>(channels: &mut HashMap<K, TopicChannel>, key: &Q) -> bool
 where
     K: std::hash::Hash + Eq + std::borrow::Borrow<Q>,
     Q: std::hash::Hash + Eq + ?Sized,
 {
-    let Some(line) = lines.get_mut(key) else { return false };
-    line.waiters -= 1;
-    let empty = line.waiters == 0;
+    let Some(channel) = channels.get_mut(key) else {
+        return false;
+    };
+    channel.waiters -= 1;
+    let empty = channel.waiters == 0;
     if empty {
-        lines.remove(key);
+        channels.remove(key);
     }
     empty
 }
 
-fn call(line: Option<&Line>) {
-    if let Some(line) = line {
-        line.sender.send_replace(());
+fn notify(channel: Option<&TopicChannel>) {
+    if let Some(channel) = channel {
+        channel.sender.send_replace(());
     }
 }
 
@@ -84,45 +86,46 @@ impl Topics {
         self.waiters
     }
 
-    pub(super) fn join(&mut self, topic: &Topic) -> watch::Receiver<()> {
+    pub(super) fn subscribe(&mut self, topic: &Topic) -> watch::Receiver<()> {
         self.waiters += 1;
         match topic {
-            Topic::Key(key) => join(&mut self.keys, key.clone()).0,
+            Topic::Key(key) => subscribe(&mut self.keys, key.clone()).0,
             Topic::Prefix(prefix) => {
-                let (receiver, is_new) = join(&mut self.prefixes, prefix.clone());
+                let (receiver, is_new) = subscribe(&mut self.prefixes, prefix.clone());
                 if is_new {
                     *self.lengths.entry(prefix.len()).or_default() += 1;
                 }
                 receiver
             }
-            other => join(&mut self.others, other.clone()).0,
+            other => subscribe(&mut self.others, other.clone()).0,
         }
     }
 
-    pub(super) fn leave(&mut self, topic: &Topic) {
+    pub(super) fn unsubscribe(&mut self, topic: &Topic) {
         self.waiters -= 1;
         match topic {
             Topic::Key(key) => {
-                leave(&mut self.keys, key.as_str());
+                unsubscribe(&mut self.keys, key.as_str());
             }
             Topic::Prefix(prefix) => {
-                if leave(&mut self.prefixes, prefix.as_str())
-                    && let Some(lines) = self.lengths.get_mut(&prefix.len())
+                if unsubscribe(&mut self.prefixes, prefix.as_str())
+                    && let Some(channels) = self.lengths.get_mut(&prefix.len())
                 {
-                    *lines -= 1;
-                    if *lines == 0 {
+                    *channels -= 1;
+                    if *channels == 0 {
                         self.lengths.remove(&prefix.len());
                     }
                 }
             }
             other => {
-                leave(&mut self.others, other);
+                unsubscribe(&mut self.others, other);
             }
         }
     }
 
-    /// Wakes the lines of what differs. The maps are persistent: comparing skips what they share.
-    pub(super) fn wake(&self, old: &Directory, new: &Directory) {
+    /// Notifies the topics that differ between `old` and `new`. The maps are persistent, so the comparison skips shared
+    /// data.
+    pub(super) fn wake(&self, old: &ConsulState, new: &ConsulState) {
         for change in old.kv().entries().diff(new.kv().entries()) {
             let key: &std::sync::Arc<str> = changed_key(&change);
             self.wake_key(key);
@@ -152,14 +155,14 @@ impl Topics {
     }
 
     fn wake_key(&self, key: &str) {
-        call(self.keys.get(key));
+        notify(self.keys.get(key));
         for length in self.lengths.range(..=key.len()).map(|(length, _)| *length) {
-            call(key.get(..length).and_then(|prefix| self.prefixes.get(prefix)));
+            notify(key.get(..length).and_then(|prefix| self.prefixes.get(prefix)));
         }
     }
 
     fn wake_other(&self, topic: &Topic) {
-        call(self.others.get(topic));
+        notify(self.others.get(topic));
     }
 }
 
@@ -173,12 +176,12 @@ fn changed_key<'a, K, V>(change: &DiffItem<'a, 'a, K, V>) -> &'a K {
 mod tests {
     use std::sync::Arc;
 
-    use conclave_catalog::directory::{DirectoryCommand, KvOp, KvWrite};
+    use conclave_cluster_state::consul::{ConsulCommand, KvOp, KvWrite};
 
     use super::*;
-    use crate::watch::Hub;
+    use crate::watch::WatchHub;
 
-    fn set(state: &Directory, index: u64, key: &str) -> Directory {
+    fn set(state: &ConsulState, index: u64, key: &str) -> ConsulState {
         let mut changed = state.clone();
         let write = KvWrite {
             key: Arc::from(key),
@@ -186,14 +189,14 @@ mod tests {
             flags: 0,
         };
         changed
-            .apply(index, DirectoryCommand::Kv(KvOp::Set(write)))
-            .expect("a write is never refused");
+            .apply(index, ConsulCommand::Kv(KvOp::Set(write)))
+            .expect("a plain write is never rejected");
         changed
     }
 
     #[test]
-    fn a_write_wakes_its_key_and_the_prefixes_before_it() {
-        let hub = Hub::default();
+    fn write_wakes_watchers_of_its_key_and_prefixes() {
+        let hub = WatchHub::default();
         let topics = [
             Topic::Key("a/b".into()),
             Topic::Key("a".into()),
@@ -204,8 +207,8 @@ mod tests {
             Topic::Prefix("ü".into()),
             Topic::Sessions,
         ];
-        let mut waiters: Vec<_> = topics.iter().map(|topic| hub.wait_for(topic.clone())).collect();
-        let mut state = Directory::default();
+        let mut waiters: Vec<_> = topics.iter().map(|topic| hub.subscribe(topic.clone())).collect();
+        let mut state = ConsulState::default();
         for index in 1..200 {
             state = set(&state, index, &format!("z{index}"));
         }

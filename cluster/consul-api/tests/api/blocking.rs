@@ -1,17 +1,17 @@
-//! Queries that wait.
+//! Tests of blocking queries.
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Answer, Client, Cluster, Node};
+use crate::support::{Client, Cluster, Node, TestResponse};
 
-/// Asks in the background.
-fn ask(client: &Client, path: String) -> tokio::task::JoinHandle<Answer> {
+/// Sends a GET request in a background task.
+fn spawn_get(client: &Client, path: String) -> tokio::task::JoinHandle<TestResponse> {
     let client = client.clone();
     tokio::runtime::Handle::current().spawn(async move { client.get(&path).await })
 }
 
-async fn watchers(client: &Client, count: u64) {
-    let end = Instant::now() + Duration::from_secs(30);
+async fn wait_for_watchers(client: &Client, count: u64) {
+    let deadline = Instant::now() + Duration::from_secs(30);
     loop {
         let text = client.get("/metrics").await.text();
         let line = text
@@ -22,55 +22,55 @@ async fn watchers(client: &Client, count: u64) {
         if line.parse::<u64>().unwrap() == count {
             return;
         }
-        assert!(Instant::now() < end, "{line} wait, not {count}");
+        assert!(Instant::now() < deadline, "found {line} watchers, expected {count}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_query_wakes_for_what_it_looks_at_alone() {
-    let cluster = Cluster::one().await;
+async fn blocking_query_wakes_only_for_watched_data() {
+    let cluster = Cluster::single_node().await;
     let client = cluster.client();
-    assert!(client.wrote("/v1/kv/p/a", "1").await);
-    assert!(client.wrote("/v1/kv/p/b", "1").await);
-    let index = |answer: &Answer| answer.index();
+    assert!(client.write("/v1/kv/p/a", "1").await);
+    assert!(client.write("/v1/kv/p/b", "1").await);
+    let index = |response: &TestResponse| response.index();
     let key = index(&client.get("/v1/kv/p/a").await);
     let prefix = index(&client.get("/v1/kv/p/?recurse").await);
     let missing = index(&client.get("/v1/kv/q").await);
     let waiting = [
-        ask(&client, format!("/v1/kv/p/a?index={key}&wait=20s")),
-        ask(&client, format!("/v1/kv/p/?recurse&index={prefix}&wait=20s")),
-        ask(&client, format!("/v1/kv/q?index={missing}&wait=20s")),
+        spawn_get(&client, format!("/v1/kv/p/a?index={key}&wait=20s")),
+        spawn_get(&client, format!("/v1/kv/p/?recurse&index={prefix}&wait=20s")),
+        spawn_get(&client, format!("/v1/kv/q?index={missing}&wait=20s")),
     ];
-    watchers(&client, 3).await;
-    assert!(client.wrote("/v1/kv/x", "unrelated").await);
-    assert!(client.wrote("/v1/kv/p/a", "1").await, "nothing is changed");
+    wait_for_watchers(&client, 3).await;
+    assert!(client.write("/v1/kv/x", "unrelated").await);
+    assert!(client.write("/v1/kv/p/a", "1").await, "a no-op write succeeds");
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(waiting.iter().all(|waiter| !waiter.is_finished()));
-    let [one_key, one_prefix, one_missing] = waiting;
+    let [key_query, prefix_query, missing_key_query] = waiting;
     client.delete("/v1/kv/p/b").await;
-    let answer = one_prefix.await.unwrap();
-    assert!(answer.index() > prefix && answer.json().as_array().unwrap().len() == 1);
+    let response = prefix_query.await.unwrap();
+    assert!(response.index() > prefix && response.json().as_array().unwrap().len() == 1);
     client.delete("/v1/kv/p/a").await;
-    let answer = one_key.await.unwrap();
-    assert!(answer.status == 404 && answer.index() > key);
-    assert!(!one_missing.is_finished());
-    assert!(client.wrote("/v1/kv/q", "").await);
-    let answer = one_missing.await.unwrap();
-    assert!(answer.status == 200 && answer.index() > missing);
-    watchers(&client, 0).await;
+    let response = key_query.await.unwrap();
+    assert!(response.status == 404 && response.index() > key);
+    assert!(!missing_key_query.is_finished());
+    assert!(client.write("/v1/kv/q", "").await);
+    let response = missing_key_query.await.unwrap();
+    assert!(response.status == 200 && response.index() > missing);
+    wait_for_watchers(&client, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_query_that_nothing_wakes_comes_back_as_it_was() {
-    let cluster = Cluster::one().await;
+async fn blocking_query_returns_same_index_on_timeout() {
+    let cluster = Cluster::single_node().await;
     let client = cluster.client();
-    assert!(client.wrote("/v1/kv/a", "1").await);
+    assert!(client.write("/v1/kv/a", "1").await);
     let index = client.get("/v1/kv/a").await.index();
-    let begun = Instant::now();
-    let answer = client.get(&format!("/v1/kv/a?index={index}&wait=500ms")).await;
-    let waited = begun.elapsed();
-    assert_eq!((answer.status, answer.index()), (200, index));
+    let started = Instant::now();
+    let response = client.get(&format!("/v1/kv/a?index={index}&wait=500ms")).await;
+    let waited = started.elapsed();
+    assert_eq!((response.status, response.index()), (200, index));
     assert!(waited >= Duration::from_millis(500), "{waited:?}");
     let future = client
         .get(&format!("/v1/kv/a?index={}&wait=300ms", index + 1_000_000))
@@ -88,51 +88,52 @@ async fn a_query_that_nothing_wakes_comes_back_as_it_was() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_leaves_waits_no_longer() {
-    let cluster = Cluster::one().await;
+async fn client_disconnect_cancels_blocking_query() {
+    let cluster = Cluster::single_node().await;
     let client = cluster.client();
-    let waiting = ask(&client, "/v1/kv/a?index=1000&wait=60s".into());
-    watchers(&client, 1).await;
+    let waiting = spawn_get(&client, "/v1/kv/a?index=1000&wait=60s".into());
+    wait_for_watchers(&client, 1).await;
     waiting.abort();
     drop(waiting);
-    watchers(&client, 0).await;
+    wait_for_watchers(&client, 0).await;
 }
 
-/// On each node of three, with the write at one of them. How fast they wake is measured by `deploy/bench consensus blocking`.
+/// The queries are spread over three nodes, and the write goes to one of them. `deploy/bench consensus blocking`
+/// measures the wakeup latency.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_thousand_queries_wake_on_one_write() {
     const COUNT: u64 = 999;
-    let cluster = Cluster::of(3).await;
+    let cluster = Cluster::with_nodes(3).await;
     let clients: Vec<Client> = cluster.nodes.iter().map(Node::client).collect();
-    assert!(clients[0].wrote("/v1/kv/leader", "1").await);
+    assert!(clients[0].write("/v1/kv/leader", "1").await);
     let index = clients[0].get("/v1/kv/leader").await.index();
     let mut waiting = Vec::new();
-    // Connections are made in portions: a thousand at once fill the listener's queue.
-    for portion in 1..=COUNT / 111 {
+    // Connections are opened in batches, because a thousand concurrent ones would fill the listen backlog.
+    for batch in 1..=COUNT / 111 {
         for number in 0..111 {
             let client = &clients[number % clients.len()];
-            waiting.push(ask(client, format!("/v1/kv/leader?index={index}&wait=100s")));
+            waiting.push(spawn_get(client, format!("/v1/kv/leader?index={index}&wait=100s")));
         }
         for client in &clients {
-            watchers(client, 37 * portion).await;
+            wait_for_watchers(client, 37 * batch).await;
         }
     }
-    // One more, of another key, which is to sleep on.
-    let other = ask(&clients[0], format!("/v1/kv/other?index={index}&wait=100s"));
-    watchers(&clients[0], COUNT / 3 + 1).await;
+    // One more query watches a different key and must not be woken.
+    let other = spawn_get(&clients[0], format!("/v1/kv/other?index={index}&wait=100s"));
+    wait_for_watchers(&clients[0], COUNT / 3 + 1).await;
     assert!(waiting.iter().all(|waiter| !waiter.is_finished()));
-    assert!(clients[1].wrote("/v1/kv/leader", "2").await);
-    let now = clients[1].get("/v1/kv/leader").await.index();
+    assert!(clients[1].write("/v1/kv/leader", "2").await);
+    let new_index = clients[1].get("/v1/kv/leader").await.index();
     for waiter in waiting {
-        let answer = waiter.await.unwrap();
-        assert_eq!((answer.status, answer.index()), (200, now));
-        assert_eq!(answer.json()[0]["Value"], "Mg==");
+        let response = waiter.await.unwrap();
+        assert_eq!((response.status, response.index()), (200, new_index));
+        assert_eq!(response.json()[0]["Value"], "Mg==");
     }
-    watchers(&clients[0], 1).await;
+    wait_for_watchers(&clients[0], 1).await;
     assert!(!other.is_finished());
-    assert!(clients[2].wrote("/v1/kv/other", "").await);
+    assert!(clients[2].write("/v1/kv/other", "").await);
     assert_eq!(other.await.unwrap().status, 200);
     for client in &clients {
-        watchers(client, 0).await;
+        wait_for_watchers(client, 0).await;
     }
 }

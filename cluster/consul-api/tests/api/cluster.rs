@@ -1,31 +1,31 @@
-//! Three nodes: every one answers, and the loss of the leader is survived.
+//! Tests of multi-node behaviour, leader failure, events and metrics.
 
 use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::support::{Client, Cluster, DEADLINE, until, until_answer};
+use crate::support::{Client, Cluster, DEADLINE, wait_for_response, wait_until};
 
-/// Writes until it succeeds; how long that took.
-async fn write_until_done(client: &Client, key: &str) -> Duration {
-    let begun = Instant::now();
+/// Retries a write until it succeeds and returns the elapsed time.
+async fn write_with_retry(client: &Client, key: &str) -> Duration {
+    let started = Instant::now();
     loop {
-        if let Ok(answer) = client.try_send("PUT", &format!("/v1/kv/{key}"), b"x").await
-            && answer.status == 200
+        if let Ok(response) = client.try_send("PUT", &format!("/v1/kv/{key}"), b"x").await
+            && response.status == 200
         {
-            return begun.elapsed();
+            return started.elapsed();
         }
-        assert!(begun.elapsed() < DEADLINE, "timed out waiting for a write to succeed");
+        assert!(started.elapsed() < DEADLINE, "timed out waiting for a write to succeed");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_answers_and_the_leader_may_die() {
-    let mut cluster = Cluster::of(3).await;
+async fn every_node_serves_requests_and_cluster_survives_leader_loss() {
+    let mut cluster = Cluster::with_nodes(3).await;
     let clients: Vec<Client> = cluster.nodes.iter().map(crate::support::Node::client).collect();
     for (number, client) in clients.iter().enumerate() {
-        assert!(client.wrote(&format!("/v1/kv/n{number}"), "x").await);
+        assert!(client.write(&format!("/v1/kv/n{number}"), "x").await);
         for reader in &clients {
             assert_eq!(
                 reader.get(&format!("/v1/kv/n{number}")).await.status,
@@ -42,10 +42,10 @@ async fn every_node_answers_and_the_leader_may_die() {
             .iter()
             .filter(|server| server["Leader"] == json!(true));
         assert_eq!(leaders.count(), 1);
-        let own = client.get("/v1/agent/self").await.json();
-        assert_eq!(own["Config"]["NodeName"], json!(format!("node{}", number + 1)));
+        let agent_self = client.get("/v1/agent/self").await.json();
+        assert_eq!(agent_self["Config"]["NodeName"], json!(format!("node{}", number + 1)));
         assert!(
-            own["Stats"]["raft"]
+            agent_self["Stats"]["raft"]
                 .as_object()
                 .unwrap()
                 .values()
@@ -56,9 +56,9 @@ async fn every_node_answers_and_the_leader_may_die() {
     let follower = (leader + 1) % 3;
     let survivor = &clients[follower];
     let session = survivor
-        .session(r#"{"TTL": "2s", "Checks": [], "Behavior": "delete"}"#)
+        .create_session(r#"{"TTL": "2s", "Checks": [], "Behavior": "delete"}"#)
         .await;
-    assert!(survivor.wrote(&format!("/v1/kv/leader?acquire={session}"), "me").await);
+    assert!(survivor.write(&format!("/v1/kv/leader?acquire={session}"), "me").await);
     let index = survivor.get("/v1/kv/leader").await.index();
     let watching = {
         let (client, path) = (survivor.clone(), format!("/v1/kv/leader?index={index}&wait=30s"));
@@ -74,9 +74,9 @@ async fn every_node_answers_and_the_leader_may_die() {
     assert_eq!(
         survivor.get("/v1/kv/leader?stale").await.status,
         200,
-        "stale reads never stop"
+        "stale reads work without a leader"
     );
-    let gap = write_until_done(survivor, "after").await;
+    let gap = write_with_retry(survivor, "after").await;
     eprintln!("first write {gap:?} after the loss of the leader");
     let renewed = Instant::now();
     assert_eq!(
@@ -94,31 +94,34 @@ async fn every_node_answers_and_the_leader_may_die() {
         renewed.elapsed()
     );
     let dead = format!("node{}", leader + 1);
-    until_answer(survivor, &format!("/v1/health/node/{dead}"), "the verdict", |answer| {
-        answer.json()[0]["Status"] == json!("critical")
-    })
+    wait_for_response(
+        survivor,
+        &format!("/v1/health/node/{dead}"),
+        "the node's critical status",
+        |response| response.json()[0]["Status"] == json!("critical"),
+    )
     .await;
-    until_answer(
+    wait_for_response(
         survivor,
         "/v1/operator/autopilot/health",
-        "autopilot's verdict",
-        |answer| answer.status == 429,
+        "the unhealthy autopilot status",
+        |response| response.status == 429,
     )
     .await;
 
-    // A second loss leaves a minority: it says so at once, and its own state can still be read.
-    let rest = (0..3).find(|number| *number != leader && *number != follower).unwrap();
-    cluster.nodes[rest].kill();
-    until("the loss to be noticed", || {
+    // A second failure leaves a minority. The node reports that immediately, and stale reads still work.
+    let third = (0..3).find(|number| *number != leader && *number != follower).unwrap();
+    cluster.nodes[third].kill();
+    wait_until("the loss of quorum", || {
         !cluster.nodes[follower].consensus.leadership().borrow().has_quorum
     })
     .await;
-    until_answer(survivor, "/v1/kv/after", "the refusal", |answer| {
-        answer.status == 500 && answer.text() == "No cluster leader"
+    wait_for_response(survivor, "/v1/kv/after", "the rejection of reads", |response| {
+        response.status == 500 && response.text() == "No cluster leader"
     })
     .await;
-    let refused = survivor.put("/v1/kv/x", "").await;
-    assert_eq!((refused.status, refused.text().as_str()), (500, "No cluster leader"));
+    let rejected = survivor.put("/v1/kv/x", "").await;
+    assert_eq!((rejected.status, rejected.text().as_str()), (500, "No cluster leader"));
     let stale = survivor.get("/v1/kv/after?stale").await;
     assert_eq!((stale.status, stale.header("x-consul-knownleader")), (200, "false"));
     assert_eq!(survivor.get("/v1/status/leader").await.text(), "\"\"");
@@ -135,8 +138,8 @@ async fn every_node_answers_and_the_leader_may_die() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_and_metrics_tell_what_happens() {
-    let cluster = Cluster::one().await;
+async fn events_and_metrics_reflect_cluster_activity() {
+    let cluster = Cluster::single_node().await;
     let client = cluster.client();
     let text = client.get("/metrics").await.text();
     for line in [
@@ -144,7 +147,7 @@ async fn events_and_metrics_tell_what_happens() {
         "conclave_node_alive{node=\"node1\"} 1",
         "conclave_kv_keys 0",
     ] {
-        assert!(text.lines().any(|own| own == line), "{line} is not in\n{text}");
+        assert!(text.lines().any(|actual| actual == line), "{line} is not in\n{text}");
     }
     assert_eq!(
         client.get("/v1/agent/metrics").await.json()["Gauges"][0]["Labels"],
@@ -159,20 +162,24 @@ async fn events_and_metrics_tell_what_happens() {
         "consul_txn_apply_count 0",
         "consul_session_apply_count 0",
     ] {
-        assert!(page.lines().any(|own| own == line), "{line} is not in\n{page}");
+        assert!(page.lines().any(|actual| actual == line), "{line} is not in\n{page}");
     }
     for path in ["/metrics", "/v1/agent/metrics?format=prometheus"] {
         let page = client.get(path).await.text();
         for name in ["consul_raft_leader_dispatchLog", "consul_raft_fsm_apply"] {
             let (count, sum) = (
-                figure(&page, &format!("{name}_count")),
-                figure(&page, &format!("{name}_sum")),
+                metric_value(&page, &format!("{name}_count")),
+                metric_value(&page, &format!("{name}_sum")),
             );
             assert!(count >= 1.0 && sum > 0.0, "{path}: {name} {count} {sum}");
         }
         for name in ["appendEntries_rpc", "heartbeat"] {
             let name = format!("consul_raft_replication_{name}_count");
-            assert_eq!(figure(&page, &name), 0.0, "{path}: {name}: there is no other member");
+            assert_eq!(
+                metric_value(&page, &name),
+                0.0,
+                "{path}: {name}: there is no other member"
+            );
         }
     }
     let samples = client.get("/v1/agent/metrics").await.json();
@@ -186,23 +193,23 @@ async fn events_and_metrics_tell_what_happens() {
         ),
         (200, 200)
     );
-    // What was is told to whoever comes later.
-    let events = client.listen("/v1/cluster/events", "event: voters").await;
+    // A client that connects later receives the earlier events.
+    let events = client.read_stream_until("/v1/cluster/events", "event: voters").await;
     assert!(
         events.contains("event: leader") && events.contains("is the leader in term"),
         "{events}"
     );
-    let setting = conclave_catalog::Command::PutSetting {
+    let setting = conclave_cluster_state::Command::PutSetting {
         key: "colour".into(),
         value: "secret".into(),
     };
     cluster.nodes[0].consensus.propose(setting).await.unwrap();
-    let events = client.listen("/v1/cluster/events", "event: setting").await;
+    let events = client.read_stream_until("/v1/cluster/events", "event: setting").await;
     assert!(events.contains("colour") && !events.contains("secret"), "{events}");
 }
 
-/// A figure of a page without labels.
-fn figure(page: &str, name: &str) -> f64 {
+/// Returns the value of an unlabelled metric on a metrics page.
+fn metric_value(page: &str, name: &str) -> f64 {
     let line = page.lines().find_map(|line| line.strip_prefix(name));
     line.unwrap_or_else(|| panic!("{name} is not in\n{page}"))
         .trim()
@@ -211,8 +218,8 @@ fn figure(page: &str, name: &str) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_steps_of_raft_are_measured_where_they_are_taken() {
-    let cluster = Cluster::of(3).await;
+async fn raft_step_timings_are_recorded_on_leader_and_follower() {
+    let cluster = Cluster::with_nodes(3).await;
     let leader = cluster.leader();
     let client = cluster.nodes[leader].client();
     let names = [
@@ -221,30 +228,36 @@ async fn the_steps_of_raft_are_measured_where_they_are_taken() {
         "consul_raft_replication_heartbeat",
         "consul_raft_fsm_apply",
     ];
-    let figures = |page: &str, kind: &str| names.map(|name| figure(page, &format!("{name}_{kind}")));
-    let before = figures(&client.get("/metrics").await.text(), "count");
+    let metric_values = |page: &str, kind: &str| names.map(|name| metric_value(page, &format!("{name}_{kind}")));
+    let before = metric_values(&client.get("/metrics").await.text(), "count");
     for number in 0..20 {
-        assert!(client.wrote(&format!("/v1/kv/k{number}"), "v").await);
+        assert!(client.write(&format!("/v1/kv/k{number}"), "v").await);
     }
-    // Heartbeats come by themselves.
-    let page = until_answer(&client, "/metrics", "another heartbeat", |answer| {
-        figures(&answer.text(), "count")[2] > before[2]
+    // Heartbeats are sent automatically.
+    let page = wait_for_response(&client, "/metrics", "another heartbeat", |response| {
+        metric_values(&response.text(), "count")[2] > before[2]
     })
     .await
     .text();
-    let (after, sums) = (figures(&page, "count"), figures(&page, "sum"));
-    for place in [0, 1, 3] {
-        let more = after[place] - before[place];
-        assert!(more >= 20.0, "{}: {more} more for 20 writes", names[place]);
+    let (after, sums) = (metric_values(&page, "count"), metric_values(&page, "sum"));
+    for position in [0, 1, 3] {
+        let increase = after[position] - before[position];
+        assert!(increase >= 20.0, "{}: {increase} more for 20 writes", names[position]);
     }
-    // A step that takes no time at all was not measured, nor was one of a minute.
-    for (place, name) in names.iter().enumerate() {
-        let mean = sums[place] / after[place];
+    // A mean of zero, or of a minute or more, indicates that the step was not measured correctly.
+    for (position, name) in names.iter().enumerate() {
+        let mean = sums[position] / after[position];
         assert!(mean > 0.0 && mean < 60_000.0, "{name}: {mean} ms");
     }
-    let follower = cluster.nodes.iter().find(|node| !node.leads()).unwrap();
-    let own = follower.client().get("/metrics").await.text();
-    let [dispatched, .., applied] = figures(&own, "count");
-    assert!(applied >= 1.0, "it applies what the leader has dispatched: {own}");
-    assert!(dispatched < after[0], "it is the leader's to dispatch: {dispatched}");
+    let follower = cluster.nodes.iter().find(|node| !node.is_leader()).unwrap();
+    let follower_page = follower.client().get("/metrics").await.text();
+    let [dispatched, .., applied] = metric_values(&follower_page, "count");
+    assert!(
+        applied >= 1.0,
+        "the follower applies the leader's entries: {follower_page}"
+    );
+    assert!(
+        dispatched < after[0],
+        "only the leader dispatches entries: {dispatched}"
+    );
 }

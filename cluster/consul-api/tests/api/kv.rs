@@ -1,4 +1,4 @@
-//! Keys, transactions, common rules.
+//! Tests of keys, transactions and the conventions that all endpoints share.
 
 use serde_json::{Value, json};
 
@@ -6,26 +6,26 @@ use crate::support::Cluster;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_are_written_read_listed_and_deleted() {
-    let cluster = Cluster::one().await;
+    let cluster = Cluster::single_node().await;
     let client = cluster.client();
-    assert!(client.wrote("/v1/kv/a?flags=18446744073709551615", "hello").await);
-    let answer = client.get("/v1/kv/a").await;
-    let entry = answer.json()[0].clone();
+    assert!(client.write("/v1/kv/a?flags=18446744073709551615", "hello").await);
+    let response = client.get("/v1/kv/a").await;
+    let entry = response.json()[0].clone();
     assert_eq!(
         (entry["Value"].as_str(), entry["LockIndex"].as_u64()),
         (Some("aGVsbG8="), Some(0))
     );
     assert_eq!(entry["Flags"].as_u64(), Some(u64::MAX));
     assert!(entry.get("Session").is_none());
-    assert_eq!(Some(answer.index()), entry["ModifyIndex"].as_u64());
+    assert_eq!(Some(response.index()), entry["ModifyIndex"].as_u64());
     assert_eq!(
         (
-            answer.header("x-consul-knownleader"),
-            answer.header("x-consul-lastcontact")
+            response.header("x-consul-knownleader"),
+            response.header("x-consul-lastcontact")
         ),
         ("true", "0")
     );
-    assert_eq!(answer.header("content-type"), "application/json");
+    assert_eq!(response.header("content-type"), "application/json");
     let raw = client.get("/v1/kv/a?raw").await;
     assert_eq!(
         (raw.text().as_str(), raw.header("x-content-type-options")),
@@ -34,12 +34,12 @@ async fn keys_are_written_read_listed_and_deleted() {
     assert!(raw.index() > 0);
     let missing = client.get("/v1/kv/none").await;
     assert_eq!((missing.status, missing.body.len()), (404, 0));
-    assert!(missing.index() >= answer.index());
+    assert!(missing.index() >= response.index());
 
-    assert!(client.wrote("/v1/kv/empty", "").await);
+    assert!(client.write("/v1/kv/empty", "").await);
     assert_eq!(client.entry("empty").await["Value"], Value::Null);
     for key in ["d/1", "d/s/2", "d/s/3", "d/%25", "d//x", "d/../y", "d/%20%C3%BC"] {
-        assert!(client.wrote(&format!("/v1/kv/{key}"), "x").await);
+        assert!(client.write(&format!("/v1/kv/{key}"), "x").await);
     }
     let names = client.get("/v1/kv/d/?keys&separator=/").await.json();
     assert_eq!(names, json!(["d/ ü", "d/%", "d/../", "d//", "d/1", "d/s/"]));
@@ -49,9 +49,9 @@ async fn keys_are_written_read_listed_and_deleted() {
     assert_eq!(client.get("/v1/kv/zz?recurse").await.status, 404);
 
     let modified = client.entry("a").await["ModifyIndex"].as_u64().unwrap();
-    assert!(!client.wrote("/v1/kv/a?cas=0", "x").await);
-    assert!(!client.wrote(&format!("/v1/kv/a?cas={}", modified + 1), "x").await);
-    assert!(client.wrote(&format!("/v1/kv/a?cas={modified}"), "y").await);
+    assert!(!client.write("/v1/kv/a?cas=0", "x").await);
+    assert!(!client.write(&format!("/v1/kv/a?cas={}", modified + 1), "x").await);
+    assert!(client.write(&format!("/v1/kv/a?cas={modified}"), "y").await);
     assert_eq!(client.delete("/v1/kv/a?cas=0").await.text(), "false");
     assert_eq!(client.delete("/v1/kv/a").await.text(), "true");
     assert_eq!(client.delete("/v1/kv/a").await.text(), "true");
@@ -60,8 +60,8 @@ async fn keys_are_written_read_listed_and_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_wrong_is_said_as_consul_says_it() {
-    let cluster = Cluster::one().await;
+async fn errors_match_consul_statuses_and_messages() {
+    let cluster = Cluster::single_node().await;
     let client = cluster.client();
     let cases: [(&str, &str, u16, &str); 12] = [
         ("PUT", "/v1/kv/", 400, "Missing key name"),
@@ -88,9 +88,13 @@ async fn what_is_wrong_is_said_as_consul_says_it() {
         ("PUT", "/v1/txn", 400, "Failed to parse body"),
     ];
     for (method, path, status, text) in cases {
-        let answer = client.send(method, path, "").await;
-        assert_eq!(answer.status, status, "{method} {path}: {}", answer.text());
-        assert!(answer.text().starts_with(text), "{method} {path}: {}", answer.text());
+        let response = client.send(method, path, "").await;
+        assert_eq!(response.status, status, "{method} {path}: {}", response.text());
+        assert!(
+            response.text().starts_with(text),
+            "{method} {path}: {}",
+            response.text()
+        );
     }
     let options = client.send("OPTIONS", "/v1/kv/a", "").await;
     assert_eq!(
@@ -99,7 +103,7 @@ async fn what_is_wrong_is_said_as_consul_says_it() {
     );
     assert_eq!(client.get("/v1/kv/a?dc=dc1").await.status, 404);
     let limit = 524_288;
-    assert!(client.wrote("/v1/kv/large", &"x".repeat(limit)).await);
+    assert!(client.write("/v1/kv/large", &"x".repeat(limit)).await);
     let too_large = client.put("/v1/kv/large", "x".repeat(limit + 1)).await;
     assert_eq!(too_large.status, 413);
     assert!(
@@ -117,12 +121,12 @@ async fn what_is_wrong_is_said_as_consul_says_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_token_is_needed_and_known() {
-    let cluster = Cluster::one().await;
+async fn token_is_required_and_validated() {
+    let cluster = Cluster::single_node().await;
     let client = cluster.client();
-    assert!(client.wrote("/v1/kv/a", "secret").await);
-    let mut stranger = client.clone();
-    stranger.token = None;
+    assert!(client.write("/v1/kv/a", "secret").await);
+    let mut unauthorized = client.clone();
+    unauthorized.token = None;
     let cases = [
         ("GET", "/v1/kv/a", 403, "Permission denied"),
         ("PUT", "/v1/kv/a", 403, "Permission denied"),
@@ -136,44 +140,50 @@ async fn the_token_is_needed_and_known() {
         ("GET", "/v1/acl/policies", 401, "ACL support disabled"),
     ];
     for (method, path, status, text) in cases {
-        let answer = stranger.send(method, path, "").await;
+        let response = unauthorized.send(method, path, "").await;
         assert_eq!(
-            (answer.status, answer.text().as_str()),
+            (response.status, response.text().as_str()),
             (status, text),
             "{method} {path}"
         );
     }
-    assert!(stranger.get("/v1/status/leader").await.text().contains("127.0.0.1:"));
-    assert_eq!(stranger.get("/v1/agent/self").await.status, 200);
+    assert!(
+        unauthorized
+            .get("/v1/status/leader")
+            .await
+            .text()
+            .contains("127.0.0.1:")
+    );
+    assert_eq!(unauthorized.get("/v1/agent/self").await.status, 200);
     let token = client.token.clone().unwrap();
-    assert_eq!(stranger.get(&format!("/v1/kv/a?token={token}")).await.status, 200);
-    stranger.token = Some("6ff1c4f8-1bf4-4b7c-9f3e-6a4d1a0d6d50".into());
-    let unknown = stranger.get("/v1/kv/a").await;
+    assert_eq!(unauthorized.get(&format!("/v1/kv/a?token={token}")).await.status, 200);
+    unauthorized.token = Some("6ff1c4f8-1bf4-4b7c-9f3e-6a4d1a0d6d50".into());
+    let unknown = unauthorized.get("/v1/kv/a").await;
     assert_eq!((unknown.status, unknown.text().as_str()), (403, "ACL not found"));
     assert_eq!(client.get("/v1/acl/token/self").await.json()["SecretID"], token);
 
-    let off = conclave_catalog::Command::PutSetting {
+    let disable_acl = conclave_cluster_state::Command::PutSetting {
         key: conclave_consul_api::ACL_SETTING.into(),
         value: "disabled".into(),
     };
-    cluster.nodes[0].consensus.propose(off).await.unwrap();
-    stranger.token = None;
-    assert_eq!(stranger.get("/v1/kv/a?raw").await.text(), "secret");
-    assert_eq!(stranger.get("/v1/acl/token/self").await.status, 401);
+    cluster.nodes[0].consensus.propose(disable_acl).await.unwrap();
+    unauthorized.token = None;
+    assert_eq!(unauthorized.get("/v1/kv/a?raw").await.text(), "secret");
+    assert_eq!(unauthorized.get("/v1/acl/token/self").await.status, 401);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn transactions_change_all_or_nothing() {
-    let cluster = Cluster::one().await;
+async fn transactions_are_atomic() {
+    let cluster = Cluster::single_node().await;
     let client = cluster.client();
     let body = json!([
         {"KV": {"Verb": "set", "Key": "a", "Value": "MQ==", "Flags": 7}},
         {"kv": {"verb": "set", "key": "b", "value": "Mg=="}},
         {"KV": {"Verb": "get-tree", "Key": ""}},
     ]);
-    let answer = client.put("/v1/txn", body.to_string()).await;
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    let results = answer.json()["Results"].clone();
+    let response = client.put("/v1/txn", body.to_string()).await;
+    assert_eq!(response.status, 200, "{}", response.text());
+    let results = response.json()["Results"].clone();
     assert_eq!(results.as_array().unwrap().len(), 4);
     assert_eq!(
         (&results[0]["KV"]["Value"], &results[2]["KV"]["Value"]),
@@ -186,17 +196,17 @@ async fn transactions_change_all_or_nothing() {
         {"KV": {"Verb": "delete", "Key": "a"}},
         {"KV": {"Verb": "check-index", "Key": "b", "Index": index + 1}},
     ]);
-    let answer = client.put("/v1/txn", failing.to_string()).await;
-    assert_eq!(answer.status, 409);
+    let response = client.put("/v1/txn", failing.to_string()).await;
+    assert_eq!(response.status, 409);
     assert_eq!(
-        (&answer.json()["Results"], &answer.json()["Errors"][0]["OpIndex"]),
+        (&response.json()["Results"], &response.json()["Errors"][0]["OpIndex"]),
         (&Value::Null, &json!(1))
     );
     assert_eq!(client.get("/v1/kv/a?raw").await.text(), "1");
 
     let read = json!([{"KV": {"Verb": "get", "Key": "a"}}, {"KV": {"Verb": "check-not-exists", "Key": "c"}}]);
-    let answer = client.put("/v1/txn", read.to_string()).await;
-    assert_eq!((answer.status, &answer.json()["KnownLeader"]), (200, &json!(true)));
+    let response = client.put("/v1/txn", read.to_string()).await;
+    assert_eq!((response.status, &response.json()["KnownLeader"]), (200, &json!(true)));
     let unknown = client
         .put("/v1/txn", json!([{"KV": {"Verb": "fly", "Key": "a"}}]).to_string())
         .await;
@@ -204,19 +214,19 @@ async fn transactions_change_all_or_nothing() {
     let many: Vec<_> = (0..65)
         .map(|key| json!({"KV": {"Verb": "get", "Key": key.to_string()}}))
         .collect();
-    let answer = client.put("/v1/txn", json!(many).to_string()).await;
+    let response = client.put("/v1/txn", json!(many).to_string()).await;
     assert_eq!(
-        (answer.status, answer.text().as_str()),
+        (response.status, response.text().as_str()),
         (413, "Transaction contains too many operations (65 > 64)")
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_brings_the_keys_back() {
-    let cluster = Cluster::one().await;
+async fn snapshot_restores_keys() {
+    let cluster = Cluster::single_node().await;
     let client = cluster.client();
     for key in ["a", "b/c"] {
-        assert!(client.wrote(&format!("/v1/kv/{key}?flags=5"), key).await);
+        assert!(client.write(&format!("/v1/kv/{key}?flags=5"), key).await);
     }
     let archive = client.get("/v1/snapshot").await;
     assert_eq!(
@@ -225,8 +235,8 @@ async fn a_snapshot_brings_the_keys_back() {
     );
     assert!(archive.index() > 0);
     let before = client.entry("a").await["ModifyIndex"].as_u64().unwrap();
-    assert!(client.wrote("/v1/kv/a", "changed").await);
-    assert!(client.wrote("/v1/kv/new", "").await);
+    assert!(client.write("/v1/kv/a", "changed").await);
+    assert!(client.write("/v1/kv/new", "").await);
     let garbage = client.put("/v1/snapshot", "garbage").await;
     assert_eq!(garbage.status, 500);
     assert!(

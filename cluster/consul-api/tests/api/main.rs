@@ -1,6 +1,6 @@
-//! The API over HTTPS, on real nodes with a real Raft group (docs/reference/consul.md).
+//! Tests of the API over HTTPS, against real nodes with a real Raft group (docs/reference/consul.md).
 
-#![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
+#![allow(clippy::unwrap_used, reason = "a panic is the intended way for a test to fail")]
 
 mod blocking;
 mod cluster;

@@ -1,20 +1,20 @@
-//! The catalog, services, checks.
+//! Tests of the catalog, services and checks.
 
 use std::time::{Duration, Instant};
 
-use conclave_catalog::directory::{
-    CheckDefinition, CheckKind, CheckSpec, CheckStatus, DirectoryCommand, Registration, ServiceSpec,
+use conclave_cluster_state::consul::{
+    CheckDefinition, CheckKind, CheckSpec, CheckStatus, ConsulCommand, Registration, ServiceSpec,
 };
-use conclave_catalog::{Command, Refusal};
+use conclave_cluster_state::{Command, Rejection};
 use conclave_consensus::ConsensusError;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::support::{Answer, Client, Cluster, DEADLINE, until, until_answer};
+use crate::support::{Client, Cluster, DEADLINE, TestResponse, wait_for_response, wait_until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn services_are_registered_found_and_deregistered() {
-    let cluster = Cluster::one().await;
+    let cluster = Cluster::single_node().await;
     let client = cluster.client();
     let body = json!({
         "name": "web", "id": "web/1", "port": 80, "tags": ["a", "b"], "enabletagoverride": true,
@@ -147,13 +147,15 @@ async fn services_are_registered_found_and_deregistered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_check_that_is_not_renewed_lapses_and_ends_sessions() {
-    let cluster = Cluster::one().await;
+async fn unrenewed_ttl_check_expires_and_invalidates_sessions() {
+    let cluster = Cluster::single_node().await;
     let client = cluster.client();
     let check = r#"{"Name": "alive", "TTL": "3s", "Status": "passing"}"#;
     assert_eq!(client.put("/v1/agent/check/register", check).await.status, 200);
-    let session = client.session(r#"{"Checks": ["alive"], "Behavior": "delete"}"#).await;
-    assert!(client.wrote(&format!("/v1/kv/k?acquire={session}"), "").await);
+    let session = client
+        .create_session(r#"{"Checks": ["alive"], "Behavior": "delete"}"#)
+        .await;
+    assert!(client.write(&format!("/v1/kv/k?acquire={session}"), "").await);
     let mut renewed = Instant::now();
     for _ in 0..4 {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -161,13 +163,13 @@ async fn a_check_that_is_not_renewed_lapses_and_ends_sessions() {
         assert_eq!(client.put("/v1/agent/check/pass/alive", "").await.status, 200);
     }
     assert_eq!(client.get("/v1/kv/k").await.status, 200);
-    let lapsed = until_answer(&client, "/v1/agent/checks", "the lapse", |answer| {
-        answer.json()["alive"]["Status"] == json!("critical")
+    let expired = wait_for_response(&client, "/v1/agent/checks", "the TTL expiry", |response| {
+        response.json()["alive"]["Status"] == json!("critical")
     })
     .await;
     assert!(renewed.elapsed() >= Duration::from_millis(2900));
     assert!(
-        lapsed.json()["alive"]["Output"]
+        expired.json()["alive"]["Output"]
             .as_str()
             .unwrap()
             .starts_with("TTL expired")
@@ -179,8 +181,8 @@ async fn a_check_that_is_not_renewed_lapses_and_ends_sessions() {
     );
 }
 
-/// A server that answers every request so, until it is told otherwise.
-async fn server(status: std::sync::Arc<std::sync::atomic::AtomicU16>) -> u16 {
+/// Starts an HTTP server that responds to every request with the current value of `status`. Returns its port.
+async fn start_status_server(status: std::sync::Arc<std::sync::atomic::AtomicU16>) -> u16 {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::runtime::Handle::current().spawn(async move {
@@ -188,19 +190,19 @@ async fn server(status: std::sync::Arc<std::sync::atomic::AtomicU16>) -> u16 {
             let mut request = [0; 2048];
             let _read = stream.read(&mut request).await;
             let status = status.load(std::sync::atomic::Ordering::Relaxed);
-            let answer = format!("HTTP/1.1 {status} X\r\ncontent-length: 2\r\nconnection: close\r\n\r\nok");
-            let _written = stream.write_all(answer.as_bytes()).await;
+            let response = format!("HTTP/1.1 {status} X\r\ncontent-length: 2\r\nconnection: close\r\n\r\nok");
+            let _written = stream.write_all(response.as_bytes()).await;
         }
     });
     port
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn http_and_tcp_checks_are_carried_out() {
-    let cluster = Cluster::one().await;
+async fn http_and_tcp_checks_are_run() {
+    let cluster = Cluster::single_node().await;
     let client = cluster.client();
     let status = std::sync::Arc::new(std::sync::atomic::AtomicU16::new(200));
-    let port = server(std::sync::Arc::clone(&status)).await;
+    let port = start_status_server(std::sync::Arc::clone(&status)).await;
     let http = json!({
         "id": "scope/name", "name": "pg", "enabletagoverride": true,
         "checks": [{"http": format!("http://127.0.0.1:{port}/primary"), "interval": "1s", "DeregisterCriticalServiceAfter": "150.0s"}],
@@ -214,38 +216,44 @@ async fn http_and_tcp_checks_are_carried_out() {
         client.put("/v1/agent/check/register", tcp.to_string()).await.status,
         200
     );
-    let is = |id: &'static str, wanted: &'static str| {
-        move |answer: &crate::support::Answer| answer.json()[id]["Status"] == json!(wanted)
+    let has_status = |id: &'static str, expected: &'static str| {
+        move |response: &crate::support::TestResponse| response.json()[id]["Status"] == json!(expected)
     };
-    until_answer(
+    wait_for_response(
         &client,
         "/v1/agent/checks",
-        "the request",
-        is("service:scope/name", "passing"),
+        "the passing HTTP check",
+        has_status("service:scope/name", "passing"),
     )
     .await;
-    until_answer(&client, "/v1/agent/checks", "the connection", is("t", "passing")).await;
+    wait_for_response(
+        &client,
+        "/v1/agent/checks",
+        "the passing TCP check",
+        has_status("t", "passing"),
+    )
+    .await;
     status.store(429, std::sync::atomic::Ordering::Relaxed);
-    until_answer(
+    wait_for_response(
         &client,
         "/v1/agent/checks",
         "the warning",
-        is("service:scope/name", "warning"),
+        has_status("service:scope/name", "warning"),
     )
     .await;
     status.store(503, std::sync::atomic::Ordering::Relaxed);
-    until_answer(
+    wait_for_response(
         &client,
         "/v1/agent/checks",
         "the failure",
-        is("service:scope/name", "critical"),
+        has_status("service:scope/name", "critical"),
     )
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn external_nodes_live_in_the_catalog() {
-    let cluster = Cluster::one().await;
+async fn external_nodes_are_registered_in_catalog() {
+    let cluster = Cluster::single_node().await;
     let client = cluster.client();
     let body = json!({
         "node": "db", "address": "10.0.0.5", "WriteRequest": {"Token": "x"},
@@ -300,8 +308,8 @@ async fn external_nodes_live_in_the_catalog() {
     assert_eq!(member.status, 500);
 }
 
-/// A service with a check that has to be renewed, as the leader's keeper acts on it: the API itself takes no time below a
-/// minute.
+/// Registers a service with a TTL check by proposing the command directly, because the API raises deregistration delays
+/// to at least a minute.
 async fn register(cluster: &Cluster, id: &str, status: CheckStatus, deregister_after_ms: u64) {
     let service = ServiceSpec {
         id: id.into(),
@@ -328,97 +336,119 @@ async fn register(cluster: &Cluster, id: &str, status: CheckStatus, deregister_a
         checks: vec![check],
         replace_checks: false,
     };
-    let command = Command::Directory(DirectoryCommand::Register(Box::new(registration)));
+    let command = Command::Consul(ConsulCommand::Register(Box::new(registration)));
     cluster.nodes[0].consensus.propose(command).await.unwrap();
 }
 
-/// The services of the first node, as `client` finds them.
+/// Returns the services of the first node, as `client` sees them.
 async fn services(client: &Client) -> Vec<String> {
-    let shown = client.get("/v1/catalog/node/node1").await.json();
-    let services = shown["Services"].as_object().unwrap();
+    let node = client.get("/v1/catalog/node/node1").await.json();
+    let services = node["Services"].as_object().unwrap();
     services.keys().filter(|id| *id != "consul").cloned().collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_whose_check_stays_critical_is_deregistered() {
-    let cluster = Cluster::one().await;
+    let cluster = Cluster::single_node().await;
     let client = cluster.client();
     register(&cluster, "lost", CheckStatus::Critical, 300).await;
     register(&cluster, "well", CheckStatus::Passing, 300).await;
     register(&cluster, "slow", CheckStatus::Critical, 600_000).await;
     let path = "/v1/catalog/node/node1";
-    let gone = |answer: &Answer| answer.json()["Services"].get("lost").is_none();
-    until_answer(&client, path, "the end of the service", gone).await;
+    let is_deregistered = |response: &TestResponse| response.json()["Services"].get("lost").is_none();
+    wait_for_response(&client, path, "the deregistration of the service", is_deregistered).await;
     assert_eq!(services(&client).await, ["slow", "well"]);
     let checks = client.get("/v1/agent/checks").await.json();
     assert!(checks.get("service:lost").is_none(), "{checks}");
-    // One that fails now goes as well.
+    // A service whose check fails now is also deregistered.
     let failed = client.put("/v1/agent/check/fail/service:well", "").await;
     assert_eq!(failed.status, 200);
-    let gone = |answer: &Answer| answer.json()["Services"].get("well").is_none();
-    until_answer(&client, path, "the end of the second", gone).await;
-    // What clients give is no shorter than a minute.
+    let is_deregistered = |response: &TestResponse| response.json()["Services"].get("well").is_none();
+    wait_for_response(
+        &client,
+        path,
+        "the deregistration of the second service",
+        is_deregistered,
+    )
+    .await;
+    // The API raises a client's deregistration delay to the minimum of one minute.
     let short = json!({"name": "short", "check": {"ttl": "10s", "DeregisterCriticalServiceAfter": "1s"}});
     assert_eq!(
         client.put("/v1/agent/service/register", short.to_string()).await.status,
         200
     );
     let state = cluster.nodes[0].consensus.state().borrow().clone();
-    let node = state.directory().services().node("node1").cloned().unwrap();
+    let node = state.consul().services().node("node1").cloned().unwrap();
     assert_eq!(
         node.checks["service:short"].definition.deregister_after_ms,
         Some(60_000)
     );
 }
 
-/// A leader's verdict holds in its own term. The next leader carries none of it out, and measures in full.
+/// A leader's expiry decision is valid only in its own term. The next leader does not apply it and restarts the full
+/// timer.
 #[tokio::test(flavor = "multi_thread")]
-async fn critical_services_are_deregistered_through_a_change_of_leader() {
-    const WHOLE: Duration = Duration::from_secs(3);
+async fn critical_services_are_deregistered_after_leader_change() {
+    const DEREGISTER_DELAY: Duration = Duration::from_secs(3);
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap();
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::with_nodes(3).await;
     let first = cluster.leader();
     let term = cluster.nodes[first].consensus.leadership().borrow().term;
-    register(&cluster, "lost", CheckStatus::Critical, millis(WHOLE)).await;
+    register(&cluster, "lost", CheckStatus::Critical, millis(DEREGISTER_DELAY)).await;
     register(&cluster, "spared", CheckStatus::Critical, 600_000).await;
     let checks = cluster.nodes[first].consensus.state().borrow().clone();
     let since = |id: &str| {
-        let node = checks.directory().services().node("node1").cloned().unwrap();
+        let node = checks.consul().services().node("node1").cloned().unwrap();
         node.checks[format!("service:{id}").as_str()].status_index
     };
-    let verdict = |id: &str| {
-        Command::Directory(DirectoryCommand::DeregisterCritical {
+    let deregister_command = |id: &str| {
+        Command::Consul(ConsulCommand::DeregisterCritical {
             node: "node1".into(),
             check: format!("service:{id}"),
             since: since(id),
         })
     };
-    let begun = Instant::now();
+    let started = Instant::now();
     cluster.nodes[first].kill();
     let others: Vec<usize> = (0..3).filter(|node| *node != first).collect();
-    until("another leader", || {
-        others.iter().any(|node| cluster.nodes[*node].leads())
+    wait_until("the election of a new leader", || {
+        others.iter().any(|node| cluster.nodes[*node].is_leader())
     })
     .await;
     let next = others
         .iter()
         .copied()
-        .find(|node| cluster.nodes[*node].leads())
+        .find(|node| cluster.nodes[*node].is_leader())
         .unwrap();
     let (node, client) = (&cluster.nodes[next], cluster.nodes[next].client());
-    // What the first leader would have told, had it only been paused.
-    let late = node.consensus.propose_in_term(term, verdict("spared"), DEADLINE).await;
-    let refused = matches!(
+    // This is what the first leader would have proposed if it had only been paused.
+    let late = node
+        .consensus
+        .propose_in_term(term, deregister_command("spared"), DEADLINE)
+        .await;
+    let rejected = matches!(
         late,
-        Err(ConsensusError::Refused(Refusal::OtherTerm { decided, .. })) if decided == term
+        Err(ConsensusError::Rejected(Rejection::OtherTerm { decided, .. })) if decided == term
     );
-    assert!(refused, "{late:?}");
-    let gone = |answer: &Answer| answer.json()["Services"].get("lost").is_none();
-    until_answer(&client, "/v1/catalog/node/node1", "the end of the service", gone).await;
-    assert!(begun.elapsed() >= WHOLE, "its time begins anew with the leader");
+    assert!(rejected, "{late:?}");
+    let is_deregistered = |response: &TestResponse| response.json()["Services"].get("lost").is_none();
+    wait_for_response(
+        &client,
+        "/v1/catalog/node/node1",
+        "the deregistration of the service",
+        is_deregistered,
+    )
+    .await;
+    assert!(
+        started.elapsed() >= DEREGISTER_DELAY,
+        "the new leader restarts the timer"
+    );
     assert_eq!(services(&client).await, ["spared"]);
-    let now = node.consensus.leadership().borrow().term;
-    let own = node.consensus.propose_in_term(now, verdict("spared"), DEADLINE).await;
-    own.unwrap();
+    let current_term = node.consensus.leadership().borrow().term;
+    let result = node
+        .consensus
+        .propose_in_term(current_term, deregister_command("spared"), DEADLINE)
+        .await;
+    result.unwrap();
     assert!(services(&client).await.is_empty());
 }

@@ -1,16 +1,16 @@
-//! Sessions, locks, lock-delays, times to live.
+//! Tests of sessions, locks, lock-delays and TTLs.
 
 use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::support::{Cluster, DEADLINE, until_answer};
+use crate::support::{Cluster, DEADLINE, wait_for_response};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sessions_hold_keys_and_let_go_of_them() {
-    let cluster = Cluster::one().await;
+async fn sessions_acquire_and_release_locks() {
+    let cluster = Cluster::single_node().await;
     let client = cluster.client();
-    let first = client.session("").await;
+    let first = client.create_session("").await;
     let info = client.get(&format!("/v1/session/info/{first}")).await;
     let session = info.json()[0].clone();
     assert_eq!(
@@ -25,12 +25,12 @@ async fn sessions_hold_keys_and_let_go_of_them() {
         (&session["LockDelay"], &session["TTL"]),
         (&json!(15_000_000_000_u64), &json!(""))
     );
-    // As py-consul writes it, and as Go does.
+    // The first body is in py-consul's format, and the second is in the Go client's format.
     let second = client
-        .session(r#"{"name": "x", "checks": [], "lockdelay": "0.001s", "behavior": "delete", "ttl": "15.0s"}"#)
+        .create_session(r#"{"name": "x", "checks": [], "lockdelay": "0.001s", "behavior": "delete", "ttl": "15.0s"}"#)
         .await;
     let third = client
-        .session(r#"{"Name": "y", "NodeChecks": [], "LockDelay": 5, "TTL": "10s"}"#)
+        .create_session(r#"{"Name": "y", "NodeChecks": [], "LockDelay": 5, "TTL": "10s"}"#)
         .await;
     let delay = client.get(&format!("/v1/session/info/{third}")).await.json()[0]["LockDelay"].clone();
     assert_eq!(delay, json!(5_000_000_000_u64));
@@ -67,7 +67,7 @@ async fn sessions_hold_keys_and_let_go_of_them() {
     assert_eq!(
         client.put(&format!("/v1/session/renew/{first}"), "").await.status,
         200,
-        "it lives for ever"
+        "a session without a TTL can be renewed"
     );
     let short = client.put("/v1/session/create", r#"{"TTL": "500ms"}"#).await;
     assert_eq!(
@@ -82,33 +82,33 @@ async fn sessions_hold_keys_and_let_go_of_them() {
         (500, "Missing check 'none' registration")
     );
 
-    assert!(client.wrote(&format!("/v1/kv/lock?acquire={first}"), "1").await);
-    assert!(!client.wrote(&format!("/v1/kv/lock?acquire={second}"), "2").await);
+    assert!(client.write(&format!("/v1/kv/lock?acquire={first}"), "1").await);
+    assert!(!client.write(&format!("/v1/kv/lock?acquire={second}"), "2").await);
     assert_eq!(client.entry("lock").await["Session"], json!(first));
-    assert!(!client.wrote(&format!("/v1/kv/lock?release={second}"), "").await);
-    assert!(client.wrote(&format!("/v1/kv/lock?release={first}"), "free").await);
-    assert!(client.wrote(&format!("/v1/kv/lock?acquire={second}"), "2").await);
+    assert!(!client.write(&format!("/v1/kv/lock?release={second}"), "").await);
+    assert!(client.write(&format!("/v1/kv/lock?release={first}"), "free").await);
+    assert!(client.write(&format!("/v1/kv/lock?acquire={second}"), "2").await);
     assert_eq!(client.entry("lock").await["LockIndex"], json!(2));
-    assert!(client.wrote(&format!("/v1/kv/other?acquire={second}"), "").await);
+    assert!(client.write(&format!("/v1/kv/other?acquire={second}"), "").await);
     assert_eq!(
         client.put(&format!("/v1/session/destroy/{second}"), "").await.status,
         200
     );
     assert_eq!(client.get("/v1/kv/lock").await.status, 404, "deleted with its session");
     assert!(
-        client.wrote(&format!("/v1/kv/lock?acquire={first}"), "").await,
-        "a delay of 1 ms is none"
+        client.write(&format!("/v1/kv/lock?acquire={first}"), "").await,
+        "a lock-delay of 1 ms is ignored"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_that_nobody_renews_ends_and_its_keys_are_delayed() {
-    let cluster = Cluster::one().await;
+async fn unrenewed_session_expires_and_starts_lock_delay() {
+    let cluster = Cluster::single_node().await;
     let client = cluster.client();
     let body = r#"{"TTL": "1s", "LockDelay": "1s", "Checks": []}"#;
-    let session = client.session(body).await;
-    let other = client.session("").await;
-    assert!(client.wrote(&format!("/v1/kv/k?acquire={session}"), "v").await);
+    let session = client.create_session(body).await;
+    let other = client.create_session("").await;
+    assert!(client.write(&format!("/v1/kv/k?acquire={session}"), "v").await);
     for _ in 0..3 {
         tokio::time::sleep(Duration::from_millis(700)).await;
         assert_eq!(
@@ -118,26 +118,29 @@ async fn a_session_that_nobody_renews_ends_and_its_keys_are_delayed() {
     }
     let renewed = Instant::now();
     let path = format!("/v1/session/info/{session}");
-    until_answer(&client, &path, "the end", |answer| answer.json() == json!([])).await;
-    let lived = renewed.elapsed();
-    assert!(lived >= Duration::from_secs(1), "{lived:?}");
+    wait_for_response(&client, &path, "the session's expiry", |response| {
+        response.json() == json!([])
+    })
+    .await;
+    let lifetime = renewed.elapsed();
+    assert!(lifetime >= Duration::from_secs(1), "{lifetime:?}");
     assert!(client.entry("k").await.get("Session").is_none());
     assert!(
-        !client.wrote(&format!("/v1/kv/k?acquire={other}"), "").await,
-        "the lock-delay holds"
+        !client.write(&format!("/v1/kv/k?acquire={other}"), "").await,
+        "the lock-delay is active"
     );
-    let ended = Instant::now();
+    let expired_at = Instant::now();
     loop {
-        if client.wrote(&format!("/v1/kv/k?acquire={other}"), "").await {
+        if client.write(&format!("/v1/kv/k?acquire={other}"), "").await {
             break;
         }
         assert!(
-            ended.elapsed() < DEADLINE,
+            expired_at.elapsed() < DEADLINE,
             "timed out waiting for the lock-delay to expire"
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert!(ended.elapsed() > Duration::from_millis(500));
+    assert!(expired_at.elapsed() > Duration::from_millis(500));
     assert_eq!(
         client.put(&format!("/v1/session/renew/{session}"), "").await.status,
         404

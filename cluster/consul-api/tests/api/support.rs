@@ -1,13 +1,14 @@
-//! Nodes for tests, each on a runtime of its own, and a client that speaks Consul's API.
+//! Test nodes, each on its own runtime, and a client for the Consul API.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use conclave_catalog::NodePorts;
+use conclave_cluster_state::NodePorts;
 use conclave_consensus::{
-    AdminClient, Consensus, FoundOptions, JoinOptions, Profile, StartOptions, found, identity_dir, join, start,
+    AdminClient, BootstrapOptions, Consensus, JoinOptions, Profile, StartOptions, bootstrap_cluster, identity_dir,
+    join, start,
 };
 use conclave_consul_api::{ConsulApi, ConsulApiOptions, token};
 use conclave_net::{HttpsClient, NodeIdentity, ServerTls, install_crypto_provider, serve};
@@ -18,10 +19,10 @@ use serde_json::Value;
 use tokio::net::TcpListener;
 
 pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
-/// Longer than a query waits.
-const ANSWER_LIMIT: Duration = Duration::from_secs(120);
+/// Timeout for one request. It is longer than the blocking queries in the tests are expected to wait.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A node. Dropping its runtime ends it as a killed process would end.
+/// A test node. Dropping its runtime stops it as if its process had been killed.
 pub(crate) struct Node {
     runtime: Option<tokio::runtime::Runtime>,
     pub(crate) consensus: Consensus,
@@ -30,7 +31,7 @@ pub(crate) struct Node {
     pub(crate) status: u16,
 }
 
-/// Bound from the start, so that nobody else gets the port meanwhile.
+/// A node's listeners. They are bound up front, so that no other process can take the ports.
 struct Listeners {
     peer: std::net::TcpListener,
     status: std::net::TcpListener,
@@ -54,7 +55,7 @@ impl Listeners {
         (port(&self.peer), port(&self.status))
     }
 
-    fn told(&self) -> NodePorts {
+    fn node_ports(&self) -> NodePorts {
         let (peer, status) = self.ports();
         NodePorts {
             peer,
@@ -67,19 +68,19 @@ impl Listeners {
 impl Node {
     fn start(dir: PathBuf, listeners: Listeners) -> Self {
         let (peer, status) = listeners.ports();
-        // A runtime cannot be waited for inside of another one.
+        // `block_on` cannot be called inside another runtime, so the node starts on a separate thread.
         let started = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_multi_thread()
                 .worker_threads(2)
                 .enable_all()
                 .build()
                 .unwrap();
-            let folder = dir.clone();
+            let data_dir = dir.clone();
             let consensus = runtime.block_on(async move {
                 let tasks = Tasks::new("node");
-                let identity = NodeIdentity::load(&identity_dir(&folder)).unwrap();
+                let identity = NodeIdentity::load(&identity_dir(&data_dir)).unwrap();
                 let options = StartOptions {
-                    data_dir: folder,
+                    data_dir,
                     identity: identity.clone(),
                     peer_address: format!("127.0.0.1:{peer}"),
                     profile: Profile::Cautious,
@@ -120,13 +121,13 @@ impl Node {
     pub(crate) fn client(&self) -> Client {
         let identity = NodeIdentity::load(&identity_dir(&self.dir)).unwrap();
         Client {
-            https: HttpsClient::trusting(&identity.authorities).unwrap(),
+            https: HttpsClient::trusting(&identity.ca_bundle).unwrap(),
             base: format!("https://127.0.0.1:{}", self.status),
             token: Some(token(&identity)),
         }
     }
 
-    pub(crate) fn leads(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.consensus.leadership().borrow().is_leader
     }
 }
@@ -137,35 +138,35 @@ impl Drop for Node {
     }
 }
 
-/// Nodes in a folder that goes with them.
+/// A test cluster in a temporary directory that is removed on drop.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     _dir: tempfile::TempDir,
 }
 
 impl Cluster {
-    /// One node that serves.
-    pub(crate) async fn one() -> Self {
-        Self::of(1).await
+    /// Starts a single-node cluster and waits until it is ready.
+    pub(crate) async fn single_node() -> Self {
+        Self::with_nodes(1).await
     }
 
-    pub(crate) async fn of(count: usize) -> Self {
+    pub(crate) async fn with_nodes(count: usize) -> Self {
         install_crypto_provider();
         let dir = tempfile::tempdir().unwrap();
-        let mut nodes = vec![founded(dir.path())];
-        until("the founding", || {
+        let mut nodes = vec![bootstrap_node(dir.path())];
+        wait_until("the cluster bootstrap", || {
             let state = nodes[0].consensus.state().borrow().clone();
-            state.facts().is_some() && nodes[0].leads()
+            state.facts().is_some() && nodes[0].is_leader()
         })
         .await;
         for number in 2..=count {
-            nodes.push(joined(dir.path(), &nodes[0], number).await);
+            nodes.push(join_node(dir.path(), &nodes[0], number).await);
         }
-        until("every node to vote and to know all", || {
+        wait_until("the convergence of the membership", || {
             nodes.iter().all(|node| {
                 let voters = node.consensus.voters().map_or(0, |voters| voters.len());
-                let known = node.consensus.state().borrow().nodes().len();
-                voters == count && known == count && node.consensus.leadership().borrow().has_quorum
+                let node_count = node.consensus.state().borrow().nodes().len();
+                voters == count && node_count == count && node.consensus.leadership().borrow().has_quorum
             })
         })
         .await;
@@ -177,24 +178,27 @@ impl Cluster {
     }
 
     pub(crate) fn leader(&self) -> usize {
-        self.nodes.iter().position(Node::leads).expect("somebody leads")
+        self.nodes
+            .iter()
+            .position(Node::is_leader)
+            .expect("the cluster has a leader")
     }
 }
 
-fn founded(root: &Path) -> Node {
+fn bootstrap_node(root: &Path) -> Node {
     let (dir, listeners) = (root.join("node1"), Listeners::bind());
-    found(&FoundOptions {
+    bootstrap_cluster(&BootstrapOptions {
         data_dir: dir.clone(),
         node_name: "node1".into(),
         address: "127.0.0.1".into(),
-        ports: listeners.told(),
+        ports: listeners.node_ports(),
         settings: std::collections::BTreeMap::new(),
     })
     .unwrap();
     Node::start(dir, listeners)
 }
 
-async fn joined(root: &Path, first: &Node, number: usize) -> Node {
+async fn join_node(root: &Path, first: &Node, number: usize) -> Node {
     let (dir, listeners) = (root.join(format!("node{number}")), Listeners::bind());
     let identity = NodeIdentity::load(&identity_dir(&first.dir)).unwrap();
     let admin = AdminClient::new(identity, "127.0.0.1", first.peer).unwrap();
@@ -203,7 +207,7 @@ async fn joined(root: &Path, first: &Node, number: usize) -> Node {
         data_dir: dir.clone(),
         node_name: format!("node{number}"),
         address: "127.0.0.1".into(),
-        ports: listeners.told(),
+        ports: listeners.node_ports(),
         token,
         peer: format!("127.0.0.1:{}", first.peer),
     })
@@ -212,28 +216,36 @@ async fn joined(root: &Path, first: &Node, number: usize) -> Node {
     Node::start(dir, listeners)
 }
 
-pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
-    let end = Instant::now() + DEADLINE;
+pub(crate) async fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + DEADLINE;
     while !condition() {
-        assert!(Instant::now() < end, "{what} did not happen in time");
+        assert!(Instant::now() < deadline, "{description} did not happen in time");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// Asks until the answer is as it should be.
-pub(crate) async fn until_answer(client: &Client, path: &str, what: &str, right: impl Fn(&Answer) -> bool) -> Answer {
-    let end = Instant::now() + DEADLINE;
+/// Polls `path` until the response satisfies `predicate`.
+pub(crate) async fn wait_for_response(
+    client: &Client,
+    path: &str,
+    description: &str,
+    predicate: impl Fn(&TestResponse) -> bool,
+) -> TestResponse {
+    let deadline = Instant::now() + DEADLINE;
     loop {
-        let answer = client.get(path).await;
-        if right(&answer) {
-            return answer;
+        let response = client.get(path).await;
+        if predicate(&response) {
+            return response;
         }
-        assert!(Instant::now() < end, "{what} did not happen in time; last: {answer:?}");
+        assert!(
+            Instant::now() < deadline,
+            "{description} did not happen in time; last: {response:?}"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// A client of one node.
+/// A client for one node.
 #[derive(Clone)]
 pub(crate) struct Client {
     https: HttpsClient,
@@ -241,15 +253,15 @@ pub(crate) struct Client {
     pub(crate) token: Option<String>,
 }
 
-/// What was answered.
+/// An HTTP response.
 #[derive(Debug, Clone)]
-pub(crate) struct Answer {
+pub(crate) struct TestResponse {
     pub(crate) status: u16,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
 }
 
-impl Answer {
+impl TestResponse {
     pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
@@ -268,7 +280,7 @@ impl Answer {
 }
 
 impl Client {
-    pub(crate) async fn try_send(&self, method: &str, path: &str, body: &[u8]) -> Result<Answer, String> {
+    pub(crate) async fn try_send(&self, method: &str, path: &str, body: &[u8]) -> Result<TestResponse, String> {
         let mut request = http::Request::builder()
             .method(method)
             .uri(format!("{}{path}", self.base));
@@ -276,71 +288,71 @@ impl Client {
             request = request.header("x-consul-token", token);
         }
         let request = request.body(Full::new(Bytes::copy_from_slice(body))).unwrap();
-        let answer = self
+        let response = self
             .https
-            .send(request, ANSWER_LIMIT)
+            .send(request, REQUEST_TIMEOUT)
             .await
             .map_err(|error| error.to_string())?;
-        Ok(Answer {
-            status: answer.status,
-            headers: answer.headers,
-            body: answer.body,
+        Ok(TestResponse {
+            status: response.status,
+            headers: response.headers,
+            body: response.body,
         })
     }
 
-    /// Reads a stream until it has said `wanted`.
-    pub(crate) async fn listen(&self, path: &str, wanted: &str) -> String {
+    /// Reads a stream until its content includes `expected`.
+    pub(crate) async fn read_stream_until(&self, path: &str, expected: &str) -> String {
         use http_body_util::BodyExt;
         let request = http::Request::get(format!("{}{path}", self.base))
             .body(Full::default())
             .unwrap();
-        let mut body = self.https.open(request, DEADLINE).await.unwrap().into_body();
+        let mut body = self.https.send_streaming(request, DEADLINE).await.unwrap().into_body();
         let mut text = String::new();
         let reading = async {
-            while !text.contains(wanted) {
-                let frame = body.frame().await.expect("the stream goes on").unwrap();
+            while !text.contains(expected) {
+                let frame = body.frame().await.expect("the stream stays open").unwrap();
                 text += &String::from_utf8_lossy(frame.data_ref().map_or(b"".as_slice(), |data| data));
             }
         };
         tokio::time::timeout(DEADLINE, reading)
             .await
-            .unwrap_or_else(|_| panic!("{wanted} was not said"));
+            .unwrap_or_else(|_| panic!("the stream did not contain {expected}"));
         text
     }
 
-    pub(crate) async fn send(&self, method: &str, path: &str, body: impl AsRef<[u8]>) -> Answer {
+    pub(crate) async fn send(&self, method: &str, path: &str, body: impl AsRef<[u8]>) -> TestResponse {
         self.try_send(method, path, body.as_ref()).await.unwrap()
     }
 
-    pub(crate) async fn get(&self, path: &str) -> Answer {
+    pub(crate) async fn get(&self, path: &str) -> TestResponse {
         self.send("GET", path, "").await
     }
 
-    pub(crate) async fn put(&self, path: &str, body: impl AsRef<[u8]>) -> Answer {
+    pub(crate) async fn put(&self, path: &str, body: impl AsRef<[u8]>) -> TestResponse {
         self.send("PUT", path, body).await
     }
 
-    pub(crate) async fn delete(&self, path: &str) -> Answer {
+    pub(crate) async fn delete(&self, path: &str) -> TestResponse {
         self.send("DELETE", path, "").await
     }
 
-    /// A write whose answer is `true` or `false`.
-    pub(crate) async fn wrote(&self, path: &str, body: &str) -> bool {
-        let answer = self.put(path, body).await;
-        assert_eq!(answer.status, 200, "{path}: {}", answer.text());
-        answer.json().as_bool().unwrap()
+    /// Sends a write and returns its result, `true` or `false`.
+    pub(crate) async fn write(&self, path: &str, body: &str) -> bool {
+        let response = self.put(path, body).await;
+        assert_eq!(response.status, 200, "{path}: {}", response.text());
+        response.json().as_bool().unwrap()
     }
 
-    pub(crate) async fn session(&self, body: &str) -> String {
-        let answer = self.put("/v1/session/create", body).await;
-        assert_eq!(answer.status, 200, "{}", answer.text());
-        answer.json()["ID"].as_str().unwrap().to_owned()
+    pub(crate) async fn create_session(&self, body: &str) -> String {
+        let response = self.put("/v1/session/create", body).await;
+        assert_eq!(response.status, 200, "{}", response.text());
+        response.json()["ID"].as_str().unwrap().to_owned()
     }
 
-    /// The one entry of a key.
+    /// Returns the entry of a key.
     pub(crate) async fn entry(&self, key: &str) -> Value {
-        let answer = self.get(&format!("/v1/kv/{key}")).await;
-        assert_eq!(answer.status, 200, "{key}: {}", answer.text());
-        answer.json()[0].clone()
+        let response = self.get(&format!("/v1/kv/{key}")).await;
+        assert_eq!(response.status, 200, "{key}: {}", response.text());
+        response.json()[0].clone()
     }
 }

@@ -1,9 +1,9 @@
-//! Renewals on their way to the leader, over port 8300.
+//! Forwards TTL renewals to the leader over port 8300.
 
 use std::time::Duration;
 
-use conclave_catalog::NodeId;
-use conclave_catalog::directory::SessionId;
+use conclave_cluster_state::NodeId;
+use conclave_cluster_state::consul::SessionId;
 use conclave_consensus::Consensus;
 use conclave_proto::directory::directory_client::DirectoryClient;
 use conclave_proto::directory::directory_server::{Directory as DirectoryService, DirectoryServer};
@@ -11,59 +11,59 @@ use conclave_proto::directory::renew_request::What;
 use conclave_proto::directory::{Check, Outcome, RenewReply, RenewRequest};
 use tonic::{Request, Response, Status};
 
-use super::{Keeper, Renewal, Timer};
-use crate::barrier::NotConfirmed;
-use crate::patience::Patience;
+use super::{ExpiryManager, Renewal, Timer};
+use crate::leader_timeout::LeaderTimeout;
+use crate::read_barrier::NotConfirmed;
 
-/// The leader answers from memory, after a round to a majority.
-const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Timeout for one renewal RPC. The leader responds from memory after one round trip to a majority.
+const RPC_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// What a renewal came to.
-pub(crate) type Renewed = Result<Renewal, NotConfirmed>;
+/// The result of a renewal.
+pub(crate) type RenewalResult = Result<Renewal, NotConfirmed>;
 
-/// Finds the leader and has it renew. Cheap to clone.
+/// Sends renewals to the current leader. It is cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Renewing {
+pub(crate) struct Renewer {
     pub(crate) consensus: Consensus,
-    pub(crate) keeper: Keeper,
-    pub(crate) patience: Patience,
+    pub(crate) expiry_manager: ExpiryManager,
+    pub(crate) leader_timeout: LeaderTimeout,
 }
 
-impl Renewing {
-    /// Starts a session's or a check's time anew, through elections.
-    pub(crate) async fn renew(&self, timer: &Timer) -> Renewed {
-        let end = self.patience.deadline();
+impl Renewer {
+    /// Renews the TTL of a session or check, retrying across elections until the leader timeout.
+    pub(crate) async fn renew(&self, timer: &Timer) -> RenewalResult {
+        let deadline = self.leader_timeout.deadline();
         loop {
             let mut leadership = self.consensus.leadership();
             let leader = leadership.borrow_and_update().leader;
-            let asked = async {
+            let attempt = async {
                 let outcome = match leader {
                     None => None,
-                    Some(leader) if leader == self.consensus.me() => self.keeper.renew_here(timer).await,
-                    Some(leader) => self.ask(leader, timer).await,
+                    Some(leader) if leader == self.consensus.me() => self.expiry_manager.renew_as_leader(timer).await,
+                    Some(leader) => self.renew_remotely(leader, timer).await,
                 };
                 if outcome.is_none() {
-                    tokio::time::sleep(self.patience.retry()).await;
+                    tokio::time::sleep(self.leader_timeout.retry_interval()).await;
                 }
                 outcome
             };
-            let replaced = async {
+            let leader_changed = async {
                 if leadership.wait_for(|now| now.leader != leader).await.is_err() {
                     std::future::pending::<()>().await;
                 }
             };
             tokio::select! {
-                outcome = asked => if let Some(renewal) = outcome {
+                outcome = attempt => if let Some(renewal) = outcome {
                     return Ok(renewal);
                 },
-                () = replaced => {}
-                () = tokio::time::sleep_until(end) => return Err(NotConfirmed),
+                () = leader_changed => {}
+                () = tokio::time::sleep_until(deadline) => return Err(NotConfirmed),
             }
         }
     }
 
-    async fn ask(&self, leader: NodeId, timer: &Timer) -> Option<Renewal> {
-        let what = match timer {
+    async fn renew_remotely(&self, leader: NodeId, timer: &Timer) -> Option<Renewal> {
+        let target = match timer {
             Timer::Session(id) => What::Session(id.to_string()),
             Timer::Check(node, id) => What::Check(Check {
                 node: node.to_string(),
@@ -72,8 +72,8 @@ impl Renewing {
             Timer::Delay(_) | Timer::DeadMember(_) | Timer::Deregister(..) => return Some(Renewal::Unknown),
         };
         let mut client = DirectoryClient::new(self.consensus.channel(leader).ok()?);
-        let call = client.renew(RenewRequest { what: Some(what) });
-        let reply = tokio::time::timeout(CALL_TIMEOUT, call).await.ok()?.ok()?;
+        let call = client.renew(RenewRequest { what: Some(target) });
+        let reply = tokio::time::timeout(RPC_TIMEOUT, call).await.ok()?.ok()?;
         match reply.into_inner().outcome() {
             Outcome::NotLeader => None,
             Outcome::Renewed => Some(Renewal::Renewed),
@@ -82,17 +82,17 @@ impl Renewing {
     }
 }
 
-/// The leader's side, to be served on port 8300.
-pub(crate) fn router(keeper: Keeper) -> axum::Router {
-    tonic::service::Routes::new(DirectoryServer::new(Service { keeper })).into_axum_router()
+/// Returns the gRPC service that receives renewals on the leader. It must be served on port 8300.
+pub(crate) fn router(expiry_manager: ExpiryManager) -> axum::Router {
+    tonic::service::Routes::new(DirectoryServer::new(RenewalService { expiry_manager })).into_axum_router()
 }
 
-struct Service {
-    keeper: Keeper,
+struct RenewalService {
+    expiry_manager: ExpiryManager,
 }
 
 #[tonic::async_trait]
-impl DirectoryService for Service {
+impl DirectoryService for RenewalService {
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewReply>, Status> {
         let timer = match request.into_inner().what {
             Some(What::Session(id)) => {
@@ -102,7 +102,7 @@ impl DirectoryService for Service {
             Some(What::Check(check)) => Timer::Check(check.node.into(), check.id.into()),
             None => return Err(Status::invalid_argument("neither a session nor a check")),
         };
-        let outcome = match self.keeper.renew_here(&timer).await {
+        let outcome = match self.expiry_manager.renew_as_leader(&timer).await {
             None => Outcome::NotLeader,
             Some(Renewal::Renewed) => Outcome::Renewed,
             Some(Renewal::Unknown) => Outcome::Unknown,

@@ -1,4 +1,4 @@
-//! A request, taken apart.
+//! Parsing of requests to the Consul API.
 
 use axum::body::to_bytes;
 use axum::extract::{Query, Request};
@@ -10,51 +10,50 @@ use percent_encoding::percent_decode_str;
 
 use super::error::ApiError;
 
-/// Consul's name for a token in a header.
+/// The header in which Consul clients send their token.
 const TOKEN_HEADER: &str = "x-consul-token";
 
-/// A request.
-pub(super) struct Call {
+/// A parsed request to the Consul API.
+pub(super) struct ApiRequest {
     parts: Parts,
     query: Vec<(String, String)>,
-    /// What stands behind the route's path, decoded once; nothing in it is cleaned up.
-    pub(super) rest: String,
-    /// The body.
+    /// The part of the path after the route's prefix. It is percent-decoded once and not normalized.
+    pub(super) path_suffix: String,
     pub(super) body: Bytes,
-    /// Whether the caller may see and do what needs a token.
-    pub(super) trusted: bool,
+    /// Whether the caller has the access that the token grants.
+    pub(super) authorized: bool,
 }
 
-/// Takes the head apart.
-pub(super) fn query_of(parts: &Parts) -> Result<Vec<(String, String)>, ApiError> {
+/// Parses the query string.
+pub(super) fn parse_query(parts: &Parts) -> Result<Vec<(String, String)>, ApiError> {
     let query = Query::<Vec<(String, String)>>::try_from_uri(&parts.uri);
     query
         .map(|Query(pairs)| pairs)
         .map_err(|error| ApiError::BadRequest(error.to_string()))
 }
 
-/// The token: from Consul's header, from a bearer's, from the query.
+/// Returns the token from Consul's header, the `Authorization: Bearer` header or the query string, in that order.
 pub(super) fn token<'a>(headers: &'a HeaderMap, query: &'a [(String, String)]) -> Option<&'a str> {
-    let own = headers.get(TOKEN_HEADER).and_then(|value| value.to_str().ok());
+    let from_header = headers.get(TOKEN_HEADER).and_then(|value| value.to_str().ok());
     let bearer = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
     let bearer = bearer.and_then(|value| value.split_once(' '));
     let bearer = bearer
         .filter(|(kind, _)| kind.eq_ignore_ascii_case("bearer"))
         .map(|(_, token)| token.trim());
-    let asked = query
+    let from_query = query
         .iter()
         .find(|(name, _)| name == "token")
         .map(|(_, value)| value.as_str());
-    own.or(bearer).or(asked).filter(|token| !token.is_empty())
+    from_header.or(bearer).or(from_query).filter(|token| !token.is_empty())
 }
 
-impl Call {
-    /// Reads the request to its end, with a body of at most `limit` bytes.
+impl ApiRequest {
+    /// Reads the entire request, whose body may have at most `limit` bytes.
     pub(super) async fn read(
         request: Request,
-        rest: &str,
+        path_suffix: &str,
         query: Vec<(String, String)>,
-        trusted: bool,
+        authorized: bool,
         limit: usize,
     ) -> Result<Self, ApiError> {
         let (parts, body) = request.into_parts();
@@ -72,37 +71,37 @@ impl Call {
                 ApiError::BadRequest(format!("failed to read the request body: {error}"))
             }
         })?;
-        let rest = percent_decode_str(rest)
+        let path_suffix = percent_decode_str(path_suffix)
             .decode_utf8()
             .map_err(|_| ApiError::BadRequest("the path is not UTF-8".into()))?
             .into_owned();
         Ok(Self {
             parts,
             query,
-            rest,
+            path_suffix,
             body,
-            trusted,
+            authorized,
         })
     }
 
-    /// Whether the query names this, with whatever value.
+    /// Returns whether the query has this parameter, with any value.
     pub(super) fn has(&self, name: &str) -> bool {
-        self.query.iter().any(|(own, _)| own == name)
+        self.query.iter().any(|(key, _)| key == name)
     }
 
-    /// The first value of this name.
+    /// Returns the first value of a query parameter.
     pub(super) fn value(&self, name: &str) -> Option<&str> {
         self.values(name).next()
     }
 
-    /// All values of this name.
+    /// Returns all values of a query parameter.
     pub(super) fn values(&self, name: &str) -> impl Iterator<Item = &str> {
-        let named = self.query.iter().filter(move |(own, _)| own == name);
-        named.map(|(_, value)| value.as_str())
+        let matching = self.query.iter().filter(move |(key, _)| key == name);
+        matching.map(|(_, value)| value.as_str())
     }
 
-    /// A value that is parsed as Go parses truth.
-    pub(super) fn truth(&self, name: &str) -> Option<bool> {
+    /// Parses a query parameter as a boolean, with the spellings that Go accepts.
+    pub(super) fn bool_param(&self, name: &str) -> Option<bool> {
         match self.value(name)? {
             "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
             "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),
@@ -110,33 +109,33 @@ impl Call {
         }
     }
 
-    /// A number; 400 when it is none.
-    pub(super) fn number(&self, name: &str) -> Result<Option<u64>, ApiError> {
-        let read = |text: &str| {
+    /// Parses a query parameter as a number. An invalid number results in status 400.
+    pub(super) fn number_param(&self, name: &str) -> Result<Option<u64>, ApiError> {
+        let parse = |text: &str| {
             text.parse()
                 .map_err(|_| ApiError::BadRequest(format!("Invalid {name}: {text:?}")))
         };
-        self.value(name).map(read).transpose()
+        self.value(name).map(parse).transpose()
     }
 
-    /// The query as it was written.
+    /// Returns the unparsed query string.
     pub(super) fn raw_query(&self) -> &str {
         self.parts.uri.query().unwrap_or_default()
     }
 
-    /// Whether the client takes compressed answers.
-    pub(super) fn takes_gzip(&self) -> bool {
+    /// Returns whether the client accepts gzip-compressed responses.
+    pub(super) fn accepts_gzip(&self) -> bool {
         let accepted = self.parts.headers.get_all(header::ACCEPT_ENCODING).iter();
         accepted.filter_map(|value| value.to_str().ok()).any(|value| {
-            let named = value.split(',').map(|coding| coding.trim());
-            named
+            let codings = value.split(',').map(|coding| coding.trim());
+            codings
                 .filter(|coding| !coding.ends_with("q=0"))
                 .any(|coding| coding.split(';').next() == Some("gzip"))
         })
     }
 }
 
-/// The peer that the connection's certificate proved, if any.
+/// Returns the peer that the connection's client certificate authenticated, if any.
 pub(super) fn peer(request: &Request) -> Option<&PeerIdentity> {
     request.extensions().get::<PeerIdentity>()
 }

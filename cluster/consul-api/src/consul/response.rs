@@ -1,4 +1,4 @@
-//! Answers in Consul's form (docs/reference/consul.md#conventions).
+//! HTTP responses in Consul's format (docs/reference/consul.md#conventions).
 
 use std::io::Write;
 
@@ -11,23 +11,23 @@ use http::header::{self, HeaderName};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use serde::Serialize;
 
-use super::call::Call;
 use super::error::ApiError;
+use super::request::ApiRequest;
 
-/// Smaller bodies gain nothing from compression.
-const GZIP_FROM_BYTES: usize = 1024;
+/// Minimum body size to compress. Smaller bodies do not benefit.
+const MIN_GZIP_BYTES: usize = 1024;
 
-/// An answer.
+/// A response of the Consul API.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct ApiResponse {
     status: StatusCode,
     headers: HeaderMap,
     body: Bytes,
 }
 
-impl Answer {
-    /// A body of this type.
-    pub(super) fn of_type(content_type: &'static str, body: impl Into<Bytes>) -> Self {
+impl ApiResponse {
+    /// Creates a 200 response with this content type and body.
+    pub(super) fn with_content_type(content_type: &'static str, body: impl Into<Bytes>) -> Self {
         let mut headers = HeaderMap::new();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
         Self {
@@ -37,7 +37,7 @@ impl Answer {
         }
     }
 
-    /// 200 and nothing.
+    /// Creates a 200 response with an empty body.
     pub(super) fn empty() -> Self {
         Self {
             status: StatusCode::OK,
@@ -46,8 +46,8 @@ impl Answer {
         }
     }
 
-    /// 404 and nothing.
-    pub(super) fn missing() -> Self {
+    /// Creates a 404 response with an empty body.
+    pub(super) fn not_found() -> Self {
         Self::empty().with_status(StatusCode::NOT_FOUND)
     }
 
@@ -57,25 +57,25 @@ impl Answer {
     }
 
     pub(super) fn with_header(mut self, name: &'static str, value: &str) -> Self {
-        // What cannot stand in a header is left out; the body says the same.
+        // A value that is not valid in a header is omitted. The body contains the same information.
         if let Ok(value) = HeaderValue::from_str(value) {
             self.headers.insert(HeaderName::from_static(name), value);
         }
         self
     }
 
-    /// The response, compressed if that helps and the client takes it.
-    pub(super) fn into_response(mut self, takes_gzip: bool) -> Response {
+    /// Builds the HTTP response, with gzip compression if the client accepts it and the body is large enough.
+    pub(super) fn into_response(mut self, accepts_gzip: bool) -> Response {
         self.headers
             .insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
-        if takes_gzip
-            && self.body.len() >= GZIP_FROM_BYTES
+        if accepts_gzip
+            && self.body.len() >= MIN_GZIP_BYTES
             && !self.headers.contains_key(header::CONTENT_ENCODING)
-            && let Ok(packed) = gzip(&self.body)
+            && let Ok(compressed) = gzip(&self.body)
         {
             self.headers
                 .insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-            self.body = packed.into();
+            self.body = compressed.into();
         }
         let mut response = Response::new(Body::from(self.body));
         *response.status_mut() = self.status;
@@ -90,19 +90,20 @@ fn gzip(bytes: &[u8]) -> std::io::Result<Vec<u8>> {
     encoder.finish()
 }
 
-impl Call {
-    /// A JSON body; `?pretty` indents it by four spaces.
-    pub(super) fn json(&self, value: &impl Serialize) -> Result<Answer, ApiError> {
-        let unwritable = |error: serde_json::Error| ApiError::Failed(format!("failed to encode the response: {error}"));
+impl ApiRequest {
+    /// Creates a JSON response. `?pretty` indents it by four spaces.
+    pub(super) fn json(&self, value: &impl Serialize) -> Result<ApiResponse, ApiError> {
+        let encode_error =
+            |error: serde_json::Error| ApiError::Failed(format!("failed to encode the response: {error}"));
         let mut body = Vec::new();
         if self.has("pretty") {
             let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");
             let mut serializer = serde_json::Serializer::with_formatter(&mut body, formatter);
-            value.serialize(&mut serializer).map_err(unwritable)?;
+            value.serialize(&mut serializer).map_err(encode_error)?;
             body.push(b'\n');
         } else {
-            serde_json::to_writer(&mut body, value).map_err(unwritable)?;
+            serde_json::to_writer(&mut body, value).map_err(encode_error)?;
         }
-        Ok(Answer::of_type("application/json", body))
+        Ok(ApiResponse::with_content_type("application/json", body))
     }
 }
