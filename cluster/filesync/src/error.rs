@@ -1,95 +1,94 @@
-//! What can go wrong.
+//! The error type of file replication.
 
 use std::path::PathBuf;
 
-use conclave_catalog::Refusal;
-use conclave_catalog::files::{FilePath, FilesRefusal, PathFault};
+use conclave_cluster_state::Rejection;
+use conclave_cluster_state::files::{FilePath, FilesRejection, InvalidPath};
 use conclave_consensus::ConsensusError;
 
-/// Why files were not stored or read.
+/// An error while storing or reading files.
 #[derive(Debug, thiserror::Error)]
 pub enum FileSyncError {
-    /// There is no such file.
+    /// The file does not exist.
     #[error("file {0} was not found")]
     NotFound(String),
-    /// The name, or what is there, cannot be stored.
+    /// The name or the entry cannot be stored.
     #[error("file {0:?} was rejected: {1}")]
-    Refused(String, &'static str),
-    /// The path is none.
+    Rejected(String, &'static str),
+    /// The path is invalid.
     #[error("{path:?} is not a valid resource path: {fault}")]
     Path {
-        /// As it was given.
+        /// The path as the caller passed it.
         path: String,
-        /// What is wrong with it.
-        fault: PathFault,
+        /// The reason why the path is invalid.
+        fault: InvalidPath,
     },
-    /// The change does not fit what the tree holds now: somebody else was faster, or something is in its way.
+    /// The change conflicts with the current tree: a concurrent change was committed first, or another entry is in the
+    /// way.
     #[error("{0}")]
-    Conflict(FilesRefusal),
+    Conflict(FilesRejection),
     /// The file changed while it was read.
     #[error("{0} changed while it was being read; try again when it is not being written")]
-    Unsettled(FilePath),
-    /// Too few nodes could take the contents.
+    ChangedDuringRead(FilePath),
+    /// The contents could not be stored on a majority of the nodes.
     #[error("the contents were stored on only {stored} of {wanted} nodes: {last}; nothing was changed, try again")]
     TooFewCopies {
-        /// How many took them.
+        /// The number of nodes that stored the contents.
         stored: usize,
-        /// How many are a majority.
+        /// The number of nodes that form a majority.
         wanted: usize,
-        /// The last refusal.
+        /// The last error from a node.
         last: String,
     },
-    /// Too little of the disk would stay free.
+    /// The write would leave too little free disk space.
     #[error(
         "the disk of {path} has {free} bytes free, of which {reserve} are reserved for the database and Raft: free \
          some space, and replication resumes automatically",
         path = path.display()
     )]
     DiskFull {
-        /// Where.
+        /// A directory on the full disk.
         path: PathBuf,
-        /// What is free, in bytes.
+        /// The free space, in bytes.
         free: u64,
-        /// What must stay free, in bytes.
+        /// The space that must stay free, in bytes.
         reserve: u64,
     },
-    /// The folder of the resources is not the one that this node wrote to.
+    /// The resource directory is not the one that this node wrote to.
     #[error(
         "{path} is not this node's resource directory: check that its disk is mounted. If the directory is lost, \
          remove {marker} and the node will rebuild it",
         path = path.display(), marker = marker.display()
     )]
-    ForeignRoot {
-        /// The folder.
+    RootMismatch {
+        /// The resource directory.
         path: PathBuf,
-        /// The file that remembers it.
+        /// The file that stores the expected ID of the directory.
         marker: PathBuf,
     },
     /// The change could not be committed.
     #[error("failed to commit the file change: {0}")]
     Consensus(ConsensusError),
-    /// The content is known and no node that can be reached has it.
+    /// The manifest references the content, but no reachable node has it.
     #[error("no reachable node has the content of {0}")]
     ContentMissing(String),
-    /// The system refused.
+    /// A file system operation failed.
     #[error("failed to {what} {path}: {source}", path = path.display())]
     System {
-        /// What was tried.
+        /// The action that failed.
         what: &'static str,
-        /// On which path.
         path: PathBuf,
-        /// Its answer.
         source: std::io::Error,
     },
-    /// A peer, or the node that the command line asks, refused or did not answer.
+    /// A peer, or the node that the CLI called, rejected the request or did not respond.
     #[error("{0}")]
     Remote(String),
     /// The node's identity cannot be used.
     #[error(transparent)]
     Net(#[from] conclave_net::NetError),
-    /// The work was cut off: the node is stopping, or a thread was lost (the log says why).
+    /// The operation was interrupted because the node is stopping or a thread died. The log has the cause.
     #[error("the operation was interrupted: the node is stopping, or its log has the cause")]
-    CutOff,
+    Interrupted,
 }
 
 impl FileSyncError {
@@ -102,14 +101,14 @@ impl FileSyncError {
 impl From<ConsensusError> for FileSyncError {
     fn from(error: ConsensusError) -> Self {
         match error {
-            ConsensusError::Refused(Refusal::Files(refusal)) => Self::Conflict(refusal),
+            ConsensusError::Rejected(Rejection::Files(rejection)) => Self::Conflict(rejection),
             other => Self::Consensus(other),
         }
     }
 }
 
-/// A path as somebody gave it.
-pub(crate) fn parse(path: impl AsRef<[u8]>) -> Result<FilePath, FileSyncError> {
+/// Parses and validates a resource path from a caller.
+pub(crate) fn parse_path(path: impl AsRef<[u8]>) -> Result<FilePath, FileSyncError> {
     let bytes = path.as_ref();
     FilePath::new(bytes).map_err(|fault| FileSyncError::Path {
         path: String::from_utf8_lossy(bytes).into_owned(),
@@ -117,11 +116,11 @@ pub(crate) fn parse(path: impl AsRef<[u8]>) -> Result<FilePath, FileSyncError> {
     })
 }
 
-/// Does what blocks on a thread for it.
-pub(crate) async fn blocking<T: Send + 'static>(
+/// Runs blocking work on Tokio's blocking thread pool.
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, FileSyncError> + Send + 'static,
 ) -> Result<T, FileSyncError> {
     tokio::task::spawn_blocking(work)
         .await
-        .unwrap_or(Err(FileSyncError::CutOff))
+        .unwrap_or(Err(FileSyncError::Interrupted))
 }

@@ -1,4 +1,4 @@
-//! The handle: what other parts of the manager do with resource files.
+//! [`FileSync`], the API through which the rest of the manager reads and writes resource files.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use conclave_catalog::files::{Entry, Expected, FileEntry, FilePath, Live, Manifest, Modified, Past, Step};
+use conclave_cluster_state::files::{
+    Entry, Expected, FileEntry, FilePath, LiveEntry, Manifest, Modified, PreviousVersion, Step,
+};
 use conclave_consensus::Consensus;
 use conclave_net::{NodeIdentity, ServerTls, serve};
 use conclave_proto::files::contents_server::ContentsServer;
@@ -18,49 +20,49 @@ use tokio::net::TcpListener;
 use tokio::sync::{Mutex, mpsc, watch};
 
 use crate::FileSyncError;
-use crate::error::parse;
-use crate::ingest::{bytes_within, collect, commit, file_entry, ingest, put, replace, too_large};
-use crate::keeper::Keeper;
+use crate::chunk_cache::ChunkCache;
+use crate::error::parse_path;
+use crate::ingest::{
+    chunking_error, collect_entries, commit, file_entry, ingest, put_step, replace_tree_step, total_file_size,
+};
+use crate::maintenance::Maintenance;
 use crate::operator::OperatorService;
 use crate::publish::Publisher;
-use crate::reader::{FileReader, Sources};
-use crate::recent::RecentChunks;
+use crate::reader::{ChunkSources, FileReader};
+use crate::reconciler::Reconciler;
 use crate::status::{FilesStatus, ScrubReport};
 use crate::store::ChunkStore;
-use crate::transfer::{Fetching, MESSAGE_BYTES_MAX, Members, Peers, Service, Spread};
-use crate::tree::{Beside, Root, close};
-use crate::upkeep::Upkeep;
+use crate::transfer::{BackgroundFetcher, ChunkReplicator, ChunkService, MESSAGE_BYTES_MAX, MembershipCheck, Peers};
+use crate::tree::{Root, TreeStatePaths, restrict_to_owner};
 
-/// How long a write waits until this node's own tree shows it.
-const LOCAL_WAIT: Duration = Duration::from_secs(10);
-/// Orders that wait for the keeper.
-const ORDERS: usize = 64;
-/// What [`FileSync::read`] keeps in memory at most.
+/// Maximum time that a write waits for this node's own tree to apply it.
+const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Capacity of the reconciler's command queue.
+const COMMAND_QUEUE_CAPACITY: usize = 64;
+/// Maximum size of a file that [`FileSync::read`] loads into memory.
 const READ_BYTES_MAX: u64 = 256 << 20;
 
-/// What the files need.
+/// Options for [`FileSync::start`].
 pub struct FileSyncOptions {
-    /// The node's data directory: `files/` and `resources/` are in it.
+    /// The node's data directory, which contains `files/` and `resources/`.
     pub data_dir: PathBuf,
-    /// Who the node is.
+    /// The node's TLS identity.
     pub identity: NodeIdentity,
-    /// Bound to port 22000 of the node's address.
+    /// A listener bound to port 22000 of the node's address.
     pub listener: TcpListener,
 }
 
-/// What is at a path.
+/// A manifest entry with its path and version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listing {
-    /// Where.
     pub path: FilePath,
-    /// What.
     pub entry: Entry,
-    /// The version of the manifest that put it there.
+    /// The manifest version that wrote the entry.
     pub version: u64,
 }
 
 impl Listing {
-    fn of(path: &FilePath, live: &Live) -> Self {
+    fn of(path: &FilePath, live: &LiveEntry) -> Self {
         Self {
             path: path.clone(),
             entry: live.entry.clone(),
@@ -69,28 +71,28 @@ impl Listing {
     }
 }
 
-/// What a tree was at one moment.
+/// The entries of a subtree at one point in time. [`FileSync::restore_trees`] restores them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RememberedTree {
+pub struct SavedTree {
     root: FilePath,
     version: Option<u64>,
     entries: Vec<(FilePath, Entry)>,
 }
 
-impl RememberedTree {
-    /// What must be there for the tree to be as it was.
+impl SavedTree {
+    /// Returns the precondition that holds if the subtree's root has not changed since it was saved.
     pub fn expected(&self) -> Expected {
         self.version.map_or(Expected::Nothing, Expected::Version)
     }
 }
 
-/// The resource files. Cheap to clone.
+/// A handle to the replicated resource files. Cheap to clone.
 #[derive(Clone)]
 pub struct FileSync {
     consensus: Consensus,
-    sources: Sources,
-    fetching: Fetching,
-    upkeep: Upkeep,
+    sources: ChunkSources,
+    fetcher: BackgroundFetcher,
+    maintenance: Maintenance,
     status: Arc<watch::Sender<FilesStatus>>,
     root: PathBuf,
     tasks: Tasks,
@@ -99,51 +101,51 @@ pub struct FileSync {
 }
 
 impl FileSync {
-    /// Starts serving peers and following the manifest.
+    /// Starts serving peers and reconciling the tree with the manifest.
     ///
     /// # Errors
-    /// When the folders or the identity cannot be used.
+    /// When the directories or the identity cannot be used.
     pub fn start(options: FileSyncOptions, consensus: &Consensus, tasks: &Tasks) -> Result<Self, FileSyncError> {
         let dir = options.data_dir.join("files");
         std::fs::create_dir_all(&dir).map_err(FileSyncError::system("create", &dir))?;
-        close(&dir)?;
+        restrict_to_owner(&dir)?;
         let store = ChunkStore::open(&dir, RESERVE_BYTES)?;
         let root = Root::new(options.data_dir.join("resources"), &dir);
-        // A disk that is not mounted has none.
+        // The directory may be absent, for example if its disk is not mounted.
         if root.path().exists() {
-            close(root.path())?;
+            restrict_to_owner(root.path())?;
         }
         let peers = Peers::new(consensus.clone(), &options.identity)?;
-        let fetching = Fetching::start(&store, &peers, tasks);
-        let recent = RecentChunks::default();
-        let (orders, keeper_orders) = mpsc::channel(ORDERS);
+        let fetcher = BackgroundFetcher::start(&store, &peers, tasks);
+        let cache = ChunkCache::default();
+        let (commands, command_receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         let (status, _) = watch::channel(FilesStatus::default());
-        let (disk, disk_seen) = watch::channel(None);
-        let upkeep = Upkeep {
+        let (disk, disk_receiver) = watch::channel(None);
+        let maintenance = Maintenance {
             consensus: consensus.clone(),
             store: store.clone(),
-            fetching: fetching.clone(),
-            disk: disk_seen,
+            fetcher: fetcher.clone(),
+            disk: disk_receiver,
             status: status.subscribe(),
-            orders: orders.clone(),
-            scrubbing: Arc::default(),
+            commands: commands.clone(),
+            scrub_lock: Arc::default(),
         };
         let files = Self {
             consensus: consensus.clone(),
-            sources: Sources {
+            sources: ChunkSources {
                 store: store.clone(),
-                recent: recent.clone(),
+                cache: cache.clone(),
                 peers: peers.clone(),
             },
-            fetching: fetching.clone(),
-            upkeep: upkeep.clone(),
+            fetcher: fetcher.clone(),
+            maintenance: maintenance.clone(),
             status: Arc::new(status.clone()),
             root: root.path().to_owned(),
             tasks: tasks.clone(),
             last_read: Arc::default(),
         };
-        let members = Members(consensus.clone());
-        let contents = Service {
+        let members = MembershipCheck(consensus.clone());
+        let contents = ChunkService {
             members: members.clone(),
             store: store.clone(),
             tasks: tasks.clone(),
@@ -158,10 +160,10 @@ impl FileSync {
         let router = tonic::service::Routes::new(contents).add_service(OperatorServer::new(operator));
         let tls = ServerTls::for_peers(&options.identity)?;
         serve(tasks, "files", options.listener, tls, router.into_axum_router());
-        let keeper = Keeper {
+        let reconciler = Reconciler {
             consensus: consensus.clone(),
             store: store.clone(),
-            fetching,
+            fetcher,
             publisher: Publisher {
                 consensus: consensus.clone(),
                 store,
@@ -169,77 +171,80 @@ impl FileSync {
                 tasks: tasks.clone(),
             },
             root,
-            beside: Beside {
+            state_paths: TreeStatePaths {
                 quarantine: dir.join("quarantine"),
                 unsynced: dir.join("unsynced"),
             },
-            last_shown: dir.join("last-shown"),
+            applied_version_file: dir.join("last-shown"),
             status,
             disk,
-            orders: keeper_orders,
-            own_orders: orders,
+            commands: command_receiver,
+            command_sender: commands,
             tasks: tasks.clone(),
         };
-        tasks.spawn("file tree", keeper.run());
-        tasks.spawn("chunk cache", recent.let_go(tasks.shutdown()));
-        tasks.spawn("file maintenance", upkeep.run(tasks.shutdown()));
+        tasks.spawn("file tree", reconciler.run());
+        tasks.spawn("chunk cache", cache.evict_idle(tasks.shutdown()));
+        tasks.spawn("file maintenance", maintenance.run(tasks.shutdown()));
         Ok(files)
     }
 
-    /// Replaces everything at and below `root` by what is in `folder`: one change, for all nodes. It returns once the contents
-    /// are on a majority of the nodes, the change is committed, and this node's tree shows it.
+    /// Replaces everything at and below `root` with the contents of `dir`, in one change on all nodes. Returns once the
+    /// contents are on a majority of the nodes, the change is committed, and this node's tree has applied it.
     ///
     /// # Errors
-    /// [`FileSyncError::TooFewCopies`] without a majority; nothing is changed then.
-    pub async fn put_tree(&self, root: impl AsRef<[u8]>, folder: &Path) -> Result<u64, FileSyncError> {
-        self.put_trees(vec![(root.as_ref().to_vec(), folder.to_owned(), Expected::Anything)])
+    /// [`FileSyncError::TooFewCopies`] if no majority is available. Nothing is changed in that case.
+    pub async fn put_tree(&self, root: impl AsRef<[u8]>, dir: &Path) -> Result<u64, FileSyncError> {
+        self.put_trees(vec![(root.as_ref().to_vec(), dir.to_owned(), Expected::Anything)])
             .await
     }
 
-    /// The same for several trees (or files) in one change, each with what must be at its root before. The version that it made.
+    /// Replaces several subtrees or files in one change, like [`Self::put_tree`]. Each has a precondition on its root.
+    /// Returns the new manifest version.
     ///
     /// # Errors
-    /// [`FileSyncError::Conflict`] when something else is there, and as [`Self::put_tree`]; nothing is changed then.
+    /// [`FileSyncError::Conflict`] if a precondition fails, and the errors of [`Self::put_tree`]. Nothing is changed in
+    /// these cases.
     pub async fn put_trees(&self, trees: Vec<(Vec<u8>, PathBuf, Expected)>) -> Result<u64, FileSyncError> {
-        let spread = self.spread();
+        let replicator = self.replicator();
         let (store, tree) = (self.sources.store.clone(), self.root.clone());
-        let steps = ingest(spread, move |feeder| {
-            let sizes = trees.iter().map(|(_, folder, _)| bytes_within(folder));
+        let steps = ingest(replicator, move |feeder| {
+            let sizes = trees.iter().map(|(_, dir, _)| total_file_size(dir));
             let bytes = sizes.sum::<Result<u64, _>>()?;
-            store.check_file(&tree, bytes, bytes)?;
-            let step = |(root, folder, expected): (Vec<u8>, PathBuf, Expected)| {
-                let entries = collect(feeder, &folder, &parse(&root)?)?;
-                replace(&root, entries, expected)
+            store.check_file_space(&tree, bytes, bytes)?;
+            let step = |(root, dir, expected): (Vec<u8>, PathBuf, Expected)| {
+                let entries = collect_entries(feeder, &dir, &parse_path(&root)?)?;
+                replace_tree_step(&root, entries, expected)
             };
             trees.into_iter().map(step).collect::<Result<Vec<_>, _>>()
         });
         let (steps, _leases) = steps.await?;
-        self.change(steps).await
+        self.commit_and_wait(steps).await
     }
 
-    /// Whether this node's disk takes a file of so many bytes, once as chunks and once in its tree, and what is kept for Raft and the
-    /// database besides. Whoever knows how large a file will be asks before it comes.
+    /// Checks that this node has disk space for a file of this size, both as chunks and in the tree, on top of the
+    /// reserve for Raft and the database. A caller that knows the size in advance checks before it receives the file.
     ///
     /// # Errors
     /// [`FileSyncError::DiskFull`]
-    pub fn check_room(&self, bytes: u64) -> Result<(), FileSyncError> {
-        self.sources.store.check_file(&self.root, bytes, bytes)
+    pub fn check_file_space(&self, bytes: u64) -> Result<(), FileSyncError> {
+        self.sources.store.check_file_space(&self.root, bytes, bytes)
     }
 
-    /// The same for a file that is kept in the data directory while it comes in.
+    /// Checks disk space like [`Self::check_file_space`], but also counts the temporary copy of an upload in the data
+    /// directory.
     ///
     /// # Errors
     /// [`FileSyncError::DiskFull`]
-    pub fn check_upload(&self, bytes: u64) -> Result<(), FileSyncError> {
+    pub fn check_upload_space(&self, bytes: u64) -> Result<(), FileSyncError> {
         self.sources
             .store
-            .check_file(&self.root, bytes.saturating_mul(2), bytes)
+            .check_file_space(&self.root, bytes.saturating_mul(2), bytes)
     }
 
-    /// Puts one file. The version that it made.
+    /// Stores one file and returns the new manifest version.
     ///
     /// # Errors
-    /// [`FileSyncError::Conflict`] when something else is there than was expected; nothing is changed then.
+    /// [`FileSyncError::Conflict`] if the precondition `expected` fails. Nothing is changed in that case.
     pub async fn put_file(
         &self,
         path: impl AsRef<[u8]>,
@@ -248,16 +253,16 @@ impl FileSync {
         modified: Option<Modified>,
         expected: Expected,
     ) -> Result<u64, FileSyncError> {
-        let path = parse(path)?;
+        let path = parse_path(path)?;
         let modified = modified.unwrap_or_else(now);
-        let spread = self.spread();
+        let replicator = self.replicator();
         let name = path.clone();
-        let found = ingest(spread, move |feeder| {
-            feeder.cut(source).map_err(|error| too_large(&name, error))
+        let chunked = ingest(replicator, move |feeder| {
+            feeder.add_file(source).map_err(|error| chunking_error(&name, error))
         });
-        let (found, _leases) = found.await?;
-        let entry = Entry::File(file_entry(found, mode, modified));
-        self.change(vec![put(path, entry, expected)]).await
+        let (chunked, _leases) = chunked.await?;
+        let entry = Entry::File(file_entry(chunked, mode, modified));
+        self.commit_and_wait(vec![put_step(path, entry, expected)]).await
     }
 
     /// Removes everything at and below `root`.
@@ -274,50 +279,52 @@ impl FileSync {
     /// When the change cannot be committed.
     pub async fn remove_all(&self, roots: &[String]) -> Result<u64, FileSyncError> {
         let expected = Expected::Anything;
-        let step = |root| parse(root).map(|root| Step::Remove { root, expected });
-        self.change(roots.iter().map(step).collect::<Result<_, _>>()?).await
+        let step = |root| parse_path(root).map(|root| Step::Remove { root, expected });
+        self.commit_and_wait(roots.iter().map(step).collect::<Result<_, _>>()?)
+            .await
     }
 
-    /// The same, if what is there is what is expected.
+    /// Removes everything at and below `root` if the precondition `expected` holds.
     ///
     /// # Errors
-    /// [`FileSyncError::Conflict`] when it is not.
+    /// [`FileSyncError::Conflict`] if the precondition fails.
     pub async fn remove_if(&self, root: impl AsRef<[u8]>, expected: Expected) -> Result<u64, FileSyncError> {
-        let root = parse(root)?;
-        self.change(vec![Step::Remove { root, expected }]).await
+        let root = parse_path(root)?;
+        self.commit_and_wait(vec![Step::Remove { root, expected }]).await
     }
 
-    /// Gives a file or a tree another name. No content moves.
+    /// Renames a file or a subtree without transferring any content.
     ///
     /// # Errors
-    /// [`FileSyncError::Conflict`] when there is nothing, or it cannot have that name.
+    /// [`FileSyncError::Conflict`] if the source does not exist or cannot have the new name.
     pub async fn rename(&self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Result<u64, FileSyncError> {
-        let (from, to, expected) = (parse(from)?, parse(to)?, Expected::Anything);
-        self.change(vec![Step::Rename { from, to, expected }]).await
+        let (from, to, expected) = (parse_path(from)?, parse_path(to)?, Expected::Anything);
+        self.commit_and_wait(vec![Step::Rename { from, to, expected }]).await
     }
 
-    /// What a tree is now, to be put back later; without entries when there is nothing.
+    /// Returns the current entries of a subtree, so that the caller can restore them later. The result has no entries
+    /// if the path does not exist.
     ///
     /// # Errors
-    /// [`FileSyncError::Path`] when the path is none.
-    pub fn remember(&self, root: impl AsRef<[u8]>) -> Result<RememberedTree, FileSyncError> {
-        let root = parse(root)?;
+    /// [`FileSyncError::Path`] if the path is invalid.
+    pub fn save_tree(&self, root: impl AsRef<[u8]>) -> Result<SavedTree, FileSyncError> {
+        let root = parse_path(root)?;
         let state = self.consensus.state();
         let state = state.borrow();
         let tree = state.files().tree(&root);
-        Ok(RememberedTree {
+        Ok(SavedTree {
             version: state.files().get(&root).map(|live| live.version),
             entries: tree.map(|(path, live)| (path.clone(), live.entry.clone())).collect(),
             root,
         })
     }
 
-    /// Puts trees back as they were, in one change, each if what is there now is what is expected.
+    /// Restores saved subtrees in one change. Each has a precondition on its current state.
     ///
     /// # Errors
-    /// [`FileSyncError::Conflict`] when it is not; nothing is changed then.
-    pub async fn put_back(&self, trees: Vec<(RememberedTree, Expected)>) -> Result<u64, FileSyncError> {
-        let step = |(tree, expected): (RememberedTree, Expected)| match tree.version {
+    /// [`FileSyncError::Conflict`] if a precondition fails. Nothing is changed in that case.
+    pub async fn restore_trees(&self, trees: Vec<(SavedTree, Expected)>) -> Result<u64, FileSyncError> {
+        let step = |(tree, expected): (SavedTree, Expected)| match tree.version {
             None => Step::Remove {
                 root: tree.root,
                 expected,
@@ -328,63 +335,65 @@ impl FileSync {
                 expected,
             },
         };
-        self.change(trees.into_iter().map(step).collect()).await
+        self.commit_and_wait(trees.into_iter().map(step).collect()).await
     }
 
-    /// Previous versions of a path, oldest first.
+    /// Returns the previous versions of a path, oldest first.
     ///
     /// # Errors
-    /// [`FileSyncError::Path`] when the path is none.
-    pub fn versions(&self, path: impl AsRef<[u8]>) -> Result<Vec<Past>, FileSyncError> {
-        let path = parse(path)?;
+    /// [`FileSyncError::Path`] if the path is invalid.
+    pub fn versions(&self, path: impl AsRef<[u8]>) -> Result<Vec<PreviousVersion>, FileSyncError> {
+        let path = parse_path(path)?;
         Ok(self.consensus.state().borrow().files().past(&path).cloned().collect())
     }
 
-    /// Makes a previous version of a path the present one; the present one becomes a previous one. The last one, when none is named.
+    /// Restores a previous version of a path, by default the most recent one. The current version becomes a previous
+    /// version.
     ///
     /// # Errors
-    /// [`FileSyncError::NotFound`] when it is not kept.
+    /// [`FileSyncError::NotFound`] if the version is not retained.
     pub async fn restore(&self, path: impl AsRef<[u8]>, version: Option<u64>) -> Result<u64, FileSyncError> {
-        let at = parse(path)?;
+        let file_path = parse_path(path)?;
         let past = self
-            .versions(&at)?
+            .versions(&file_path)?
             .into_iter()
             .rfind(|past| version.is_none_or(|version| past.version == version));
         let past = past.ok_or_else(|| match version {
-            Some(version) => FileSyncError::NotFound(format!("{at} of version {version}")),
-            None => FileSyncError::NotFound(format!("a previous version of {at}")),
+            Some(version) => FileSyncError::NotFound(format!("{file_path} of version {version}")),
+            None => FileSyncError::NotFound(format!("a previous version of {file_path}")),
         })?;
-        self.change(vec![put(at, past.entry, Expected::Anything)]).await
+        self.commit_and_wait(vec![put_step(file_path, past.entry, Expected::Anything)])
+            .await
     }
 
-    /// Commits steps, and waits until this node's tree shows them.
-    async fn change(&self, steps: Vec<Step>) -> Result<u64, FileSyncError> {
+    /// Commits the steps and waits, up to `LOCAL_APPLY_TIMEOUT`, until this node's tree has applied them.
+    async fn commit_and_wait(&self, steps: Vec<Step>) -> Result<u64, FileSyncError> {
         let version = commit(&self.consensus, steps).await?;
         let mut status = self.status.subscribe();
-        let shown = status.wait_for(|status| status.seen >= version && !status.waiting.contains(&version));
-        // The change is committed and safe; a tree that lags is shown in the status.
-        let _shown_or_late = tokio::time::timeout(LOCAL_WAIT, shown).await;
+        let applied = status.wait_for(|status| status.seen >= version && !status.waiting.contains(&version));
+        // A timeout is not an error, because the change is committed and durable. The status reports a tree that lags.
+        let _applied_or_elapsed = tokio::time::timeout(LOCAL_APPLY_TIMEOUT, applied).await;
         Ok(version)
     }
 
-    /// Waits until this node's tree shows everything that was acknowledged anywhere before, within `limit`.
+    /// Waits until this node's tree has applied every change that any node acknowledged before this call.
     ///
     /// # Errors
-    /// [`FileSyncError::Remote`] when the tree lags, or no majority can be reached.
-    pub async fn barrier(&self, limit: Duration) -> Result<(), FileSyncError> {
-        let late =
+    /// [`FileSyncError::Remote`] if the tree still lags after `timeout`, or no majority is reachable.
+    pub async fn barrier(&self, timeout: Duration) -> Result<(), FileSyncError> {
+        let timed_out =
             || FileSyncError::Remote("this node's files are not up to date; try again, or use another node".into());
         let wait = async {
             let version = self.consensus.linearizable().await?.files().version();
             let mut status = self.status.subscribe();
-            let shown = status.wait_for(|status| status.applied >= version).await;
-            shown.map(drop).map_err(|_| FileSyncError::CutOff)
+            let applied = status.wait_for(|status| status.applied >= version).await;
+            applied.map(drop).map_err(|_| FileSyncError::Interrupted)
         };
-        tokio::time::timeout(limit, wait).await.map_err(|_| late())?
+        tokio::time::timeout(timeout, wait).await.map_err(|_| timed_out())?
     }
 
-    /// Waits until this node's manifest has every change that any node has acknowledged. The contents may still be
-    /// on their way; readers fetch them from peers.
+    /// Waits until this node's manifest has every change that any node has acknowledged. The contents may still be in
+    /// transit; readers fetch them from peers.
     ///
     /// # Errors
     /// [`FileSyncError::Consensus`] when no leader responds.
@@ -408,7 +417,7 @@ impl FileSync {
         let applied = state.wait_for(|state| state.files().version() >= version);
         match self.tasks.shutdown().run_until(applied).await {
             Some(Ok(_)) => Ok(()),
-            Some(Err(_)) | None => Err(FileSyncError::CutOff),
+            Some(Err(_)) | None => Err(FileSyncError::Interrupted),
         }
     }
 
@@ -421,52 +430,53 @@ impl FileSync {
     }
 
     /// Starts a transfer of new chunks to a majority of the nodes.
-    pub(crate) fn spread(&self) -> Spread {
-        Spread::begin(&self.sources.store, &self.sources.peers, &self.tasks)
+    pub(crate) fn replicator(&self) -> ChunkReplicator {
+        ChunkReplicator::start(&self.sources.store, &self.sources.peers, &self.tasks)
     }
 
-    /// Checks that the disk of a directory can take this many bytes besides the reserve.
+    /// Checks that the disk of a directory has this many bytes free in addition to the reserve.
     pub(crate) fn check_space(&self, directory: &Path, bytes: u64) -> Result<(), FileSyncError> {
         self.sources.store.check_space(directory, bytes)
     }
 
-    /// What is at a path, as this node knows it.
+    /// Returns the entry at a path in this node's manifest.
     pub fn entry(&self, path: impl AsRef<[u8]>) -> Option<Listing> {
-        let path = parse(path).ok()?;
+        let path = parse_path(path).ok()?;
         let state = self.consensus.state();
         let state = state.borrow();
         state.files().get(&path).map(|live| Listing::of(&path, live))
     }
 
-    /// What is directly in a folder, by name; the root of the tree for an empty path. `None` when it is no folder.
-    pub fn list(&self, folder: impl AsRef<[u8]>) -> Option<Vec<Listing>> {
+    /// Returns the direct children of a directory, sorted by name. An empty path lists the root of the tree. Returns
+    /// `None` if the path is not a directory.
+    pub fn list(&self, dir: impl AsRef<[u8]>) -> Option<Vec<Listing>> {
         let state = self.consensus.state();
         let state = state.borrow();
         let files = state.files();
-        let folder = match folder.as_ref() {
+        let dir = match dir.as_ref() {
             b"" => None,
-            path => Some(parse(path).ok()?),
+            path => Some(parse_path(path).ok()?),
         };
-        if let Some(folder) = &folder
-            && !files.get(folder)?.entry.is_directory()
+        if let Some(dir) = &dir
+            && !files.get(dir)?.entry.is_directory()
         {
             return None;
         }
-        let children = files.children(folder.as_ref()).into_iter();
+        let children = files.children(dir.as_ref()).into_iter();
         Some(children.map(|(path, live)| Listing::of(path, live)).collect())
     }
 
-    /// Opens a file for reading. What this node lacks of it comes from a peer.
+    /// Opens a file for reading. The reader fetches missing chunks from a peer.
     ///
     /// # Errors
-    /// [`FileSyncError::NotFound`] when the manifest has no such file.
+    /// [`FileSyncError::NotFound`] if the manifest has no such file.
     pub async fn open(&self, path: impl AsRef<[u8]>) -> Result<FileReader, FileSyncError> {
-        let shown = || FileSyncError::NotFound(String::from_utf8_lossy(path.as_ref()).into_owned());
-        let found = self.entry(path.as_ref()).ok_or_else(shown)?;
-        let Entry::File(file) = found.entry else {
-            return Err(shown());
+        let not_found = || FileSyncError::NotFound(String::from_utf8_lossy(path.as_ref()).into_owned());
+        let listing = self.entry(path.as_ref()).ok_or_else(not_found)?;
+        let Entry::File(file) = listing.entry else {
+            return Err(not_found());
         };
-        FileReader::open(found.path.to_string(), file, found.version, &self.sources).await
+        FileReader::open(listing.path.to_string(), file, listing.version, &self.sources).await
     }
 
     /// Opens a file that was listed earlier, even if it has been replaced since. Unreferenced chunks stay for a day.
@@ -482,79 +492,92 @@ impl FileSync {
         FileReader::open(path.to_string(), entry.clone(), version, &self.sources).await
     }
 
-    /// Opens a previous version of a file, or the present one by its version.
+    /// Returns one chunk from this node or a peer, or `None` if no reachable node has it.
     ///
     /// # Errors
-    /// [`FileSyncError::NotFound`] when it is not kept.
+    /// When this node is stopping.
+    pub async fn read_chunk(&self, hash: crate::ContentHash) -> Result<Option<Bytes>, FileSyncError> {
+        self.sources.load(hash).await
+    }
+
+    /// Opens a specific version of a file, either a previous one or the current one.
+    ///
+    /// # Errors
+    /// [`FileSyncError::NotFound`] if the version is not retained.
     pub async fn open_version(&self, path: impl AsRef<[u8]>, version: u64) -> Result<FileReader, FileSyncError> {
-        let at = parse(path)?;
-        let present = self.entry(&at).map(|found| (found.version, found.entry));
-        let past = self.versions(&at)?.into_iter().map(|past| (past.version, past.entry));
-        let found = past.chain(present).find(|(of, _)| *of == version);
-        match found {
-            Some((_, Entry::File(file))) => FileReader::open(at.to_string(), file, version, &self.sources).await,
-            _ => Err(FileSyncError::NotFound(format!("{at} of version {version}"))),
+        let file_path = parse_path(path)?;
+        let current = self
+            .entry(&file_path)
+            .map(|matching| (matching.version, matching.entry));
+        let past = self
+            .versions(&file_path)?
+            .into_iter()
+            .map(|past| (past.version, past.entry));
+        let matching = past.chain(current).find(|(candidate, _)| *candidate == version);
+        match matching {
+            Some((_, Entry::File(file))) => FileReader::open(file_path.to_string(), file, version, &self.sources).await,
+            _ => Err(FileSyncError::NotFound(format!("{file_path} of version {version}"))),
         }
     }
 
-    /// The whole content of a file. For files that are known to be small; [`Self::open`] streams.
+    /// Reads a file into memory. Use this only for files that are known to be small; [`Self::open`] streams.
     ///
     /// # Errors
-    /// As [`Self::open`]; [`FileSyncError::Refused`] for more than 256 MiB.
+    /// The errors of [`Self::open`], and [`FileSyncError::Rejected`] for a file larger than 256 MiB.
     pub async fn read(&self, path: impl AsRef<[u8]>) -> Result<Bytes, FileSyncError> {
         let reader = self.open(path.as_ref()).await?;
         if reader.size() > READ_BYTES_MAX {
             let name = String::from_utf8_lossy(path.as_ref()).into_owned();
-            return Err(FileSyncError::Refused(
+            return Err(FileSyncError::Rejected(
                 name,
                 "the file is too large to read into memory",
             ));
         }
         let mut pieces = std::pin::pin!(reader.read_all());
-        let mut whole = BytesMut::new();
+        let mut content = BytesMut::new();
         while let Some(piece) = pieces.try_next().await? {
-            if whole.is_empty() && piece.len() as u64 == reader.size() {
+            if content.is_empty() && piece.len() as u64 == reader.size() {
                 return Ok(piece);
             }
-            whole.extend_from_slice(&piece);
+            content.extend_from_slice(&piece);
         }
-        Ok(whole.freeze())
+        Ok(content.freeze())
     }
 
-    /// The name of a file's content, hexadecimal: it changes when the content does. None for what is no file.
-    pub fn content_name(&self, path: impl AsRef<[u8]>) -> Option<String> {
-        let found = self.entry(path)?;
-        found.entry.file().map(|file| file.content.to_string())
+    /// Returns the hash of a file's content in hexadecimal, or `None` if the path is not a file.
+    pub fn content_hash_hex(&self, path: impl AsRef<[u8]>) -> Option<String> {
+        let listing = self.entry(path)?;
+        listing.entry.file().map(|file| file.content.to_string())
     }
 
-    /// How far this node's tree is.
+    /// Returns the replication status of this node.
     pub fn status(&self) -> FilesStatus {
         let mut status = self.status.borrow().clone();
-        (status.missing_chunks, status.missing_bytes) = self.fetching.backlog();
+        (status.missing_chunks, status.missing_bytes) = self.fetcher.backlog();
         (status.chunks, status.chunk_bytes) = self.sources.store.totals();
-        status.damaged = self.sources.store.found_damaged();
+        status.damaged = self.sources.store.damaged_count();
         let counters = &self.sources.peers.counters;
-        status.wrong_from_peers = counters.wrong.load(Ordering::Relaxed);
+        status.wrong_from_peers = counters.corrupt.load(Ordering::Relaxed);
         status.bytes_received = counters.bytes_received.load(Ordering::Relaxed);
         status.bytes_sent = counters.bytes_sent.load(Ordering::Relaxed);
-        status.error = self.fetching.failure().or(status.error);
+        status.error = self.fetcher.failure().or(status.error);
         status
     }
 
-    /// Woken when the tree has come further.
+    /// Returns a receiver that is notified when the tree's status changes.
     pub fn watch_status(&self) -> watch::Receiver<FilesStatus> {
         self.status.subscribe()
     }
 
-    /// Reads every chunk and every file, and has what is damaged made anew.
+    /// Verifies every chunk and every file, and repairs any damage.
     ///
     /// # Errors
     /// When the tree is not open.
     pub async fn scrub(&self) -> Result<ScrubReport, FileSyncError> {
-        self.upkeep.scrub(Duration::ZERO).await
+        self.maintenance.scrub(Duration::ZERO).await
     }
 
-    /// The root of the tree on this node's disk.
+    /// Returns the root of the tree on this node's disk.
     pub fn resources_dir(&self) -> &Path {
         &self.root
     }

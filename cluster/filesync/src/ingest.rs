@@ -1,112 +1,114 @@
-//! Bytes that come in: cut, stored, given to other nodes, and proposed.
+//! The write path: splits incoming data into chunks, stores and replicates them, and proposes the manifest change.
 
 use std::io::Read;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use conclave_catalog::files::{Entry, Expected, FileEntry, FilePath, FilesCommand, LinkTarget, Modified, SetId, Step};
-use conclave_catalog::{Command, Response};
+use conclave_cluster_state::files::{
+    Entry, Expected, FileEntry, FilePath, FilesCommand, LinkTarget, Modified, StagedSetId, Step,
+};
+use conclave_cluster_state::{Command, Response};
 use conclave_consensus::Consensus;
 use tokio::sync::mpsc;
 
 use crate::FileSyncError;
-use crate::chunk::{Chunk, Cut, CutError, cut};
-use crate::error::parse;
+use crate::chunk::{Chunk, ChunkedContent, ChunkingError, split_into_chunks};
+use crate::error::parse_path;
 use crate::store::Lease;
-use crate::transfer::Spread;
+use crate::transfer::ChunkReplicator;
 
-/// What is stored and given at once: as large as memory may be for it, as few syncs as that allows.
+/// Size of a batch of chunks that is stored and sent together. Larger batches need fewer syncs but more memory.
 const BATCH_BYTES: usize = 8 << 20;
 const BATCH_CHUNKS: usize = 1000;
-/// One log entry's share of a change, in bytes.
+/// Maximum size of the part of a change that goes into one Raft log entry.
 const STEP_BYTES: usize = 900 << 10;
-/// What an entry takes in the log besides its path.
+/// Estimated size of a manifest entry in the Raft log, excluding its path.
 const ENTRY_BYTES: usize = 160;
 
-/// Cuts files and hands the chunks on. Blocking.
-pub(crate) struct Feeder {
+/// Splits files into chunks and sends the chunks on in batches. The methods block.
+pub(crate) struct ChunkBatcher {
     batches: mpsc::Sender<Vec<Chunk>>,
     batch: Vec<Chunk>,
     bytes: usize,
 }
 
-impl Feeder {
-    /// Cuts what `source` gives.
-    pub(crate) fn cut(&mut self, source: impl Read) -> Result<Cut, CutError> {
-        cut(source, |chunk| {
+impl ChunkBatcher {
+    /// Splits `source` into chunks and adds them to the current batch.
+    pub(crate) fn add_file(&mut self, source: impl Read) -> Result<ChunkedContent, ChunkingError> {
+        split_into_chunks(source, |chunk| {
             self.bytes += chunk.bytes.len();
             self.batch.push(chunk);
-            self.bytes < BATCH_BYTES && self.batch.len() < BATCH_CHUNKS || self.send()
+            self.bytes < BATCH_BYTES && self.batch.len() < BATCH_CHUNKS || self.flush()
         })
     }
 
-    fn send(&mut self) -> bool {
+    fn flush(&mut self) -> bool {
         self.bytes = 0;
         self.batches.blocking_send(std::mem::take(&mut self.batch)).is_ok()
     }
 
     fn finish(mut self) {
         if !self.batch.is_empty() {
-            // Whoever would take it has given up, and says so itself.
-            let _taken = self.send();
+            // If the send fails, the receiver has stopped and reports its own error.
+            let _taken = self.flush();
         }
     }
 }
 
-/// Runs `work`, which blocks, and spreads what it feeds until all of it is on a majority. Memory is bounded by a few batches. The chunks are
-/// kept as long as the leases are.
+/// Runs the blocking function `work` and replicates the chunks that it produces until all are on a majority of the
+/// nodes. Memory use is bounded by a few batches. The returned leases protect the chunks from garbage collection.
 pub(crate) async fn ingest<T: Send + 'static>(
-    mut spread: Spread,
-    work: impl FnOnce(&mut Feeder) -> Result<T, FileSyncError> + Send + 'static,
+    mut replicator: ChunkReplicator,
+    work: impl FnOnce(&mut ChunkBatcher) -> Result<T, FileSyncError> + Send + 'static,
 ) -> Result<(T, Vec<Lease>), FileSyncError> {
-    let (batches, mut waiting) = mpsc::channel(1);
-    let working = tokio::task::spawn_blocking(move || {
-        let mut feeder = Feeder {
+    let (batches, mut receiver) = mpsc::channel(1);
+    let worker = tokio::task::spawn_blocking(move || {
+        let mut batcher = ChunkBatcher {
             batches,
             batch: Vec::new(),
             bytes: 0,
         };
-        let done = work(&mut feeder)?;
-        feeder.finish();
-        Ok(done)
+        let output = work(&mut batcher)?;
+        batcher.finish();
+        Ok(output)
     });
-    let mut taken = true;
-    while taken && let Some(batch) = waiting.recv().await {
-        taken = spread.add(batch).await;
+    let mut accepted = true;
+    while accepted && let Some(batch) = receiver.recv().await {
+        accepted = replicator.add(batch).await;
     }
-    drop(waiting);
-    let done = working.await.unwrap_or(Err(FileSyncError::CutOff));
-    if !taken {
-        // Why this node's disk took no more, not that the work was cut off therefore.
-        return spread.finish().await.and(Err(FileSyncError::CutOff));
+    drop(receiver);
+    let output = worker.await.unwrap_or(Err(FileSyncError::Interrupted));
+    if !accepted {
+        // The local disk error is the cause to report. The interruption of `work` is only its consequence.
+        return replicator.finish().await.and(Err(FileSyncError::Interrupted));
     }
-    let done = done?;
-    Ok((done, spread.finish().await?))
+    let output = output?;
+    Ok((output, replicator.finish().await?))
 }
 
-pub(crate) fn too_large(path: &FilePath, error: CutError) -> FileSyncError {
+pub(crate) fn chunking_error(path: &FilePath, error: ChunkingError) -> FileSyncError {
     match error {
-        CutError::Read(source) => FileSyncError::system("read", path.to_string())(source),
-        CutError::TooLarge => FileSyncError::Refused(
+        ChunkingError::Read(source) => FileSyncError::system("read", path.to_string())(source),
+        ChunkingError::TooLarge => FileSyncError::Rejected(
             path.to_string(),
             "the file is larger than 455 GiB and has too many chunks",
         ),
-        CutError::GivenUp => FileSyncError::CutOff,
+        ChunkingError::Cancelled => FileSyncError::Interrupted,
     }
 }
 
-/// How many bytes the files of a folder (or a file) have.
-pub(crate) fn bytes_within(outside: &Path) -> Result<u64, FileSyncError> {
-    let (mut bytes, mut open) = (0u64, vec![outside.to_owned()]);
-    while let Some(place) = open.pop() {
-        let metadata = place
+/// Returns the total size of the files in a directory, or the size of a single file.
+pub(crate) fn total_file_size(source_path: &Path) -> Result<u64, FileSyncError> {
+    let (mut bytes, mut pending) = (0u64, vec![source_path.to_owned()]);
+    while let Some(local_path) = pending.pop() {
+        let metadata = local_path
             .symlink_metadata()
-            .map_err(FileSyncError::system("inspect", &place))?;
+            .map_err(FileSyncError::system("inspect", &local_path))?;
         if metadata.is_dir() {
-            let children = std::fs::read_dir(&place).map_err(FileSyncError::system("list", &place))?;
+            let children = std::fs::read_dir(&local_path).map_err(FileSyncError::system("list", &local_path))?;
             for child in children {
-                open.push(child.map_err(FileSyncError::system("list", &place))?.path());
+                pending.push(child.map_err(FileSyncError::system("list", &local_path))?.path());
             }
         } else if metadata.is_file() {
             bytes = bytes.saturating_add(metadata.len());
@@ -115,57 +117,58 @@ pub(crate) fn bytes_within(outside: &Path) -> Result<u64, FileSyncError> {
     Ok(bytes)
 }
 
-/// What a folder (or a file) outside of the tree holds, as entries at and below `root`.
-pub(crate) fn collect(
-    feeder: &mut Feeder,
-    outside: &Path,
+/// Reads a directory or file outside the tree, and returns its contents as manifest entries at and below `root`.
+pub(crate) fn collect_entries(
+    batcher: &mut ChunkBatcher,
+    source_path: &Path,
     root: &FilePath,
 ) -> Result<Vec<(FilePath, Entry)>, FileSyncError> {
     let mut entries = Vec::new();
-    let mut open = vec![(outside.to_owned(), root.clone())];
-    while let Some((place, path)) = open.pop() {
-        let metadata = place
+    let mut pending = vec![(source_path.to_owned(), root.clone())];
+    while let Some((local_path, path)) = pending.pop() {
+        let metadata = local_path
             .symlink_metadata()
-            .map_err(FileSyncError::system("inspect", &place))?;
+            .map_err(FileSyncError::system("inspect", &local_path))?;
         let mode = metadata.mode() & 0o777;
         let entry = if metadata.is_symlink() {
-            let target = std::fs::read_link(&place).map_err(FileSyncError::system("read the link", &place))?;
+            let target =
+                std::fs::read_link(&local_path).map_err(FileSyncError::system("read the link", &local_path))?;
             Entry::Symlink {
                 target: LinkTarget::new(target.as_os_str().as_bytes()),
             }
         } else if metadata.is_file() {
-            let file = std::fs::File::open(&place).map_err(FileSyncError::system("open", &place))?;
-            let found = feeder.cut(file).map_err(|error| too_large(&path, error))?;
+            let file = std::fs::File::open(&local_path).map_err(FileSyncError::system("open", &local_path))?;
+            let chunked = batcher.add_file(file).map_err(|error| chunking_error(&path, error))?;
             let modified = Modified {
                 seconds: metadata.mtime(),
                 nanoseconds: u32::try_from(metadata.mtime_nsec()).unwrap_or_default(),
             };
-            Entry::File(file_entry(found, mode, modified))
+            Entry::File(file_entry(chunked, mode, modified))
         } else if metadata.is_dir() {
-            let names = std::fs::read_dir(&place)
+            let names = std::fs::read_dir(&local_path)
                 .and_then(|entries| {
                     entries
                         .map(|entry| entry.map(|entry| entry.file_name()))
                         .collect::<std::io::Result<Vec<_>>>()
                 })
-                .map_err(FileSyncError::system("list", &place))?;
+                .map_err(FileSyncError::system("list", &local_path))?;
             for name in names {
                 let child = path.join(name.as_bytes()).map_err(|fault| FileSyncError::Path {
-                    path: place.join(&name).display().to_string(),
+                    path: local_path.join(&name).display().to_string(),
                     fault,
                 })?;
-                open.push((place.join(std::ffi::OsString::from_vec(name.into_vec())), child));
+                pending.push((local_path.join(std::ffi::OsString::from_vec(name.into_vec())), child));
             }
             Entry::Directory { mode }
         } else {
-            let what = "it is not a regular file, directory or symbolic link";
-            return Err(FileSyncError::Refused(path.to_string(), what));
+            let reason = "it is not a regular file, directory or symbolic link";
+            return Err(FileSyncError::Rejected(path.to_string(), reason));
         };
         if let Entry::Symlink { target } = &entry
             && !target.stays_inside(&path)
         {
-            let what = "the symbolic link points out of the resource tree";
-            return Err(FileSyncError::Refused(path.to_string(), what));
+            let reason = "the symbolic link points out of the resource tree";
+            return Err(FileSyncError::Rejected(path.to_string(), reason));
         }
         entries.push((path, entry));
     }
@@ -173,23 +176,23 @@ pub(crate) fn collect(
     Ok(entries)
 }
 
-pub(crate) fn file_entry(found: Cut, mode: u32, modified: Modified) -> FileEntry {
+pub(crate) fn file_entry(chunked: ChunkedContent, mode: u32, modified: Modified) -> FileEntry {
     FileEntry {
-        content: found.content,
-        layout: found.layout,
-        size: found.size,
+        content: chunked.content,
+        layout: chunked.layout,
+        size: chunked.size,
         mode,
         modified,
     }
 }
 
-/// Commits steps as one change, in as many log entries as they need. The version that they made.
+/// Commits the steps as one change, split over as many Raft log entries as necessary. Returns the new manifest version.
 pub(crate) async fn commit(consensus: &Consensus, steps: Vec<Step>) -> Result<u64, FileSyncError> {
-    let mut parts = in_parts(steps);
+    let mut parts = split_steps(steps);
     let last = parts.pop().unwrap_or_default();
     let mut set = None;
     for (part, steps) in (0u32..).zip(parts) {
-        let set = *set.get_or_insert_with(|| SetId(uuid::Uuid::new_v4()));
+        let set = *set.get_or_insert_with(|| StagedSetId(uuid::Uuid::new_v4()));
         propose(consensus, FilesCommand::Stage { set, part, steps }).await?;
     }
     propose(consensus, FilesCommand::Change { set, steps: last }).await
@@ -204,8 +207,8 @@ async fn propose(consensus: &Consensus, command: FilesCommand) -> Result<u64, Fi
     }
 }
 
-/// Steps in parts of a bounded size.
-fn in_parts(steps: Vec<Step>) -> Vec<Vec<Step>> {
+/// Splits the steps into parts of bounded size.
+fn split_steps(steps: Vec<Step>) -> Vec<Vec<Step>> {
     let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
     let mut add = |step: Step, size: usize| {
         if bytes + size > STEP_BYTES && !part.is_empty() {
@@ -222,15 +225,15 @@ fn in_parts(steps: Vec<Step>) -> Vec<Vec<Step>> {
                 entries,
                 expected,
             } => {
-                let mut pieces = pieces(entries).into_iter();
-                let (entries, size) = pieces.next().unwrap_or_default();
-                let replace = Step::ReplaceTree {
+                let mut entry_groups = entry_groups(entries).into_iter();
+                let (entries, size) = entry_groups.next().unwrap_or_default();
+                let replace_step = Step::ReplaceTree {
                     root: root.clone(),
                     entries,
                     expected,
                 };
-                add(replace, size);
-                for (entries, size) in pieces {
+                add(replace_step, size);
+                for (entries, size) in entry_groups {
                     let root = root.clone();
                     add(Step::ExtendTree { root, entries }, size);
                 }
@@ -248,36 +251,36 @@ fn in_parts(steps: Vec<Step>) -> Vec<Vec<Step>> {
     parts
 }
 
-type Piece = (Vec<(FilePath, Entry)>, usize);
+type EntryGroup = (Vec<(FilePath, Entry)>, usize);
 
-fn pieces(entries: Vec<(FilePath, Entry)>) -> Vec<Piece> {
-    let mut pieces: Vec<Piece> = Vec::new();
+fn entry_groups(entries: Vec<(FilePath, Entry)>) -> Vec<EntryGroup> {
+    let mut entry_groups: Vec<EntryGroup> = Vec::new();
     for (path, entry) in entries {
         let size = path.as_bytes().len() + ENTRY_BYTES;
-        match pieces.last_mut() {
+        match entry_groups.last_mut() {
             Some((entries, bytes)) if *bytes + size <= STEP_BYTES => {
                 entries.push((path, entry));
                 *bytes += size;
             }
-            _ => pieces.push((vec![(path, entry)], size)),
+            _ => entry_groups.push((vec![(path, entry)], size)),
         }
     }
-    pieces
+    entry_groups
 }
 
-/// A step that puts an entry.
-pub(crate) fn put(path: FilePath, entry: Entry, expected: Expected) -> Step {
+/// Returns a step that writes one entry.
+pub(crate) fn put_step(path: FilePath, entry: Entry, expected: Expected) -> Step {
     Step::Put { path, entry, expected }
 }
 
-/// A step that replaces a tree, whose root may be given as text.
-pub(crate) fn replace(
+/// Returns a step that replaces the subtree at `root`, which is parsed first.
+pub(crate) fn replace_tree_step(
     root: impl AsRef<[u8]>,
     entries: Vec<(FilePath, Entry)>,
     expected: Expected,
 ) -> Result<Step, FileSyncError> {
     Ok(Step::ReplaceTree {
-        root: parse(root)?,
+        root: parse_path(root)?,
         entries,
         expected,
     })

@@ -1,41 +1,48 @@
-//! The resource files, on every node.
+//! Replicates the resource files to every node.
 //!
-//! The manifest in Raft ([`conclave_catalog::files`]) says which paths exist and names their contents by hash; contents are cut into
-//! chunks, lie in every node's store and travel between nodes on port 22000. A write is acknowledged once its chunks are on a
-//! majority of the nodes and its manifest change is committed. Each node then makes its tree look like the manifest, fetching what
-//! it lacks, and takes up what persons change in the parts of the tree that are theirs.
+//! The manifest in Raft ([`conclave_cluster_state::files`]) lists the paths that exist and identifies their contents by hash.
+//! Contents are split into chunks, which every node stores and which nodes exchange on port 22000. A write is
+//! acknowledged once its chunks are on a majority of the nodes and its manifest change is committed. Each node then
+//! fetches its missing chunks and reconciles its resource directory (the *tree*) with the manifest. It also replicates
+//! the changes that users make in the editable directories of the tree.
 //!
-//! What decides lies in [`core`] and knows no disk, network or clock. This crate knows nothing of what the files mean.
+//! The decision logic is in [`core`] and uses no disk, network or clock. This crate does not interpret the files.
 //!
-//! Invariants: a file is to be seen whole or not at all; every byte that is read was verified; the tree, the store and whatever a crash
-//! leaves of them can be made anew from the manifest and the other nodes; nothing that this node does not know is ever deleted.
+//! Invariants:
+//! - A file is visible either completely or not at all.
+//! - Every byte that is read has been verified.
+//! - The tree and the chunk store can be rebuilt from the manifest and the other nodes, including after a crash.
+//! - A node never deletes an untracked file.
 
 mod chunk;
+mod chunk_cache;
 mod core;
 mod error;
+mod export;
 mod handle;
 mod ingest;
-mod keeper;
+mod maintenance;
 mod operator;
 mod publish;
 mod reader;
 mod receive;
-mod recent;
+mod reconciler;
 mod status;
 mod store;
 mod transfer;
 mod tree;
-mod upkeep;
 mod watch;
 mod working_copy;
 
-pub use conclave_catalog::files::{ContentHash, Entry, Expected, FileEntry, FilePath, Modified, Past};
+pub use conclave_cluster_state::files::{ContentHash, Entry, Expected, FileEntry, FilePath, Modified, PreviousVersion};
 pub use error::FileSyncError;
-pub use handle::{FileSync, FileSyncOptions, Listing, RememberedTree};
-pub use operator::{FilesClient, Shown};
+pub use export::{StoppedChunkStore, chunk_hash, listed_chunks};
+pub use handle::{FileSync, FileSyncOptions, Listing, SavedTree};
+pub use operator::{EntryInfo, FilesClient};
 pub use reader::FileReader;
-pub use receive::{Budget, ReceiveError};
+pub use receive::{ReceiveError, UploadLimits};
 pub use status::{FilesStatus, ScrubReport};
 pub use working_copy::{
     ChangingFiles, Fence, FenceState, OnConflict, Quota, SyncError, WorkingCopy, WorkingCopyOptions, Writer,
+    has_local_changes,
 };

@@ -1,11 +1,11 @@
-//! What an operator's command line asks of a node: the service, and its client.
+//! The gRPC service behind the `conclave files` commands, and its client.
 
 use std::io::{self, Read};
 use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_catalog::files::{ContentHash, Entry, Expected, FilePath, Modified};
+use conclave_cluster_state::files::{ContentHash, Entry, Expected, FilePath, Modified};
 use conclave_net::{NodeIdentity, PeerConnector};
 use conclave_proto::files as proto;
 use conclave_proto::files::operator_client::OperatorClient;
@@ -21,42 +21,42 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::FileSyncError;
 use crate::handle::{FileSync, Listing};
 use crate::status::{FilesStatus, ScrubReport};
-use crate::transfer::Members;
+use crate::transfer::MembershipCheck;
 
-/// Questions that are answered from memory.
+/// Timeout for requests that the node serves from memory.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// A large file takes its time, but not between two pieces.
+/// Timeout between two pieces of a download. The download as a whole has no timeout, because a file may be large.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(120);
 const SCRUB_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const PIECE_BYTES: usize = 256 << 10;
-const WAITING: usize = 4;
+const PIECE_QUEUE_CAPACITY: usize = 4;
 
-/// Something in the tree, for people and programs.
+/// A description of a tree entry, for display and for JSON output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Shown {
-    /// Where; bytes that are no text are escaped.
+pub struct EntryInfo {
+    /// The path. Bytes that are not valid text are escaped.
     pub path: FilePath,
     /// `file`, `directory` or `symlink`.
     pub kind: String,
-    /// Of a file, in bytes.
+    /// The size of a file, in bytes.
     pub size: Option<u64>,
-    /// Permission bits, octal.
+    /// The permission bits, in octal.
     pub mode: Option<String>,
-    /// Of a file: seconds since 1970, UTC.
+    /// The modification time of a file, in seconds since the Unix epoch.
     pub modified: Option<i64>,
-    /// Of a file: names its content.
+    /// The content hash of a file.
     pub content: Option<ContentHash>,
-    /// Of a link: where it points.
+    /// The target of a symbolic link.
     pub target: Option<String>,
-    /// The version of the manifest that put it there.
+    /// The manifest version that wrote the entry.
     pub version: u64,
-    /// Of a previous version: the version that replaced or removed it.
+    /// For a previous version, the manifest version that replaced or removed it.
     pub until: Option<u64>,
 }
 
-impl Shown {
+impl EntryInfo {
     fn of(path: &FilePath, entry: &Entry, version: u64, until: Option<u64>) -> Self {
-        let mut shown = Self {
+        let mut info = Self {
             path: path.clone(),
             kind: "directory".into(),
             size: None,
@@ -68,25 +68,25 @@ impl Shown {
             until,
         };
         match entry {
-            Entry::Directory { mode } => shown.mode = Some(format!("{mode:04o}")),
+            Entry::Directory { mode } => info.mode = Some(format!("{mode:04o}")),
             Entry::Symlink { target } => {
-                shown.kind = "symlink".into();
-                shown.target = Some(target.to_string());
+                info.kind = "symlink".into();
+                info.target = Some(target.to_string());
             }
             Entry::File(file) => {
-                shown.kind = "file".into();
-                shown.size = Some(file.size);
-                shown.mode = Some(format!("{:04o}", file.mode));
-                shown.modified = Some(file.modified.seconds);
-                shown.content = Some(file.content);
+                info.kind = "file".into();
+                info.size = Some(file.size);
+                info.mode = Some(format!("{:04o}", file.mode));
+                info.modified = Some(file.modified.seconds);
+                info.content = Some(file.content);
             }
         }
-        shown
+        info
     }
 }
 
 pub(crate) struct OperatorService {
-    pub(crate) members: Members,
+    pub(crate) members: MembershipCheck,
     pub(crate) files: FileSync,
 }
 
@@ -95,11 +95,11 @@ fn json<T: Serialize>(value: &T) -> Result<Response<proto::JsonReply>, Status> {
     Ok(Response::new(proto::JsonReply { json: json.into() }))
 }
 
-fn refused(error: FileSyncError) -> Status {
+fn error_to_status(error: FileSyncError) -> Status {
     let text = error.to_string();
     match error {
         FileSyncError::NotFound(_) => Status::not_found(text),
-        FileSyncError::Refused(..) | FileSyncError::Path { .. } => Status::invalid_argument(text),
+        FileSyncError::Rejected(..) | FileSyncError::Path { .. } => Status::invalid_argument(text),
         FileSyncError::Conflict(_) => Status::failed_precondition(text),
         FileSyncError::DiskFull { .. } => Status::resource_exhausted(text),
         FileSyncError::System { .. } | FileSyncError::Net(_) => Status::internal(text),
@@ -107,8 +107,8 @@ fn refused(error: FileSyncError) -> Status {
     }
 }
 
-fn expected(given: Option<proto::Expected>) -> Expected {
-    match given {
+fn expected(precondition: Option<proto::Expected>) -> Expected {
+    match precondition {
         None => Expected::Anything,
         Some(proto::Expected { version: 0 }) => Expected::Nothing,
         Some(proto::Expected { version }) => Expected::Version(version),
@@ -116,7 +116,7 @@ fn expected(given: Option<proto::Expected>) -> Expected {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Version {
+struct VersionReply {
     version: u64,
 }
 
@@ -135,45 +135,45 @@ impl Operator for OperatorService {
         let listed = match self.files.list(&path) {
             Some(children) => children,
             None => {
-                let found = self.files.entry(&path).map(|found| vec![found]);
-                found.ok_or_else(|| Status::not_found(format!("{} was not found", String::from_utf8_lossy(&path))))?
+                let current = self.files.entry(&path).map(|current| vec![current]);
+                current.ok_or_else(|| Status::not_found(format!("{} was not found", String::from_utf8_lossy(&path))))?
             }
         };
-        let shown = |listing: &Listing| Shown::of(&listing.path, &listing.entry, listing.version, None);
-        json(&listed.iter().map(shown).collect::<Vec<_>>())
+        let to_info = |listing: &Listing| EntryInfo::of(&listing.path, &listing.entry, listing.version, None);
+        json(&listed.iter().map(to_info).collect::<Vec<_>>())
     }
 
     async fn versions(&self, request: Request<proto::PathRequest>) -> Result<Response<proto::JsonReply>, Status> {
         self.members.check(&request)?;
         let path = request.into_inner().path;
-        let at = crate::error::parse(&path).map_err(refused)?;
-        let past = self.files.versions(&path).map_err(refused)?;
-        let mut shown: Vec<Shown> = past
+        let file_path = crate::error::parse_path(&path).map_err(error_to_status)?;
+        let past = self.files.versions(&path).map_err(error_to_status)?;
+        let mut infos: Vec<EntryInfo> = past
             .iter()
-            .map(|past| Shown::of(&at, &past.entry, past.version, Some(past.until)))
+            .map(|past| EntryInfo::of(&file_path, &past.entry, past.version, Some(past.until)))
             .collect();
-        shown.extend(
+        infos.extend(
             self.files
                 .entry(&path)
-                .map(|found| Shown::of(&at, &found.entry, found.version, None)),
+                .map(|current| EntryInfo::of(&file_path, &current.entry, current.version, None)),
         );
-        if shown.is_empty() {
+        if infos.is_empty() {
             return Err(Status::not_found(format!(
-                "{at} was not found and has no previous versions"
+                "{file_path} was not found and has no previous versions"
             )));
         }
-        json(&shown)
+        json(&infos)
     }
 
     async fn read(&self, request: Request<proto::ReadRequest>) -> Result<Response<Self::ReadStream>, Status> {
         self.members.check(&request)?;
-        let asked = request.into_inner();
-        let reader = match asked.version {
-            0 => self.files.open(&asked.path).await,
-            version => self.files.open_version(&asked.path, version).await,
+        let params = request.into_inner();
+        let reader = match params.version {
+            0 => self.files.open(&params.path).await,
+            version => self.files.open_version(&params.path, version).await,
         };
-        let pieces = reader.map_err(refused)?.read_all();
-        let pieces = pieces.map_ok(|data| proto::Piece { data }).map_err(refused);
+        let pieces = reader.map_err(error_to_status)?.read_all();
+        let pieces = pieces.map_ok(|data| proto::Piece { data }).map_err(error_to_status);
         Ok(Response::new(Box::pin(pieces)))
     }
 
@@ -184,18 +184,18 @@ impl Operator for OperatorService {
         let header = first
             .header
             .ok_or_else(|| Status::invalid_argument("the first message has no header"))?;
-        self.files.check_room(header.size).map_err(refused)?;
-        let (sender, receiver) = mpsc::channel(WAITING);
-        let source = Incoming {
+        self.files.check_file_space(header.size).map_err(error_to_status)?;
+        let (sender, receiver) = mpsc::channel(PIECE_QUEUE_CAPACITY);
+        let source = UploadReader {
             pieces: receiver,
-            present: first.data,
+            current_piece: first.data,
         };
         let modified = Modified {
             seconds: header.modified_seconds,
             nanoseconds: header.modified_nanoseconds,
         };
         let expected = expected(header.expected);
-        let putting = self
+        let upload = self
             .files
             .put_file(&header.path, source, header.mode, Some(modified), expected);
         let receiving = async move {
@@ -209,72 +209,72 @@ impl Operator for OperatorService {
                     break;
                 }
             }
-            // That is the end of the file to whoever reads it.
+            // Dropping the sender signals the end of the file to the reader.
             drop(sender);
         };
-        let (version, ()) = tokio::join!(putting, receiving);
-        json(&Version {
-            version: version.map_err(refused)?,
+        let (version, ()) = tokio::join!(upload, receiving);
+        json(&VersionReply {
+            version: version.map_err(error_to_status)?,
         })
     }
 
     async fn remove(&self, request: Request<proto::ChangeRequest>) -> Result<Response<proto::JsonReply>, Status> {
         self.members.check(&request)?;
-        let asked = request.into_inner();
-        if self.files.entry(&asked.path).is_none() {
-            let name = String::from_utf8_lossy(&asked.path).into_owned();
-            return Err(refused(FileSyncError::NotFound(name)));
+        let params = request.into_inner();
+        if self.files.entry(&params.path).is_none() {
+            let name = String::from_utf8_lossy(&params.path).into_owned();
+            return Err(error_to_status(FileSyncError::NotFound(name)));
         }
-        let removed = self.files.remove_if(&asked.path, expected(asked.expected)).await;
-        json(&Version {
-            version: removed.map_err(refused)?,
+        let removed = self.files.remove_if(&params.path, expected(params.expected)).await;
+        json(&VersionReply {
+            version: removed.map_err(error_to_status)?,
         })
     }
 
     async fn restore(&self, request: Request<proto::ChangeRequest>) -> Result<Response<proto::JsonReply>, Status> {
         self.members.check(&request)?;
-        let asked = request.into_inner();
-        let version = (asked.version != 0).then_some(asked.version);
-        let restored = self.files.restore(&asked.path, version).await;
-        json(&Version {
-            version: restored.map_err(refused)?,
+        let params = request.into_inner();
+        let version = (params.version != 0).then_some(params.version);
+        let restored = self.files.restore(&params.path, version).await;
+        json(&VersionReply {
+            version: restored.map_err(error_to_status)?,
         })
     }
 
     async fn scrub(&self, request: Request<proto::ScrubRequest>) -> Result<Response<proto::JsonReply>, Status> {
         self.members.check(&request)?;
-        json(&self.files.scrub().await.map_err(refused)?)
+        json(&self.files.scrub().await.map_err(error_to_status)?)
     }
 }
 
-/// What comes over the network, as something that a thread reads.
-struct Incoming {
+/// Adapts an upload stream to a blocking [`Read`].
+struct UploadReader {
     pieces: mpsc::Receiver<io::Result<Bytes>>,
-    present: Bytes,
+    current_piece: Bytes,
 }
 
-impl Read for Incoming {
+impl Read for UploadReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.present.is_empty() {
+        while self.current_piece.is_empty() {
             match self.pieces.blocking_recv() {
                 None => return Ok(0),
-                Some(piece) => self.present = piece?,
+                Some(piece) => self.current_piece = piece?,
             }
         }
-        let length = buffer.len().min(self.present.len());
-        buffer[..length].copy_from_slice(&self.present.split_to(length));
+        let length = buffer.len().min(self.current_piece.len());
+        buffer[..length].copy_from_slice(&self.current_piece.split_to(length));
         Ok(length)
     }
 }
 
-/// Asks a running node about its files. Cheap to clone.
+/// A client for the file service of a running node. Cheap to clone.
 #[derive(Clone)]
 pub struct FilesClient {
     client: OperatorClient<Channel>,
 }
 
 impl FilesClient {
-    /// A client of the node whose identity this is, at its address and port for files.
+    /// Creates a client for the node that has this identity, at its address and file replication port.
     ///
     /// # Errors
     /// When the identity or the address cannot be used.
@@ -285,51 +285,51 @@ impl FilesClient {
         })
     }
 
-    async fn call<T, F>(&self, limit: Duration, call: F) -> Result<T, FileSyncError>
+    async fn call<T, F>(&self, timeout: Duration, call: F) -> Result<T, FileSyncError>
     where
         T: DeserializeOwned,
         F: Future<Output = Result<Response<proto::JsonReply>, Status>>,
     {
-        let late = || FileSyncError::Remote(format!("the node did not respond within {} s", limit.as_secs()));
-        let answer = tokio::time::timeout(limit, call).await.map_err(|_| late())?;
-        let json = answer.map_err(|status| said(&status))?.into_inner().json;
+        let timed_out = || FileSyncError::Remote(format!("the node did not respond within {} s", timeout.as_secs()));
+        let response = tokio::time::timeout(timeout, call).await.map_err(|_| timed_out())?;
+        let json = response.map_err(|status| status_to_error(&status))?.into_inner().json;
         serde_json::from_slice(&json).map_err(|error| FileSyncError::Remote(format!("invalid response: {error}")))
     }
 
-    /// How far the node's tree is.
+    /// Returns the node's replication status.
     ///
     /// # Errors
-    /// [`FileSyncError::Remote`] when it does not answer.
+    /// [`FileSyncError::Remote`] if the node does not respond.
     pub async fn status(&self) -> Result<FilesStatus, FileSyncError> {
         let mut client = self.client.clone();
         self.call(CALL_TIMEOUT, client.status(proto::StatusRequest {})).await
     }
 
-    /// What is in a folder, or the one thing at a path.
+    /// Returns the children of a directory, or the single entry at any other path.
     ///
     /// # Errors
-    /// [`FileSyncError::Remote`] when there is nothing.
-    pub async fn list(&self, path: &[u8]) -> Result<Vec<Shown>, FileSyncError> {
+    /// [`FileSyncError::Remote`] if the path does not exist.
+    pub async fn list(&self, path: &[u8]) -> Result<Vec<EntryInfo>, FileSyncError> {
         let mut client = self.client.clone();
         let path = Bytes::copy_from_slice(path);
         self.call(CALL_TIMEOUT, client.list(proto::PathRequest { path })).await
     }
 
-    /// The versions of a path, the present one last.
+    /// Returns the versions of a path, with the current one last.
     ///
     /// # Errors
-    /// [`FileSyncError::Remote`] when there is none.
-    pub async fn versions(&self, path: &FilePath) -> Result<Vec<Shown>, FileSyncError> {
+    /// [`FileSyncError::Remote`] if the path has no versions.
+    pub async fn versions(&self, path: &FilePath) -> Result<Vec<EntryInfo>, FileSyncError> {
         let mut client = self.client.clone();
         let path = Bytes::copy_from_slice(path.as_bytes());
         self.call(CALL_TIMEOUT, client.versions(proto::PathRequest { path }))
             .await
     }
 
-    /// A file's content, or that of one of its versions, written to `out`. How many bytes.
+    /// Writes the content of a file, or of one of its versions, to `out`. Returns the number of bytes.
     ///
     /// # Errors
-    /// [`FileSyncError::Remote`] when it is not there, or cannot be read to its end.
+    /// [`FileSyncError::Remote`] if the file does not exist or cannot be read completely.
     pub async fn read(
         &self,
         path: &FilePath,
@@ -341,17 +341,17 @@ impl FilesClient {
             path: Bytes::copy_from_slice(path.as_bytes()),
             version: version.unwrap_or_default(),
         };
-        let late = |_| FileSyncError::Remote("timed out waiting for the node".into());
-        let answer = tokio::time::timeout(CALL_TIMEOUT, client.read(request))
+        let timed_out = |_| FileSyncError::Remote("timed out waiting for the node".into());
+        let response = tokio::time::timeout(CALL_TIMEOUT, client.read(request))
             .await
-            .map_err(late)?;
-        let mut pieces = answer.map_err(|status| said(&status))?.into_inner();
+            .map_err(timed_out)?;
+        let mut pieces = response.map_err(|status| status_to_error(&status))?.into_inner();
         let mut bytes = 0;
         loop {
             let piece = tokio::time::timeout(PIECE_TIMEOUT, pieces.message())
                 .await
-                .map_err(late)?;
-            let Some(piece) = piece.map_err(|status| said(&status))? else {
+                .map_err(timed_out)?;
+            let Some(piece) = piece.map_err(|status| status_to_error(&status))? else {
                 return Ok(bytes);
             };
             bytes += piece.data.len() as u64;
@@ -360,10 +360,11 @@ impl FilesClient {
         }
     }
 
-    /// Puts a file, whose size may be known. The version that it made.
+    /// Uploads a file and returns the new manifest version. `size` is the file's size, if it is known.
     ///
     /// # Errors
-    /// [`FileSyncError::Remote`] with the node's reason, and what the source's reader says; nothing is changed then.
+    /// [`FileSyncError::Remote`] with the node's error message, or the error from reading `source`. Nothing is changed
+    /// in these cases.
     pub async fn put(
         &self,
         path: &FilePath,
@@ -382,9 +383,10 @@ impl FilesClient {
             expected: given(expected),
             size: size.unwrap_or_default(),
         };
-        let (sender, receiver) = mpsc::channel(WAITING);
-        // A stream that ends is a file that is whole: until the source has said that it is, this keeps it open.
-        let whole = sender.clone();
+        let (sender, receiver) = mpsc::channel(PIECE_QUEUE_CAPACITY);
+        // The node treats the end of the stream as a complete file. This sender keeps the stream open until the source
+        // has been read successfully.
+        let keep_open = sender.clone();
         let mut reading = tokio::task::spawn_blocking(move || {
             let mut header = Some(header);
             loop {
@@ -400,54 +402,54 @@ impl FilesClient {
                 }
             }
         });
-        let putting = self.call(SCRUB_TIMEOUT, client.put(ReceiverStream::new(receiver).boxed()));
-        let mut putting = std::pin::pin!(putting);
-        let sent: Version = tokio::select! {
-            // It was refused before its end.
-            sent = &mut putting => sent?,
+        let upload = self.call(SCRUB_TIMEOUT, client.put(ReceiverStream::new(receiver).boxed()));
+        let mut upload = std::pin::pin!(upload);
+        let reply: VersionReply = tokio::select! {
+            // The node rejected the upload before it was complete.
+            reply = &mut upload => reply?,
             read = &mut reading => {
-                let read = read.map_err(|_| FileSyncError::CutOff)?;
+                let read = read.map_err(|_| FileSyncError::Interrupted)?;
                 read.map_err(FileSyncError::system("read", "the input"))?;
-                drop(whole);
-                putting.await?
+                drop(keep_open);
+                upload.await?
             }
         };
-        Ok(sent.version)
+        Ok(reply.version)
     }
 
-    /// Removes what is at and below a path. The version that this made.
+    /// Removes everything at and below a path, and returns the new manifest version.
     ///
     /// # Errors
-    /// [`FileSyncError::Remote`] with the node's reason.
+    /// [`FileSyncError::Remote`] with the node's error message.
     pub async fn remove(&self, path: &FilePath, expected: Expected) -> Result<u64, FileSyncError> {
         let mut client = self.client.clone();
-        let request = change(path, None, expected);
-        let done: Version = self.call(CALL_TIMEOUT, client.remove(request)).await?;
-        Ok(done.version)
+        let request = change_request(path, None, expected);
+        let reply: VersionReply = self.call(CALL_TIMEOUT, client.remove(request)).await?;
+        Ok(reply.version)
     }
 
-    /// Makes a previous version the present one. The version that this made.
+    /// Restores a previous version, and returns the new manifest version.
     ///
     /// # Errors
-    /// [`FileSyncError::Remote`] with the node's reason.
+    /// [`FileSyncError::Remote`] with the node's error message.
     pub async fn restore(&self, path: &FilePath, version: Option<u64>) -> Result<u64, FileSyncError> {
         let mut client = self.client.clone();
-        let request = change(path, version, Expected::Anything);
-        let done: Version = self.call(CALL_TIMEOUT, client.restore(request)).await?;
-        Ok(done.version)
+        let request = change_request(path, version, Expected::Anything);
+        let reply: VersionReply = self.call(CALL_TIMEOUT, client.restore(request)).await?;
+        Ok(reply.version)
     }
 
-    /// Has the node read everything, and waits for what it found.
+    /// Runs a scrub on the node and waits for its report.
     ///
     /// # Errors
-    /// [`FileSyncError::Remote`] with the node's reason.
+    /// [`FileSyncError::Remote`] with the node's error message.
     pub async fn scrub(&self) -> Result<ScrubReport, FileSyncError> {
         let mut client = self.client.clone();
         self.call(SCRUB_TIMEOUT, client.scrub(proto::ScrubRequest {})).await
     }
 }
 
-fn change(path: &FilePath, version: Option<u64>, expected: Expected) -> proto::ChangeRequest {
+fn change_request(path: &FilePath, version: Option<u64>, expected: Expected) -> proto::ChangeRequest {
     proto::ChangeRequest {
         path: Bytes::copy_from_slice(path.as_bytes()),
         version: version.unwrap_or_default(),
@@ -463,7 +465,7 @@ fn given(expected: Expected) -> Option<proto::Expected> {
     }
 }
 
-fn said(status: &Status) -> FileSyncError {
+fn status_to_error(status: &Status) -> FileSyncError {
     FileSyncError::Remote(match status.code() {
         tonic::Code::Unavailable
             if status.message().contains("tcp connect error") || status.message().contains("transport") =>

@@ -1,34 +1,35 @@
-//! Reading a file: from this node's chunks, or from a peer's while they are on their way.
+//! Reads a file from the local chunk store, or from a peer if its chunks have not arrived yet.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use conclave_catalog::files::{ContentHash, FileEntry, Layout, Modified};
+use conclave_cluster_state::files::{ContentHash, FileEntry, Layout, Modified};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 
 use crate::FileSyncError;
-use crate::chunk::{CHUNK_BYTES_MAX, Index, Listed, read_index, read_list};
-use crate::error::blocking;
-use crate::recent::RecentChunks;
+use crate::chunk::{CHUNK_BYTES_MAX, ChunkList, ChunkRef, decode_any_list, decode_chunk_list};
+use crate::chunk_cache::ChunkCache;
+use crate::error::run_blocking;
 use crate::store::{ChunkStore, Lease};
 use crate::transfer::Peers;
 
-/// Chunks that are ready, or asked of a peer, ahead of whoever takes them.
+/// Number of chunks that are buffered or requested from a peer ahead of the consumer.
 const READ_AHEAD: usize = 2;
 
-/// What is read of a peer is kept while so much of the disk is free: the last of it is for what the tree has to show.
-const KEPT_WITHIN_BYTES: u64 = 64 << 20;
+/// Free space required to store a chunk that a reader fetched from a peer. The last free space is left for updating the
+/// tree.
+const MIN_FREE_BYTES_TO_STORE: u64 = 64 << 20;
 
-/// Where chunks come from. Cheap to clone.
+/// The sources of chunks: the cache, the local store and the peers. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Sources {
+pub(crate) struct ChunkSources {
     pub(crate) store: ChunkStore,
-    pub(crate) recent: RecentChunks,
+    pub(crate) cache: ChunkCache,
     pub(crate) peers: Peers,
 }
 
-/// A version of a file, held open: it reads the same however the file changes meanwhile. Cheap to clone.
+/// An open version of a file. Later changes to the file do not affect what it reads. Cheap to clone.
 #[derive(Clone)]
 pub struct FileReader {
     inner: Arc<Inner>,
@@ -38,72 +39,77 @@ struct Inner {
     name: String,
     entry: FileEntry,
     version: u64,
-    chunks: Vec<Listed>,
-    sources: Sources,
+    chunks: Vec<ChunkRef>,
+    sources: ChunkSources,
     _lease: Lease,
 }
 
-/// A chunk of which something is wanted.
-struct Part {
+/// A byte range to read from one chunk.
+struct ChunkRange {
     hash: ContentHash,
     bytes: usize,
-    wanted: Range<usize>,
+    range: Range<usize>,
 }
 
-impl Sources {
-    /// Those of these chunks that are on this node. All are read at once: a thread that may block costs as much as a small chunk.
-    async fn own(&self, hashes: Vec<ContentHash>) -> Result<Vec<Option<Bytes>>, FileSyncError> {
-        let mut found: Vec<_> = hashes.iter().map(|hash| self.recent.get(*hash)).collect();
+impl ChunkSources {
+    /// Reads chunks from the cache or the local store, with `None` for each missing one. All are read in one blocking
+    /// task, because starting such a task costs as much as reading a small chunk.
+    async fn read_local(&self, hashes: Vec<ContentHash>) -> Result<Vec<Option<Bytes>>, FileSyncError> {
+        let mut found: Vec<_> = hashes.iter().map(|hash| self.cache.get(*hash)).collect();
         if found.iter().all(Option::is_some) {
             return Ok(found);
         }
-        let (store, recent) = (self.store.clone(), self.recent.clone());
+        let (store, cache) = (self.store.clone(), self.cache.clone());
         let read = move || {
             for (hash, found) in hashes.into_iter().zip(&mut found) {
                 if found.is_none()
                     && let Some(bytes) = store.get(hash)
                 {
-                    recent.keep(hash, bytes.clone());
+                    cache.insert(hash, bytes.clone());
                     *found = Some(bytes);
                 }
             }
             Ok(found)
         };
-        blocking(read).await
+        run_blocking(read).await
     }
 
-    /// A chunk that this node lacks. It has it then.
-    async fn ask_peers(&self, hash: ContentHash) -> Option<Bytes> {
+    /// Fetches a missing chunk from a peer, and stores it locally if possible.
+    async fn fetch_from_peers(&self, hash: ContentHash) -> Option<Bytes> {
         let chunk = self.peers.fetch_one(hash).await?;
         let (store, bytes) = (self.store.clone(), chunk.bytes.clone());
-        let keep = move || store.check_room(KEPT_WITHIN_BYTES).and_then(|()| store.put(&[chunk]));
-        let kept = blocking(keep).await;
-        if let Err(error) = kept {
-            // It can be read all the same.
+        let store_chunk = move || {
+            store
+                .check_store_space(MIN_FREE_BYTES_TO_STORE)
+                .and_then(|()| store.put(&[chunk]))
+        };
+        let stored = run_blocking(store_chunk).await;
+        if let Err(error) = stored {
+            // The read succeeds even though the chunk was not stored.
             tracing::debug!(%error, "failed to store a chunk that was read from a peer");
         }
         Some(bytes)
     }
 
-    async fn load(&self, hash: ContentHash) -> Result<Option<Bytes>, FileSyncError> {
-        match self.own(vec![hash]).await?.pop().flatten() {
+    pub(crate) async fn load(&self, hash: ContentHash) -> Result<Option<Bytes>, FileSyncError> {
+        match self.read_local(vec![hash]).await?.pop().flatten() {
             Some(bytes) => Ok(Some(bytes)),
-            None => Ok(self.ask_peers(hash).await),
+            None => Ok(self.fetch_from_peers(hash).await),
         }
     }
 }
 
-/// What is read at once: no more than one chunk may have.
-fn in_groups(parts: Vec<Part>) -> Vec<Vec<Part>> {
-    let mut groups: Vec<Vec<Part>> = Vec::new();
+/// Groups the ranges into batches that are read together. A batch is no larger than the maximum chunk size.
+fn batch_ranges(chunk_ranges: Vec<ChunkRange>) -> Vec<Vec<ChunkRange>> {
+    let mut groups: Vec<Vec<ChunkRange>> = Vec::new();
     let mut bytes = 0;
-    for part in parts {
-        bytes += part.bytes;
+    for chunk_range in chunk_ranges {
+        bytes += chunk_range.bytes;
         match groups.last_mut() {
-            Some(group) if bytes <= CHUNK_BYTES_MAX => group.push(part),
+            Some(group) if bytes <= CHUNK_BYTES_MAX => group.push(chunk_range),
             _ => {
-                bytes = part.bytes;
-                groups.push(vec![part]);
+                bytes = chunk_range.bytes;
+                groups.push(vec![chunk_range]);
             }
         }
     }
@@ -115,26 +121,26 @@ impl FileReader {
         name: String,
         entry: FileEntry,
         version: u64,
-        sources: &Sources,
+        sources: &ChunkSources,
     ) -> Result<Self, FileSyncError> {
         let missing = || FileSyncError::ContentMissing(name.clone());
         let mut lease = sources.store.lease();
         lease.add([entry.content]);
         let chunks = match entry.layout {
-            Layout::Whole => vec![Listed {
+            Layout::Whole => vec![ChunkRef {
                 hash: entry.content,
                 bytes: u32::try_from(entry.size).unwrap_or(u32::MAX),
             }],
             Layout::Listed => {
                 let list = sources.load(entry.content).await?.ok_or_else(missing)?;
-                match read_index(&list).ok_or_else(missing)? {
-                    Index::Chunks(chunks) => chunks,
-                    Index::Lists(lists) => {
+                match decode_any_list(&list).ok_or_else(missing)? {
+                    ChunkList::Chunks(chunks) => chunks,
+                    ChunkList::Lists(lists) => {
                         lease.add(lists.iter().map(|list| list.hash));
                         let mut chunks = Vec::new();
                         for list in lists {
                             let list = sources.load(list.hash).await?.ok_or_else(missing)?;
-                            chunks.extend(read_list(&list).ok_or_else(missing)?);
+                            chunks.extend(decode_chunk_list(&list).ok_or_else(missing)?);
                         }
                         chunks
                     }
@@ -154,79 +160,83 @@ impl FileReader {
         })
     }
 
-    /// In bytes.
+    /// Returns the size in bytes.
     pub fn size(&self) -> u64 {
         self.inner.entry.size
     }
 
-    /// Permission bits.
+    /// Returns the permission bits.
     pub fn mode(&self) -> u32 {
         self.inner.entry.mode
     }
 
-    /// When it was last modified.
+    /// Returns the modification time.
     pub fn modified(&self) -> Modified {
         self.inner.entry.modified
     }
 
-    /// Names the content: the same for the same bytes, on every node.
+    /// Returns the content hash, which is the same for the same bytes on every node.
     pub fn content(&self) -> ContentHash {
         self.inner.entry.content
     }
 
-    /// The version of the manifest that put it there.
+    /// Returns the manifest version that wrote the file.
     pub fn version(&self) -> u64 {
         self.inner.version
     }
 
-    /// All of it, in pieces.
+    /// Streams the entire file.
     pub fn read_all(&self) -> impl Stream<Item = Result<Bytes, FileSyncError>> + Send + use<> {
         self.read_range(0, self.size())
     }
 
-    /// `length` bytes from `offset` on, or as many as there are, in pieces of at most a megabyte. Every piece is verified; the stream ends with
-    /// an error when a piece can be had from no node.
+    /// Streams up to `length` bytes from `offset`, in pieces of at most 1 MiB. Every piece is verified. The stream ends
+    /// with an error if no node can provide a piece.
     pub fn read_range(
         &self,
         offset: u64,
         length: u64,
     ) -> impl Stream<Item = Result<Bytes, FileSyncError>> + Send + use<> {
         let end = offset.saturating_add(length).min(self.size());
-        let mut at = 0;
-        let mut parts = Vec::new();
+        let mut position = 0;
+        let mut chunk_ranges = Vec::new();
         for chunk in &self.inner.chunks {
-            let (start, next) = (at, at + u64::from(chunk.bytes));
-            at = next;
+            let (start, next) = (position, position + u64::from(chunk.bytes));
+            position = next;
             if next > offset && start < end {
-                let inside = |place: u64| usize::try_from(place.clamp(start, next) - start).unwrap_or_default();
-                parts.push(Part {
+                let offset_in_chunk =
+                    |file_offset: u64| usize::try_from(file_offset.clamp(start, next) - start).unwrap_or_default();
+                chunk_ranges.push(ChunkRange {
                     hash: chunk.hash,
-                    bytes: inside(next),
-                    wanted: inside(offset)..inside(end),
+                    bytes: offset_in_chunk(next),
+                    range: offset_in_chunk(offset)..offset_in_chunk(end),
                 });
             }
         }
-        let (reader, lacking) = (Arc::clone(&self.inner), Arc::clone(&self.inner));
-        stream::iter(in_groups(parts))
+        let (reader, peer_reader) = (Arc::clone(&self.inner), Arc::clone(&self.inner));
+        stream::iter(batch_ranges(chunk_ranges))
             .then(move |group| {
                 let inner = Arc::clone(&reader);
                 async move {
-                    let own = inner.sources.own(group.iter().map(|part| part.hash).collect()).await?;
-                    Ok::<_, FileSyncError>(stream::iter(group.into_iter().zip(own).map(Ok::<_, FileSyncError>)))
+                    let local = inner
+                        .sources
+                        .read_local(group.iter().map(|chunk_range| chunk_range.hash).collect())
+                        .await?;
+                    Ok::<_, FileSyncError>(stream::iter(group.into_iter().zip(local).map(Ok::<_, FileSyncError>)))
                 }
             })
             .try_flatten()
             .map(move |found| {
-                let inner = Arc::clone(&lacking);
+                let inner = Arc::clone(&peer_reader);
                 async move {
-                    let (Part { hash, wanted, .. }, own) = found?;
-                    let bytes = match own {
+                    let (ChunkRange { hash, range, .. }, local) = found?;
+                    let bytes = match local {
                         Some(bytes) => Some(bytes),
-                        None => inner.sources.ask_peers(hash).await,
+                        None => inner.sources.fetch_from_peers(hash).await,
                     };
-                    let bytes = bytes.filter(|bytes| bytes.len() >= wanted.end);
+                    let bytes = bytes.filter(|bytes| bytes.len() >= range.end);
                     let bytes = bytes.ok_or_else(|| FileSyncError::ContentMissing(inner.name.clone()))?;
-                    Ok(bytes.slice(wanted))
+                    Ok(bytes.slice(range))
                 }
             })
             .buffered(READ_AHEAD)

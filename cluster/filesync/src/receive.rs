@@ -1,83 +1,84 @@
-//! Uploads, while they come in.
+//! Receives uploads into local files, within limits on size, time and disk space.
 
 use std::fmt::Display;
 use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_runtime::Pace;
+use conclave_runtime::SyncPacer;
 use futures::{Stream, StreamExt};
 use tokio::io::AsyncWriteExt;
 
 use crate::{FileSync, FileSyncError};
 
-/// After so many bytes it is looked at whether the disk takes more.
-const LOOK_BYTES: u64 = 1 << 20;
+/// Number of received bytes between two checks of the free disk space.
+const SPACE_CHECK_INTERVAL_BYTES: u64 = 1 << 20;
 
-/// What an upload may cost.
+/// Size and time limits for an upload.
 #[derive(Debug, Clone, Copy)]
-pub struct Budget {
-    /// The largest one.
-    pub bytes: u64,
-    /// For all of it.
-    pub time: Duration,
+pub struct UploadLimits {
+    /// The maximum size of the upload.
+    pub max_bytes: u64,
+    /// The timeout for the entire upload.
+    pub timeout: Duration,
 }
 
-/// Why an upload was not taken.
+/// An error while receiving an upload.
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
-    /// The sender has stopped.
+    /// The sender aborted the upload.
     #[error("the upload was interrupted: {0}")]
-    BrokenOff(String),
-    /// It is larger than it may be.
+    Interrupted(String),
+    /// The upload exceeds the size limit.
     #[error("the upload exceeds the limit of {0} bytes")]
     TooLarge(u64),
-    /// It takes longer than it may.
+    /// The upload exceeded the timeout.
     #[error("the upload timed out after {} s", .0.as_secs())]
-    TooSlow(Duration),
-    /// This node's disk does not take it.
+    TimedOut(Duration),
+    /// This node's disk is full or failed.
     #[error(transparent)]
     Disk(#[from] FileSyncError),
 }
 
 impl FileSync {
-    /// Keeps a body as a new file while it comes in. Everything that users send comes to the disk through this.
+    /// Streams a request body into a new file. All user uploads are written to disk through this function.
     ///
     /// # Errors
-    /// See [`ReceiveError`]. What has come by then is left to whoever owns the folder.
+    /// See [`ReceiveError`]. The owner of the directory is responsible for removing the partial file.
     pub async fn receive<E: Display>(
         &self,
         body: impl Stream<Item = Result<Bytes, E>> + Unpin,
-        into: &Path,
-        budget: Budget,
+        destination: &Path,
+        limits: UploadLimits,
     ) -> Result<(), ReceiveError> {
-        let keeping = self.keep(body, into, budget.bytes);
-        let kept = tokio::time::timeout(budget.time, keeping).await;
-        kept.unwrap_or(Err(ReceiveError::TooSlow(budget.time)))
+        let write = self.write_upload(body, destination, limits.max_bytes);
+        let result = tokio::time::timeout(limits.timeout, write).await;
+        result.unwrap_or(Err(ReceiveError::TimedOut(limits.timeout)))
     }
 
-    async fn keep<E: Display>(
+    async fn write_upload<E: Display>(
         &self,
         mut body: impl Stream<Item = Result<Bytes, E>> + Unpin,
-        into: &Path,
-        most: u64,
+        destination: &Path,
+        max_bytes: u64,
     ) -> Result<(), ReceiveError> {
-        let failed = || FileSyncError::system("store an upload in", into);
-        let mut file = tokio::fs::File::create(into).await.map_err(failed())?;
-        let (mut came, mut looked_at, mut pace) = (0, 0, Pace::default());
+        let failed = || FileSyncError::system("store an upload in", destination);
+        let mut file = tokio::fs::File::create(destination).await.map_err(failed())?;
+        let (mut received, mut checked_at, mut pace) = (0, 0, SyncPacer::default());
         while let Some(piece) = body.next().await {
-            let piece = piece.map_err(|error| ReceiveError::BrokenOff(error.to_string()))?;
-            came += piece.len() as u64;
-            if came > most {
-                return Err(ReceiveError::TooLarge(most));
+            let piece = piece.map_err(|error| ReceiveError::Interrupted(error.to_string()))?;
+            received += piece.len() as u64;
+            if received > max_bytes {
+                return Err(ReceiveError::TooLarge(max_bytes));
             }
-            if came - looked_at > LOOK_BYTES {
-                looked_at = came;
-                // What has come is on the disk already, or about to be.
-                self.check_room(came)?;
+            if received - checked_at > SPACE_CHECK_INTERVAL_BYTES {
+                checked_at = received;
+                // The received bytes are already on disk or about to be, so the check does not count the temporary copy
+                // again.
+                self.check_file_space(received)?;
             }
             file.write_all(&piece).await.map_err(failed())?;
-            if pace.is_due_after(piece.len()) {
+            if pace.should_sync_after(piece.len()) {
                 file.sync_data().await.map_err(failed())?;
             }
         }

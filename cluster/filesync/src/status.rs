@@ -1,63 +1,65 @@
-//! How far this node's tree is, and what is wrong with it.
+//! The replication status of this node, and the report of a scrub.
 
 use serde::{Deserialize, Serialize};
 
-/// How far this node's tree is.
+/// The replication progress and errors of this node's tree.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FilesStatus {
-    /// Every change up to this version of the manifest is to be seen in the tree.
+    /// The manifest version up to which every change is visible in the tree.
     pub applied: u64,
-    /// The newest version that has been looked at.
+    /// The newest manifest version that the reconciler has processed.
     pub seen: u64,
-    /// Changes (by their versions) that wait for contents, the first of them.
+    /// The versions of the oldest changes that are waiting for their contents.
     pub waiting: Vec<u64>,
-    /// Files, folders and links that the tree does not show yet.
+    /// The number of files, directories and links that are not yet in the tree.
     pub missing: usize,
-    /// Chunks that are being fetched, and their bytes as far as they are known.
+    /// The number of chunks that are being fetched.
     pub missing_chunks: usize,
-    /// Their bytes.
+    /// The size of those chunks, as far as it is known.
     pub missing_bytes: u64,
-    /// Changes on disk that wait to be taken up.
+    /// The number of local changes that are waiting to be replicated.
     pub edits: usize,
-    /// Whether changes on disk are noticed at once (`events`), by looking now and then (`scan`), or not yet (empty).
+    /// The method that detects local changes: `events` for inotify, `scan` for periodic scans, or empty if detection
+    /// has not started.
     pub watching: String,
-    /// Why they are only noticed by looking.
+    /// The reason why only periodic scans are used.
     pub watch_failure: Option<String>,
-    /// So much vanished from disk at once that it was not taken for deleted.
+    /// The number of deletions that the mass-delete guard did not replicate.
     pub held_deletions: usize,
-    /// Things found in the tree that the cluster does not know, kept outside of it since the start.
+    /// The number of untracked entries that were moved from the tree to quarantine since startup.
     pub quarantined: u64,
-    /// Chunks and files found damaged since the start.
+    /// The number of chunks and files found damaged since startup.
     pub damaged: u64,
-    /// Chunks with wrong bytes that peers have sent since the start.
+    /// The number of corrupt chunks received from peers since startup.
     pub wrong_from_peers: u64,
-    /// Chunks in this node's store.
+    /// The number of chunks in this node's store.
     pub chunks: usize,
-    /// And their bytes.
+    /// The total size of the stored chunks.
     pub chunk_bytes: u64,
-    /// Bytes of chunks that were asked of other nodes and came, since the start. What was given unasked is in the giver's `bytes_sent`.
+    /// Bytes of chunks fetched from other nodes since startup. Chunks that another node pushed are counted in that
+    /// node's `bytes_sent`.
     pub bytes_received: u64,
-    /// Bytes of chunks given to other nodes unasked, since the start.
+    /// Bytes of chunks pushed to other nodes since startup.
     pub bytes_sent: u64,
-    /// What went wrong last, and has not been overcome.
+    /// The most recent error, if it is still unresolved.
     pub error: Option<String>,
 }
 
-/// What looking through everything found.
+/// The result of a scrub.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ScrubReport {
-    /// Chunks that were read.
+    /// The number of chunks that were read.
     pub chunks: usize,
-    /// Those that were damaged or missing; they are fetched anew.
+    /// The number of damaged or missing chunks. They are fetched again.
     pub damaged_chunks: usize,
-    /// Files of the tree that were read.
+    /// The number of files in the tree that were read.
     pub files: usize,
-    /// Paths that were not as they should be; they are made anew.
+    /// The paths that did not match the manifest. They are recreated.
     pub damaged_files: Vec<String>,
-    /// Chunks that nothing named any more, and that were removed.
+    /// The number of unreferenced chunks that were removed.
     pub swept_chunks: usize,
-    /// Whether everything was whole again at the end; otherwise something is still to be fetched.
+    /// Whether all damage was repaired by the end of the scrub. If not, some content still has to be fetched.
     pub healed: bool,
 }

@@ -1,7 +1,8 @@
-//! Events of the disk, from where persons may put files.
+//! Watches the editable directories with inotify.
 //!
-//! `notify` has one watch for each folder, and no more than that is left to it (docs/decisions/0024): a folder is watched before it is listed,
-//! and what the listing finds is told like any event, so that whatever is made in it, before it is watched or after, is seen.
+//! This module does the recursion itself and uses `notify` only for one non-recursive watch per directory
+//! (docs/decisions/0024). It watches a directory before listing it, and reports the listed entries as events. Every new
+//! entry is therefore reported, whether it was created before or after the watch was added.
 
 use std::ffi::OsStr;
 use std::io;
@@ -13,39 +14,40 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
 
-use conclave_catalog::files::FilePath;
+use conclave_cluster_state::files::FilePath;
 use notify::event::{AccessKind, AccessMode, CreateKind, EventKind, ModifyKind, RemoveKind, RenameMode};
 use notify::{Config, EventHandler, INotifyWatcher, RecursiveMode, Watcher as _};
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::io::Errno;
 use tokio::sync::mpsc;
 
-use crate::core::settle::Seen;
-use crate::tree::{EDITABLE, Kind, children, is_editable, is_nothing, open_beneath, stamp_at};
+use crate::core::debounce::FileEventKind;
+use crate::tree::{EDITABLE_DIRS, EntryKind, children, is_editable, is_not_found, open_beneath, stamp_at};
 
-/// Events that wait for the keeper.
-const WAITING: usize = 8192;
-/// Events that wait for the thread that looks into folders: as many as the system keeps by default.
-const QUEUED: usize = 16_384;
-/// Folders that could not be watched are tried again as often as this.
-const RETRY: Duration = Duration::from_secs(10);
-/// What the disk says.
+/// Capacity of the event queue to the reconciler.
+const EVENT_QUEUE_CAPACITY: usize = 8192;
+/// Capacity of the queue from `notify` to the watcher thread. It equals the kernel's default queue size.
+const MESSAGE_QUEUE_CAPACITY: usize = 16_384;
+/// Interval between retries for directories that could not be watched.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// An event from the file watcher.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Event {
-    Seen(FilePath, Seen),
-    /// Events were lost: everything has to be looked at.
+pub(crate) enum WatchEvent {
+    Changed(FilePath, FileEventKind),
+    /// Events were lost, so a full scan is needed.
     Lost,
-    /// Not every folder can be watched.
-    Blind(String),
-    /// Every folder is watched again.
-    Sighted,
+    /// Some directories cannot be watched, for this reason.
+    Degraded(String),
+    /// All directories are watched again.
+    Recovered,
 }
 
 #[derive(Clone, Copy)]
 struct Limits {
-    /// Folders that can be watched; the system has a limit of its own.
+    /// Maximum number of watched directories. The kernel has a separate limit.
     watches: usize,
-    /// `notify` remembers a folder that was deleted as long as it lives itself: after so many it begins anew.
+    /// Number of deleted directories after which the `notify` watcher is recreated, because it never forgets a deleted
+    /// directory.
     deleted: usize,
 }
 
@@ -58,52 +60,54 @@ impl Default for Limits {
     }
 }
 
-/// Watches as long as it lives.
+/// A handle to the file watcher. Dropping it stops the watcher.
 pub(crate) struct Watch {
-    pub(crate) events: mpsc::Receiver<Event>,
+    pub(crate) events: mpsc::Receiver<WatchEvent>,
     queue: SyncSender<Message>,
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        // When there is no room for it, the thread does not sleep, and sees that nobody listens.
+        // If the queue is full, the thread is awake and will notice that the receiver is closed.
         let _stopping = self.queue.try_send(Message::Stop);
     }
 }
 
 impl Watch {
-    /// Watches the areas below `root`. What is there already is not told: whoever begins looks through everything once.
+    /// Starts watching the editable directories below `root`. Existing entries are not reported, so the caller must run
+    /// one full scan.
     ///
-    /// A reason instead when the system does not let it; events come with a reason in their midst when it lets it for some folders only.
-    pub(crate) fn begin(root: &Path) -> Result<Self, String> {
-        Self::begin_with(root, Limits::default())
+    /// Returns the reason as an error if watching is not possible at all. If only some directories cannot be watched,
+    /// the reason arrives as [`WatchEvent::Degraded`].
+    pub(crate) fn start(root: &Path) -> Result<Self, String> {
+        Self::start_with_limits(root, Limits::default())
     }
 
-    fn begin_with(root: &Path, limits: Limits) -> Result<Self, String> {
-        let (events, receiver) = mpsc::channel(WAITING);
-        let (queue, messages) = sync_channel(QUEUED);
+    fn start_with_limits(root: &Path, limits: Limits) -> Result<Self, String> {
+        let (events, receiver) = mpsc::channel(EVENT_QUEUE_CAPACITY);
+        let (queue, messages) = sync_channel(MESSAGE_QUEUE_CAPACITY);
         let lost = Arc::default();
-        let root = std::path::absolute(root).map_err(explain)?;
+        let root = std::path::absolute(root).map_err(describe_io_error)?;
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let mut watcher = Watcher {
-            opened: rustix::fs::openat(CWD, &root, flags, Mode::empty()).map_err(explain)?,
+            dir_fd: rustix::fs::openat(CWD, &root, flags, Mode::empty()).map_err(describe_io_error)?,
             root,
-            inotify: Ear::open(0, &queue, &lost)?,
+            inotify: InotifyEventHandler::open(0, &queue, &lost)?,
             queue: queue.clone(),
             lost,
-            turn: 0,
+            generation: 0,
             events,
-            blind: None,
+            failure: None,
             deleted: 0,
             watched: 0,
             limits,
         };
-        watcher.watch_areas();
+        watcher.watch_editable_dirs();
         std::thread::Builder::new()
             .name("files-watch".into())
-            // It ends when nobody listens, and then there is nobody to be told.
+            // The thread exits when the receiver is dropped, so it has nowhere to report the result.
             .spawn(move || drop(watcher.run(&messages)))
-            .map_err(explain)?;
+            .map_err(describe_io_error)?;
         Ok(Self {
             events: receiver,
             queue,
@@ -111,7 +115,7 @@ impl Watch {
     }
 }
 
-fn explain(error: impl Into<io::Error>) -> String {
+fn describe_io_error(error: impl Into<io::Error>) -> String {
     let error = error.into();
     match Errno::from_io_error(&error) {
         Some(Errno::MFILE) => {
@@ -123,50 +127,52 @@ fn explain(error: impl Into<io::Error>) -> String {
     }
 }
 
-fn explain_watch(error: notify::Error) -> String {
+fn describe_watch_error(error: notify::Error) -> String {
     match error.kind {
         notify::ErrorKind::MaxFilesWatch => {
             "the inotify watch limit was reached: raise fs.inotify.max_user_watches; until then, changes are found \
              by scans"
                 .into()
         }
-        notify::ErrorKind::Io(error) => explain(error),
+        notify::ErrorKind::Io(error) => describe_io_error(error),
         _ => format!("{error}; changes are found by scans"),
     }
 }
 
 enum Message {
-    /// By the watcher of this turn.
-    Told(u64, notify::Result<notify::Event>),
+    /// An event from the `notify` watcher of this generation.
+    Notify(u64, notify::Result<notify::Event>),
     Stop,
 }
 
-/// Takes what `notify` tells, and never waits: who would make room may be waiting for `notify` to watch a folder.
-struct Ear {
-    turn: u64,
+/// Event handler for `notify`. It must not block when the queue is full: the consumer may itself be waiting for
+/// `notify` to add a watch, which would deadlock.
+struct InotifyEventHandler {
+    generation: u64,
     queue: SyncSender<Message>,
     lost: Arc<AtomicBool>,
 }
 
-impl Ear {
-    fn open(turn: u64, queue: &SyncSender<Message>, lost: &Arc<AtomicBool>) -> Result<INotifyWatcher, String> {
-        let ear = Self {
-            turn,
+impl InotifyEventHandler {
+    fn open(generation: u64, queue: &SyncSender<Message>, lost: &Arc<AtomicBool>) -> Result<INotifyWatcher, String> {
+        let handler = Self {
+            generation,
             queue: queue.clone(),
             lost: Arc::clone(lost),
         };
-        INotifyWatcher::new(ear, Config::default()).map_err(explain_watch)
+        INotifyWatcher::new(handler, Config::default()).map_err(describe_watch_error)
     }
 }
 
-impl EventHandler for Ear {
-    fn handle_event(&mut self, told: notify::Result<notify::Event>) {
-        if told.as_ref().is_ok_and(|event| changes_nothing(event.kind)) {
+impl EventHandler for InotifyEventHandler {
+    fn handle_event(&mut self, result: notify::Result<notify::Event>) {
+        if result.as_ref().is_ok_and(|event| changes_nothing(event.kind)) {
             return;
         }
-        if let Err(TrySendError::Full(message)) = self.queue.try_send(Message::Told(self.turn, told)) {
+        if let Err(TrySendError::Full(message)) = self.queue.try_send(Message::Notify(self.generation, result)) {
             self.lost.store(true, Ordering::Release);
-            // If the queue was emptied meanwhile, nobody is awake who would see that; if not, whoever takes the next event sees it.
+            // If the queue was drained in the meantime, this second send wakes the thread so that it sees the flag.
+            // Otherwise the thread sees the flag with the next event.
             let _woken = self.queue.try_send(message);
         }
     }
@@ -175,208 +181,215 @@ impl EventHandler for Ear {
 fn changes_nothing(kind: EventKind) -> bool {
     match kind {
         EventKind::Access(access) => access != AccessKind::Close(AccessMode::Write),
-        // Both halves of it are told by themselves, too.
+        // Both halves of a rename are also reported separately.
         EventKind::Modify(ModifyKind::Name(mode)) => mode == RenameMode::Both,
         _ => false,
     }
 }
 
-/// Whoever listened is gone.
-struct Gone;
+/// The receiver of the events has been dropped.
+struct ReceiverDropped;
 
 struct Watcher {
     root: PathBuf,
-    opened: OwnedFd,
+    dir_fd: OwnedFd,
     inotify: INotifyWatcher,
     queue: SyncSender<Message>,
-    /// Something did not fit into the queue.
+    /// Set when an event did not fit into the queue.
     lost: Arc<AtomicBool>,
-    /// Of which watcher events are awaited: what an earlier one told is of no interest.
-    turn: u64,
-    events: mpsc::Sender<Event>,
-    blind: Option<String>,
-    /// Folders that were deleted in this turn.
+    /// The generation of the current `notify` watcher. Events from earlier generations are ignored.
+    generation: u64,
+    events: mpsc::Sender<WatchEvent>,
+    failure: Option<String>,
+    /// The number of directories deleted in this generation.
     deleted: usize,
-    /// Watches that were asked for in this turn.
+    /// The number of watches requested in this generation.
     watched: usize,
     limits: Limits,
 }
 
 impl Watcher {
-    fn run(mut self, messages: &Receiver<Message>) -> Result<(), Gone> {
-        if let Some(reason) = self.blind.clone() {
-            self.tell(Event::Blind(reason))?;
+    fn run(mut self, messages: &Receiver<Message>) -> Result<(), ReceiverDropped> {
+        if let Some(reason) = self.failure.clone() {
+            self.send_event(WatchEvent::Degraded(reason))?;
         }
         while !self.events.is_closed() {
-            let message = if self.blind.is_none() {
-                messages.recv().map_err(|_| Gone)?
+            let message = if self.failure.is_none() {
+                messages.recv().map_err(|_| ReceiverDropped)?
             } else {
-                match messages.recv_timeout(RETRY) {
+                match messages.recv_timeout(RETRY_INTERVAL) {
                     Ok(message) => message,
                     Err(RecvTimeoutError::Timeout) => {
-                        self.try_again()?;
+                        self.retry_watches()?;
                         continue;
                     }
-                    Err(RecvTimeoutError::Disconnected) => return Err(Gone),
+                    Err(RecvTimeoutError::Disconnected) => return Err(ReceiverDropped),
                 }
             };
-            let Message::Told(turn, told) = message else {
+            let Message::Notify(generation, result) = message else {
                 return Ok(());
             };
-            let blind = self.blind.is_some();
+            let was_degraded = self.failure.is_some();
             if self.lost.swap(false, Ordering::AcqRel) {
-                self.begin_anew()?;
-            } else if turn == self.turn {
-                match told {
-                    Ok(event) if event.need_rescan() => self.begin_anew()?,
-                    Ok(event) => self.take(&event)?,
-                    Err(error) => self.blind = Some(explain_watch(error)),
+                self.restart()?;
+            } else if generation == self.generation {
+                match result {
+                    Ok(event) if event.need_rescan() => self.restart()?,
+                    Ok(event) => self.process_event(&event)?,
+                    Err(error) => self.failure = Some(describe_watch_error(error)),
                 }
             }
-            // Now, and not with the next event: that would be dropped, and its file wait for a scan.
+            // The restart happens now. Waiting for the next event would drop that event, and its file would have to
+            // wait for a scan.
             if self.deleted > self.limits.deleted {
-                self.begin_anew()?;
+                self.restart()?;
             }
-            if let Some(reason) = self.blind.clone().filter(|_| !blind) {
-                self.tell(Event::Blind(reason))?;
+            if let Some(reason) = self.failure.clone().filter(|_| !was_degraded) {
+                self.send_event(WatchEvent::Degraded(reason))?;
             }
         }
         Ok(())
     }
 
-    fn tell(&self, event: Event) -> Result<(), Gone> {
-        // Whoever listens may be busy; the queue keeps events meanwhile.
-        self.events.blocking_send(event).map_err(|_| Gone)
+    fn send_event(&self, event: WatchEvent) -> Result<(), ReceiverDropped> {
+        // This blocks while the receiver is busy. The message queue buffers new events meanwhile.
+        self.events.blocking_send(event).map_err(|_| ReceiverDropped)
     }
 
-    /// After a limit was reached.
-    fn try_again(&mut self) -> Result<(), Gone> {
-        self.blind = None;
-        self.watch_areas();
-        match self.blind {
+    /// Retries watching all directories after a limit was reached.
+    fn retry_watches(&mut self) -> Result<(), ReceiverDropped> {
+        self.failure = None;
+        self.watch_editable_dirs();
+        match self.failure {
             Some(_) => Ok(()),
-            None => self.tell(Event::Sighted),
+            None => self.send_event(WatchEvent::Recovered),
         }
     }
 
-    /// Folders may have come of which nothing was told, and folders may be remembered that are gone.
-    fn begin_anew(&mut self) -> Result<(), Gone> {
-        self.turn += 1;
+    /// Replaces the `notify` watcher and reports lost events. The old watcher may have missed new directories or may
+    /// still track deleted ones.
+    fn restart(&mut self) -> Result<(), ReceiverDropped> {
+        self.generation += 1;
         self.deleted = 0;
-        match Ear::open(self.turn, &self.queue, &self.lost) {
+        match InotifyEventHandler::open(self.generation, &self.queue, &self.lost) {
             Ok(inotify) => {
                 self.inotify = inotify;
-                self.watch_areas();
+                self.watch_editable_dirs();
             }
-            Err(reason) => self.blind = Some(reason),
+            Err(reason) => self.failure = Some(reason),
         }
-        self.tell(Event::Lost)
+        self.send_event(WatchEvent::Lost)
     }
 
-    fn take(&mut self, event: &notify::Event) -> Result<(), Gone> {
+    fn process_event(&mut self, event: &notify::Event) -> Result<(), ReceiverDropped> {
         let path = event.paths.first().and_then(|path| path.strip_prefix(&self.root).ok());
-        // The manager's own names are none.
+        // The manager's reserved names are not valid paths, so they are skipped.
         let path = path.and_then(|path| FilePath::new(path.as_os_str().as_bytes()).ok());
         let Some(path) = path.filter(is_editable) else {
             return Ok(());
         };
-        let seen = match event.kind {
+        let change_kind = match event.kind {
             EventKind::Create(CreateKind::Folder) => {
-                self.enter(&path, Some(Seen::Made))?;
-                Seen::Whole
+                self.watch_recursively(&path, Some(FileEventKind::Created))?;
+                FileEventKind::Completed
             }
             EventKind::Modify(ModifyKind::Name(RenameMode::To)) => {
-                self.enter(&path, Some(Seen::Whole))?;
-                Seen::Whole
+                self.watch_recursively(&path, Some(FileEventKind::Completed))?;
+                FileEventKind::Completed
             }
             EventKind::Remove(kind) => {
                 self.deleted += usize::from(kind == RemoveKind::Folder);
-                Seen::Whole
+                FileEventKind::Completed
             }
-            EventKind::Create(_) => Seen::Made,
-            EventKind::Modify(ModifyKind::Metadata(_)) => Seen::Retitled,
-            EventKind::Modify(ModifyKind::Data(_)) => Seen::Written,
-            _ => Seen::Whole,
+            EventKind::Create(_) => FileEventKind::Created,
+            EventKind::Modify(ModifyKind::Metadata(_)) => FileEventKind::MetadataChanged,
+            EventKind::Modify(ModifyKind::Data(_)) => FileEventKind::Written,
+            _ => FileEventKind::Completed,
         };
-        self.tell(Event::Seen(path, seen))
+        self.send_event(WatchEvent::Changed(path, change_kind))
     }
 
-    /// Watches the areas with all that is in them, and nothing else. Says nothing of what it finds.
-    fn watch_areas(&mut self) {
+    /// Watches the root and, recursively, the editable directories. Does not report the existing entries.
+    fn watch_editable_dirs(&mut self) {
         self.watched = 0;
-        match self.add(None) {
+        match self.add_watch(None) {
             Ok(Some(_)) => {}
-            Ok(None) => self.blind = Some("the resource directory is missing; changes are found by scans".into()),
-            Err(reason) => self.blind = Some(reason),
+            Ok(None) => self.failure = Some("the resource directory is missing; changes are found by scans".into()),
+            Err(reason) => self.failure = Some(reason),
         }
-        for area in EDITABLE {
-            let Ok(path) = FilePath::new(area) else { continue };
-            // It is told to nobody.
-            let _told = self.enter(&path, None);
+        for editable_dir in EDITABLE_DIRS {
+            let Ok(path) = FilePath::new(editable_dir) else {
+                continue;
+            };
+            // This call sends no events, so it cannot fail.
+            let _notified = self.watch_recursively(&path, None);
         }
     }
 
-    /// Watches a folder with all that is in it, and tells of what it finds, as `seen`.
-    fn enter(&mut self, top: &FilePath, seen: Option<Seen>) -> Result<(), Gone> {
-        let mut open = vec![top.clone()];
-        while let Some(folder) = open.pop() {
-            let opened = match self.add(Some(&folder)) {
-                Ok(Some(opened)) => opened,
-                // It is gone, and that is told elsewhere.
+    /// Watches a directory recursively. If `kind` is set, reports the files that it finds with that kind of event.
+    fn watch_recursively(&mut self, top: &FilePath, kind: Option<FileEventKind>) -> Result<(), ReceiverDropped> {
+        let mut pending = vec![top.clone()];
+        while let Some(dir) = pending.pop() {
+            let dir_fd = match self.add_watch(Some(&dir)) {
+                Ok(Some(dir_fd)) => dir_fd,
+                // The directory no longer exists. A separate event reports that.
                 Ok(None) => continue,
                 Err(reason) => {
-                    // What is in it is found by the scans.
-                    self.blind = Some(reason);
+                    // Periodic scans find the changes in this directory.
+                    self.failure = Some(reason);
                     continue;
                 }
             };
-            let children = match children(opened.as_fd()) {
+            let children = match children(dir_fd.as_fd()) {
                 Ok(children) => children,
                 Err(error) => {
-                    self.blind = Some(format!("{error}; changes are found by scans"));
+                    self.failure = Some(format!("{error}; changes are found by scans"));
                     continue;
                 }
             };
-            for (name, is_folder) in children {
-                let Ok(path) = folder.join(&name) else { continue };
-                let is_folder = match is_folder {
-                    Some(is_folder) => is_folder,
-                    None => match stamp_at(opened.as_fd(), &name) {
-                        Ok(Some(stamp)) => stamp.kind == Kind::Directory,
+            for (name, is_dir) in children {
+                let Ok(path) = dir.join(&name) else { continue };
+                let is_dir = match is_dir {
+                    Some(is_dir) => is_dir,
+                    None => match stamp_at(dir_fd.as_fd(), &name) {
+                        Ok(Some(stamp)) => stamp.kind == EntryKind::Directory,
                         _ => continue,
                     },
                 };
-                if let Some(seen) = seen {
-                    let seen = if is_folder { Seen::Whole } else { seen };
-                    self.tell(Event::Seen(path.clone(), seen))?;
+                if let Some(kind) = kind {
+                    let kind = if is_dir { FileEventKind::Completed } else { kind };
+                    self.send_event(WatchEvent::Changed(path.clone(), kind))?;
                 }
-                if is_folder {
-                    open.push(path);
+                if is_dir {
+                    pending.push(path);
                 }
             }
         }
         Ok(())
     }
 
-    /// Watches one folder; `None` when it is none. Answers with the folder, opened.
-    fn add(&mut self, folder: Option<&FilePath>) -> Result<Option<OwnedFd>, String> {
-        let bytes = folder.map_or(b".".as_slice(), |folder| folder.as_bytes());
-        let opened = match open_beneath(self.opened.as_fd(), bytes, OFlags::RDONLY | OFlags::DIRECTORY) {
-            Ok(opened) => opened,
-            Err(error) if is_nothing(&error) => return Ok(None),
-            Err(error) => return Err(explain(error)),
+    /// Watches one directory and returns its open descriptor. Returns `None` if the path is not a directory.
+    fn add_watch(&mut self, dir: Option<&FilePath>) -> Result<Option<OwnedFd>, String> {
+        let bytes = dir.map_or(b".".as_slice(), |dir| dir.as_bytes());
+        let dir_fd = match open_beneath(self.dir_fd.as_fd(), bytes, OFlags::RDONLY | OFlags::DIRECTORY) {
+            Ok(dir_fd) => dir_fd,
+            Err(error) if is_not_found(&error) => return Ok(None),
+            Err(error) => return Err(describe_io_error(error)),
         };
         if self.watched >= self.limits.watches {
-            return Err(explain_watch(notify::Error::new(notify::ErrorKind::MaxFilesWatch)));
+            return Err(describe_watch_error(notify::Error::new(
+                notify::ErrorKind::MaxFilesWatch,
+            )));
         }
         self.watched += 1;
-        // What takes the place of the folder meanwhile, a link even, is told by the folder above, which is watched already: it is entered once more.
-        let place = folder.map_or_else(
+        // If something replaces the directory meanwhile, even a link, the existing watch on the parent reports that and
+        // the path is processed again.
+        let absolute_path = dir.map_or_else(
             || self.root.clone(),
-            |folder| self.root.join(OsStr::from_bytes(folder.as_bytes())),
+            |dir| self.root.join(OsStr::from_bytes(dir.as_bytes())),
         );
-        match self.inotify.watch(&place, RecursiveMode::NonRecursive) {
-            Ok(()) => Ok(Some(opened)),
+        match self.inotify.watch(&absolute_path, RecursiveMode::NonRecursive) {
+            Ok(()) => Ok(Some(dir_fd)),
             Err(notify::Error {
                 kind: notify::ErrorKind::PathNotFound,
                 ..
@@ -385,7 +398,7 @@ impl Watcher {
                 kind: notify::ErrorKind::Io(error),
                 ..
             }) if is_gone(&error) => Ok(None),
-            Err(error) => Err(explain_watch(error)),
+            Err(error) => Err(describe_watch_error(error)),
         }
     }
 }

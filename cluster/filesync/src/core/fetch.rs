@@ -1,164 +1,165 @@
-//! Which chunk is asked of which peer, and when.
+//! Schedules chunk fetches: decides which chunk to request from which peer, and when.
 //!
-//! A hash ring spreads the chunks over the peers, so that a node that needs much gets it from all of them at once, and several nodes that
-//! need the same do not all ask the same peer. A peer with nothing to do takes over what waits for a busy one.
+//! A hash ring distributes the chunks over the peers. A node that needs many chunks therefore fetches from all peers
+//! concurrently, and nodes that need the same chunks do not all use the same peer. A peer with spare capacity takes
+//! over chunks that are queued for a busy one.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
-use conclave_catalog::NodeId;
-use conclave_catalog::files::ContentHash;
+use conclave_cluster_state::NodeId;
+use conclave_cluster_state::files::ContentHash;
 use hashring::HashRing;
 
-/// Points on the ring for each peer: enough for even shares.
-const POINTS: u32 = 64;
-/// Requests that a peer works on at once.
-const ASKS_PER_PEER: usize = 2;
-/// One request's share of the way.
-const ASK_BYTES: u64 = 4 << 20;
-const ASK_CHUNKS: usize = 512;
-/// What waits is looked through as far as this for one round.
-const LOOKED_AT: usize = 4096;
-/// A peer that failed rests; what nobody had is asked for again.
-const REST: Duration = Duration::from_millis(500);
+/// Number of virtual nodes per peer on the hash ring. It is large enough for an even distribution.
+const RING_POINTS_PER_PEER: u32 = 64;
+/// Maximum number of concurrent requests to one peer.
+const MAX_REQUESTS_PER_PEER: usize = 2;
+/// Maximum total size of the chunks in one request.
+const MAX_REQUEST_BYTES: u64 = 4 << 20;
+const MAX_REQUEST_CHUNKS: usize = 512;
+/// Maximum number of queued chunks that one scheduling round considers.
+const MAX_CHUNKS_PER_ROUND: usize = 4096;
+/// Delay before retrying a peer that failed, or a chunk that no peer had.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Names a request.
+/// The ID of a fetch request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct AskId(pub(crate) u64);
+pub(crate) struct ChunkRequestId(pub(crate) u64);
 
-/// A request that is to be made.
+/// A request for chunks that the caller must send to a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Ask {
-    pub(crate) id: AskId,
+pub(crate) struct ChunkRequest {
+    pub(crate) id: ChunkRequestId,
     pub(crate) peer: NodeId,
     pub(crate) hashes: Vec<ContentHash>,
-    /// What all of them take, as far as is known.
+    /// The total size of the chunks, as far as it is known.
     pub(crate) bytes: u64,
 }
 
-/// What happened.
+/// An input event for the scheduler.
 #[derive(Debug, Clone)]
-pub(crate) enum Input {
-    /// These are needed, with their sizes as far as they are known.
-    Want(Vec<(ContentHash, u64)>),
-    /// These peers can be asked.
+pub(crate) enum FetchEvent {
+    /// These chunks are needed. The sizes may be estimates.
+    Needed(Vec<(ContentHash, u64)>),
+    /// These peers are available.
     Peers(BTreeSet<NodeId>),
-    /// A verified chunk came, from wherever.
-    Got(ContentHash),
-    /// The peer sent other bytes under this name: it is not asked for it again.
-    Wrong(NodeId, ContentHash),
-    /// The request is over: the peer has sent what it had.
-    Answered(AskId),
+    /// A verified chunk has arrived from any source.
+    Received(ContentHash),
+    /// The peer sent corrupt data for this hash, so the chunk is requested from other peers.
+    Corrupt(NodeId, ContentHash),
+    /// The request has completed. The peer sent the chunks that it had.
+    Completed(ChunkRequestId),
     /// The request failed.
-    Failed(AskId),
+    Failed(ChunkRequestId),
     /// Time has passed.
     Tick,
 }
 
 #[derive(Debug)]
-struct Want {
+struct NeededChunk {
     bytes: u64,
-    order: u64,
-    /// Peers that did not have it, in this round.
-    lacked: BTreeSet<NodeId>,
-    /// Peers that sent wrong bytes for it.
-    wrong: BTreeSet<NodeId>,
-    asked: bool,
+    sequence: u64,
+    /// Peers that did not have the chunk in this round.
+    missing_on: BTreeSet<NodeId>,
+    /// Peers that sent corrupt data for the chunk.
+    corrupt_on: BTreeSet<NodeId>,
+    requested: bool,
 }
 
 #[derive(Debug, Default)]
 struct Peer {
-    asks: usize,
-    rests_until: Duration,
+    in_flight: usize,
+    backoff_until: Duration,
 }
 
-/// The state of fetching.
+/// The state machine that schedules chunk fetches.
 #[derive(Default)]
-pub(crate) struct Fetcher {
-    wants: HashMap<ContentHash, Want>,
-    /// Of all that is needed: asked for after each chunk that comes.
-    wanted_bytes: u64,
+pub(crate) struct FetchScheduler {
+    needed: HashMap<ContentHash, NeededChunk>,
+    /// The total size of the needed chunks. It is cached because it is read after every chunk that arrives.
+    needed_bytes: u64,
     queue: BTreeMap<u64, ContentHash>,
-    /// Nobody has these at present.
+    /// Chunks that no peer currently has.
     exhausted: BTreeSet<ContentHash>,
     retry_at: Option<Duration>,
     peers: BTreeMap<NodeId, Peer>,
     ring: HashRing<(NodeId, u32)>,
-    running: BTreeMap<AskId, (NodeId, Vec<ContentHash>)>,
-    next_ask: u64,
-    next_order: u64,
+    running: BTreeMap<ChunkRequestId, (NodeId, Vec<ContentHash>)>,
+    next_request_id: u64,
+    next_sequence: u64,
 }
 
-impl Fetcher {
-    /// How many chunks are needed, and how many bytes that are, as far as is known.
+impl FetchScheduler {
+    /// Returns the number of needed chunks and their total size, as far as it is known.
     pub(crate) fn backlog(&self) -> (usize, u64) {
-        (self.wants.len(), self.wanted_bytes)
+        (self.needed.len(), self.needed_bytes)
     }
 
-    /// When something is to be done though nothing happens.
+    /// Returns the time at which the scheduler needs a tick if no other input arrives.
     pub(crate) fn wake_at(&self) -> Option<Duration> {
-        let rested = self.peers.values().map(|peer| peer.rests_until).max();
-        match (self.retry_at, rested) {
-            _ if self.wants.is_empty() => None,
-            (Some(retry), Some(rested)) => Some(retry.max(rested)),
-            (retry, rested) => retry.or(rested),
+        let backoff_end = self.peers.values().map(|peer| peer.backoff_until).max();
+        match (self.retry_at, backoff_end) {
+            _ if self.needed.is_empty() => None,
+            (Some(retry), Some(backoff_end)) => Some(retry.max(backoff_end)),
+            (retry, backoff_end) => retry.or(backoff_end),
         }
     }
 
-    /// Takes note of what happened at `now`, and says what to ask.
-    pub(crate) fn step(&mut self, now: Duration, input: Input) -> Vec<Ask> {
+    /// Processes an input at time `now` and returns the requests to send.
+    pub(crate) fn step(&mut self, now: Duration, input: FetchEvent) -> Vec<ChunkRequest> {
         match input {
-            Input::Want(hashes) => self.want(hashes),
-            // The most frequent inputs free no peer, and a look at what waits is dear.
-            Input::Peers(peers) if self.peers.keys().eq(&peers) => return Vec::new(),
-            Input::Peers(peers) => self.set_peers(peers),
-            Input::Got(hash) => {
-                if let Some(want) = self.wants.remove(&hash) {
-                    self.wanted_bytes = self.wanted_bytes.saturating_sub(want.bytes);
-                    self.queue.remove(&want.order);
+            FetchEvent::Needed(hashes) => self.chunk(hashes),
+            // The most frequent inputs do not free a peer, so they skip the expensive scan of the queue.
+            FetchEvent::Peers(peers) if self.peers.keys().eq(&peers) => return Vec::new(),
+            FetchEvent::Peers(peers) => self.set_peers(peers),
+            FetchEvent::Received(hash) => {
+                if let Some(chunk) = self.needed.remove(&hash) {
+                    self.needed_bytes = self.needed_bytes.saturating_sub(chunk.bytes);
+                    self.queue.remove(&chunk.sequence);
                     self.exhausted.remove(&hash);
                 }
                 return Vec::new();
             }
-            Input::Wrong(peer, hash) => {
-                if let Some(want) = self.wants.get_mut(&hash) {
-                    want.wrong.insert(peer);
+            FetchEvent::Corrupt(peer, hash) => {
+                if let Some(chunk) = self.needed.get_mut(&hash) {
+                    chunk.corrupt_on.insert(peer);
                 }
             }
-            Input::Answered(id) => self.end(id, None),
-            Input::Failed(id) => self.end(id, Some(now + REST)),
-            Input::Tick => {}
+            FetchEvent::Completed(id) => self.finish_request(id, None),
+            FetchEvent::Failed(id) => self.finish_request(id, Some(now + RETRY_DELAY)),
+            FetchEvent::Tick => {}
         }
         if self.retry_at.is_some_and(|at| at <= now) {
             self.retry_at = None;
             for hash in std::mem::take(&mut self.exhausted) {
-                if let Some(want) = self.wants.get_mut(&hash) {
-                    // Whoever sent wrong bytes has healed them perhaps, and nobody else has it.
-                    want.lacked.clear();
-                    want.wrong.clear();
-                    self.queue.insert(want.order, hash);
+                if let Some(chunk) = self.needed.get_mut(&hash) {
+                    // No other peer has the chunk, and a peer that sent corrupt data may have repaired its copy.
+                    chunk.missing_on.clear();
+                    chunk.corrupt_on.clear();
+                    self.queue.insert(chunk.sequence, hash);
                 }
             }
         }
         self.assign(now)
     }
 
-    fn want(&mut self, hashes: Vec<(ContentHash, u64)>) {
+    fn chunk(&mut self, hashes: Vec<(ContentHash, u64)>) {
         for (hash, bytes) in hashes {
-            if self.wants.contains_key(&hash) {
+            if self.needed.contains_key(&hash) {
                 continue;
             }
-            self.next_order += 1;
-            self.wanted_bytes = self.wanted_bytes.saturating_add(bytes);
-            let want = Want {
+            self.next_sequence += 1;
+            self.needed_bytes = self.needed_bytes.saturating_add(bytes);
+            let need = NeededChunk {
                 bytes,
-                order: self.next_order,
-                lacked: BTreeSet::new(),
-                wrong: BTreeSet::new(),
-                asked: false,
+                sequence: self.next_sequence,
+                missing_on: BTreeSet::new(),
+                corrupt_on: BTreeSet::new(),
+                requested: false,
             };
-            self.wants.insert(hash, want);
-            self.queue.insert(self.next_order, hash);
+            self.needed.insert(hash, need);
+            self.queue.insert(self.next_sequence, hash);
         }
     }
 
@@ -168,105 +169,109 @@ impl Fetcher {
             self.peers.entry(id).or_default();
         }
         self.ring = HashRing::new();
-        let points = self.peers.keys().flat_map(|id| (0..POINTS).map(|point| (*id, point)));
+        let points = self
+            .peers
+            .keys()
+            .flat_map(|id| (0..RING_POINTS_PER_PEER).map(|point| (*id, point)));
         self.ring.batch_add(points.collect());
     }
 
-    fn end(&mut self, id: AskId, rests_until: Option<Duration>) {
+    fn finish_request(&mut self, id: ChunkRequestId, backoff_until: Option<Duration>) {
         let Some((peer, hashes)) = self.running.remove(&id) else {
             return;
         };
         if let Some(state) = self.peers.get_mut(&peer) {
-            state.asks = state.asks.saturating_sub(1);
-            state.rests_until = rests_until.unwrap_or(state.rests_until);
+            state.in_flight = state.in_flight.saturating_sub(1);
+            state.backoff_until = backoff_until.unwrap_or(state.backoff_until);
         }
         for hash in hashes {
-            // What came is not wanted any more.
-            let Some(want) = self.wants.get_mut(&hash) else {
+            // A chunk that has arrived is no longer needed.
+            let Some(chunk) = self.needed.get_mut(&hash) else {
                 continue;
             };
-            want.asked = false;
-            if rests_until.is_none() {
-                want.lacked.insert(peer);
+            chunk.requested = false;
+            if backoff_until.is_none() {
+                chunk.missing_on.insert(peer);
             }
-            self.queue.insert(want.order, hash);
+            self.queue.insert(chunk.sequence, hash);
         }
     }
 
-    fn assign(&mut self, now: Duration) -> Vec<Ask> {
-        let free = |peer: &Peer| peer.asks < ASKS_PER_PEER && peer.rests_until <= now;
-        let mut open: BTreeMap<NodeId, (u64, Vec<ContentHash>)> = self
+    fn assign(&mut self, now: Duration) -> Vec<ChunkRequest> {
+        let free = |peer: &Peer| peer.in_flight < MAX_REQUESTS_PER_PEER && peer.backoff_until <= now;
+        let mut batches: BTreeMap<NodeId, (u64, Vec<ContentHash>)> = self
             .peers
             .iter()
             .filter(|(_, peer)| free(peer))
             .map(|(id, _)| (*id, (0, Vec::new())))
             .collect();
-        if open.is_empty() {
+        if batches.is_empty() {
             return Vec::new();
         }
-        let has_room = |(bytes, hashes): &(u64, Vec<ContentHash>), more: u64| {
-            hashes.is_empty() || (hashes.len() < ASK_CHUNKS && bytes + more <= ASK_BYTES)
+        let has_capacity = |(bytes, hashes): &(u64, Vec<ContentHash>), more: u64| {
+            hashes.is_empty() || (hashes.len() < MAX_REQUEST_CHUNKS && bytes + more <= MAX_REQUEST_BYTES)
         };
-        let (mut left, mut given) = (Vec::new(), Vec::new());
-        for (order, hash) in self.queue.iter().take(LOOKED_AT) {
-            let Some(want) = self.wants.get(hash) else { continue };
-            let may = |id: &NodeId| !want.lacked.contains(id) && !want.wrong.contains(id);
-            if !self.peers.keys().any(may) {
+        let (mut unassigned, mut dequeued) = (Vec::new(), Vec::new());
+        for (sequence, hash) in self.queue.iter().take(MAX_CHUNKS_PER_ROUND) {
+            let Some(chunk) = self.needed.get(hash) else { continue };
+            let is_eligible = |id: &NodeId| !chunk.missing_on.contains(id) && !chunk.corrupt_on.contains(id);
+            if !self.peers.keys().any(is_eligible) {
                 self.exhausted.insert(*hash);
-                given.push(*order);
+                dequeued.push(*sequence);
                 continue;
             }
-            let own = self.ring.get(hash).map(|(id, _)| *id).filter(may);
-            match own.and_then(|id| Some((id, open.get_mut(&id)?))) {
-                Some((_, batch)) if has_room(batch, want.bytes) => {
-                    batch.0 += want.bytes;
+            let ring_owner = self.ring.get(hash).map(|(id, _)| *id).filter(is_eligible);
+            match ring_owner.and_then(|id| Some((id, batches.get_mut(&id)?))) {
+                Some((_, batch)) if has_capacity(batch, chunk.bytes) => {
+                    batch.0 += chunk.bytes;
                     batch.1.push(*hash);
-                    given.push(*order);
+                    dequeued.push(*sequence);
                 }
-                _ => left.push((*order, *hash)),
+                _ => unassigned.push((*sequence, *hash)),
             }
         }
-        for (order, hash) in left {
-            let Some(want) = self.wants.get(&hash) else { continue };
-            // Only a peer that has nothing of its own to do: the others' turn comes.
-            let idle = open.iter_mut().find(|(id, batch)| {
-                !want.lacked.contains(id) && !want.wrong.contains(id) && has_room(batch, want.bytes)
+        for (sequence, hash) in unassigned {
+            let Some(chunk) = self.needed.get(&hash) else { continue };
+            // The chunk's own peer is unavailable. Another peer takes it only if it has capacity left after its own
+            // chunks.
+            let idle = batches.iter_mut().find(|(id, batch)| {
+                !chunk.missing_on.contains(id) && !chunk.corrupt_on.contains(id) && has_capacity(batch, chunk.bytes)
             });
             if let Some((_, batch)) = idle {
-                batch.0 += want.bytes;
+                batch.0 += chunk.bytes;
                 batch.1.push(hash);
-                given.push(order);
+                dequeued.push(sequence);
             }
         }
-        for order in given {
-            self.queue.remove(&order);
+        for sequence in dequeued {
+            self.queue.remove(&sequence);
         }
         if !self.exhausted.is_empty() && self.retry_at.is_none() {
-            self.retry_at = Some(now + REST);
+            self.retry_at = Some(now + RETRY_DELAY);
         }
-        let mut asks = Vec::new();
-        for (peer, (bytes, hashes)) in open {
+        let mut requests = Vec::new();
+        for (peer, (bytes, hashes)) in batches {
             if hashes.is_empty() {
                 continue;
             }
             for hash in &hashes {
-                if let Some(want) = self.wants.get_mut(hash) {
-                    want.asked = true;
+                if let Some(chunk) = self.needed.get_mut(hash) {
+                    chunk.requested = true;
                 }
             }
-            self.next_ask += 1;
-            let id = AskId(self.next_ask);
+            self.next_request_id += 1;
+            let id = ChunkRequestId(self.next_request_id);
             if let Some(state) = self.peers.get_mut(&peer) {
-                state.asks += 1;
+                state.in_flight += 1;
             }
             self.running.insert(id, (peer, hashes.clone()));
-            asks.push(Ask {
+            requests.push(ChunkRequest {
                 id,
                 peer,
                 hashes,
                 bytes,
             });
         }
-        asks
+        requests
     }
 }

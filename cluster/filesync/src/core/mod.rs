@@ -1,9 +1,9 @@
-//! What decides: without disk, network, clock or chance of its own.
+//! The decision logic of file replication. It uses no disk, network, clock or randomness.
 
-pub(crate) mod brake;
+pub(crate) mod debounce;
 pub(crate) mod fetch;
+pub(crate) mod mass_delete_guard;
 pub(crate) mod origin;
 pub(crate) mod plan;
-pub(crate) mod settle;
 #[cfg(test)]
 mod simulation;

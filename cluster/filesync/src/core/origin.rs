@@ -1,38 +1,45 @@
-//! Whether something on disk that is neither as the manifest has it nor as it had it was put there by a person.
+//! Decides whether a file on disk that matches no current or previous manifest version is a user's edit.
 //!
-//! A node that was away for long may show what the manifest has forgotten. To publish that as an edit would bring back what others replaced
-//! long ago; to take an edit for that would lose it. Only the first can be decided: what is not certain is kept aside.
+//! A node that was down for a long time may have a version that the manifest no longer retains. Publishing it as an
+//! edit would resurrect content that was replaced long ago, while treating a real edit as an old version would lose it.
+//! The two cannot always be distinguished, so uncertain files are quarantined.
 
-use conclave_catalog::files::{FilePath, Manifest};
+use conclave_cluster_state::files::{FilePath, Manifest};
 
-/// Log entries after which the manifest may have forgotten what a path was; it keeps them longer.
-const FORGETS_AFTER: u64 = 100_000;
+/// Number of Raft log entries after which the manifest is assumed to have dropped the history of a path. The actual
+/// retention is longer.
+const HISTORY_HORIZON: u64 = 100_000;
 
-/// Whether what is at `path`, and is none of the versions that the manifest keeps, can only be an edit: `shown` is the version up to which
-/// this node had shown everything when it stopped.
-pub(crate) fn is_edit(manifest: &Manifest, path: &FilePath, shown: u64) -> bool {
-    if manifest.version().saturating_sub(shown) > FORGETS_AFTER {
+/// Returns whether the entry at `path`, which matches no retained version, is certainly a local edit. `applied_version`
+/// is the manifest version that this node had fully applied when it stopped.
+pub(crate) fn is_local_edit(manifest: &Manifest, path: &FilePath, applied_version: u64) -> bool {
+    if manifest.version().saturating_sub(applied_version) > HISTORY_HORIZON {
         return false;
     }
-    let changed_since = manifest.get(path).is_some_and(|live| live.version > shown)
-        || manifest.past(path).next_back().is_some_and(|past| past.until > shown);
+    let changed_since = manifest.get(path).is_some_and(|live| live.version > applied_version)
+        || manifest
+            .past(path)
+            .next_back()
+            .is_some_and(|past| past.until > applied_version);
     if !changed_since {
         return true;
     }
-    // What this node showed then is still kept, if it was anything; and it was compared.
+    // If the version that this node had applied is still retained, the caller has already compared the file with it.
     let oldest = manifest.past(path).next().map(|past| past.version);
-    let kept_all = manifest.past(path).count() < conclave_catalog::files::PAST_PER_PATH;
-    kept_all || oldest.is_some_and(|oldest| oldest <= shown)
+    let has_full_history = manifest.past(path).count() < conclave_cluster_state::files::MAX_PREVIOUS_VERSIONS;
+    has_full_history || oldest.is_some_and(|oldest| oldest <= applied_version)
 }
 
 #[cfg(test)]
 mod tests {
-    use conclave_catalog::files::{ContentHash, Entry, Expected, FileEntry, FilesCommand, Layout, Modified, Step};
+    use conclave_cluster_state::files::{
+        ContentHash, Entry, Expected, FileEntry, FilesCommand, Layout, Modified, Step,
+    };
 
     use super::*;
 
     #[test]
-    fn only_what_is_certain_is_an_edit() {
+    fn file_is_an_edit_only_if_it_cannot_be_an_old_version() {
         let (mut manifest, path) = (Manifest::default(), FilePath::new("tenant-resources/a").unwrap());
         let put = |number: u8| {
             let file = FileEntry {
@@ -52,24 +59,24 @@ mod tests {
                 steps: vec![step],
             }
         };
-        assert!(is_edit(&manifest, &path, 0), "a new name");
+        assert!(is_local_edit(&manifest, &path, 0), "a new name");
         for index in 1..=30 {
             manifest.apply(u64::from(index), put(index)).unwrap();
         }
-        assert!(is_edit(&manifest, &path, 30), "nothing has changed since");
+        assert!(is_local_edit(&manifest, &path, 30), "nothing has changed since");
         assert!(
-            is_edit(&manifest, &path, 25),
-            "what was shown is known, and it is not that"
+            is_local_edit(&manifest, &path, 25),
+            "the applied version is retained and differs from the file"
         );
         assert!(
-            !is_edit(&manifest, &path, 5),
-            "what was shown is forgotten: it may be that"
+            !is_local_edit(&manifest, &path, 5),
+            "the applied version is no longer retained and may be this file"
         );
         manifest.apply(500_000, put(99)).unwrap();
         let other = FilePath::new("tenant-resources/b").unwrap();
         assert!(
-            !is_edit(&manifest, &other, 30),
-            "so long ago that anything may be forgotten"
+            !is_local_edit(&manifest, &other, 30),
+            "the node is too far behind to rely on the history"
         );
     }
 }

@@ -1,83 +1,83 @@
-//! From what the tree shows to what the manifest says: which steps, in which order.
+//! Plans the jobs that bring the tree on disk into line with the manifest.
 //!
-//! What one change of the manifest brought is one unit: it waits until all of its contents are here, and then appears together. Units
-//! are carried out in the order of the log, but none waits for another one's contents. A path appears once in a plan, with its present
-//! entry: what came and went in between is never shown.
+//! The jobs of one manifest change form a *unit*. A unit waits until all its contents are available locally, and then
+//! becomes visible together. Units are applied in Raft log order, but a unit does not wait for the contents of another
+//! one. Each path appears once in a plan, with its current entry, so intermediate versions are never written.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_catalog::files::{Entry, FileEntry, FilePath, LinkTarget, Live, Manifest, Origin};
+use conclave_cluster_state::files::{Entry, FileEntry, FilePath, LinkTarget, LiveEntry, Manifest, Origin};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
-/// What the tree on disk is known to hold.
-pub(crate) type Shown = OrdMap<FilePath, Live>;
+/// The entries that the tree on disk is known to contain.
+pub(crate) type MaterializedTree = OrdMap<FilePath, LiveEntry>;
 
-/// One step on the disk. Each can be repeated.
+/// One operation on the disk. Every job is idempotent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Job {
-    /// A folder takes the place of the one (or of what else) is there, at once.
+    /// Atomically replaces the entry at `root` with a complete directory tree.
     Tree {
         root: FilePath,
-        /// All that it holds; the root first.
+        /// All entries of the new tree, starting with the root.
         entries: Vec<(FilePath, Entry)>,
-        /// Files of it that the present folder holds already.
+        /// The files that the existing directory already contains.
         keep: BTreeSet<FilePath>,
     },
-    /// What is at one place is to be at another, as it is.
+    /// Moves an entry without changing it.
     Move { from: FilePath, to: FilePath },
-    /// A folder with this mode.
-    Folder { path: FilePath, mode: u32 },
-    /// A file.
+    /// Creates a directory or sets its mode.
+    Directory { path: FilePath, mode: u32 },
+    /// Writes a file.
     File {
         path: FilePath,
         file: FileEntry,
-        /// Its bytes are there already; its mode or its time changes.
-        bytes_stand: bool,
+        /// Whether the content is already on disk, so that only the mode or modification time changes.
+        metadata_only: bool,
     },
-    /// A symbolic link.
+    /// Creates a symbolic link.
     Link { path: FilePath, target: LinkTarget },
-    /// Nothing at and below the path.
+    /// Removes everything at and below the path.
     Remove { root: FilePath },
 }
 
 impl Job {
-    /// What is different about the tree once the job is done.
-    pub(crate) fn done(&self, shown: &mut Shown, wanted: &Manifest) {
-        let (gone, come) = match self {
+    /// Updates `materialized` to reflect that the job has been applied.
+    pub(crate) fn record_applied(&self, materialized: &mut MaterializedTree, manifest: &Manifest) {
+        let (removed, added) = match self {
             Self::Tree { root, .. } => (Some(root), Some(root)),
             Self::Move { from, to } => (Some(from), Some(to)),
             Self::Remove { root } => (Some(root), None),
-            Self::Folder { path, .. } => {
-                if let Some(live) = wanted.get(path) {
-                    shown.insert(path.clone(), live.clone());
+            Self::Directory { path, .. } => {
+                if let Some(live) = manifest.get(path) {
+                    materialized.insert(path.clone(), live.clone());
                 }
                 return;
             }
             Self::File { path, .. } | Self::Link { path, .. } => (Some(path), Some(path)),
         };
-        if let Some(root) = gone {
-            for path in within(shown, root) {
-                shown.remove(&path);
+        if let Some(root) = removed {
+            for path in subtree_paths(materialized, root) {
+                materialized.remove(&path);
             }
         }
-        if let Some(root) = come {
-            for (path, live) in wanted.tree(root) {
-                shown.insert(path.clone(), live.clone());
+        if let Some(root) = added {
+            for (path, live) in manifest.tree(root) {
+                materialized.insert(path.clone(), live.clone());
             }
         }
     }
 
-    /// The files whose bytes it needs.
-    pub(crate) fn needs(&self) -> Vec<&FileEntry> {
+    /// Returns the files whose contents the job needs.
+    pub(crate) fn needed_files(&self) -> Vec<&FileEntry> {
         match self {
             Self::Tree { entries, keep, .. } => {
-                let lacking = entries.iter().filter(|(path, _)| !keep.contains(path));
-                lacking.filter_map(|(_, entry)| entry.file()).collect()
+                let to_write = entries.iter().filter(|(path, _)| !keep.contains(path));
+                to_write.filter_map(|(_, entry)| entry.file()).collect()
             }
             Self::File {
                 file,
-                bytes_stand: false,
+                metadata_only: false,
                 ..
             } => vec![file],
             _ => Vec::new(),
@@ -85,27 +85,27 @@ impl Job {
     }
 }
 
-/// What one change of the manifest asks for, still.
+/// The remaining jobs of one manifest change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Unit {
     pub(crate) version: u64,
-    /// In this order.
+    /// The jobs, in execution order.
     pub(crate) jobs: Vec<Job>,
 }
 
-/// What is to be done.
+/// The work needed to bring the tree up to date.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
-    /// Paths that are as they should be, but for the version.
-    pub(crate) same: Vec<(FilePath, Live)>,
-    /// In the order of the log.
+    /// Paths whose entry is already correct and differs only in its version.
+    pub(crate) unchanged: Vec<(FilePath, LiveEntry)>,
+    /// The units, in Raft log order.
     pub(crate) units: Vec<Unit>,
 }
 
-fn within(shown: &Shown, root: &FilePath) -> Vec<FilePath> {
-    let (from, to) = root.below();
-    let below = shown.range(from..to).map(|(path, _)| path.clone());
-    shown
+fn subtree_paths(materialized: &MaterializedTree, root: &FilePath) -> Vec<FilePath> {
+    let (from, to) = root.descendant_range();
+    let below = materialized.range(from..to).map(|(path, _)| path.clone());
+    materialized
         .contains_key(root)
         .then(|| root.clone())
         .into_iter()
@@ -113,22 +113,22 @@ fn within(shown: &Shown, root: &FilePath) -> Vec<FilePath> {
         .collect()
 }
 
-fn stands(shown: &Shown, path: &FilePath, entry: &Entry) -> bool {
-    shown.get(path).is_some_and(|live| live.entry == *entry)
+fn is_materialized(materialized: &MaterializedTree, path: &FilePath, entry: &Entry) -> bool {
+    materialized.get(path).is_some_and(|live| live.entry == *entry)
 }
 
-/// The difference between what is shown and what is wanted.
-pub(crate) fn plan(shown: &Shown, wanted: &Manifest) -> Plan {
+/// Computes the plan from the difference between the materialized tree and the manifest.
+pub(crate) fn plan(materialized: &MaterializedTree, manifest: &Manifest) -> Plan {
     let mut builder = Builder {
-        shown,
-        wanted,
-        same: Vec::new(),
+        materialized,
+        manifest,
+        unchanged: Vec::new(),
         roots: BTreeSet::new(),
         moved: BTreeSet::new(),
         puts: BTreeMap::new(),
         removals: BTreeMap::new(),
     };
-    for difference in shown.diff(wanted.live()) {
+    for difference in materialized.diff(manifest.live()) {
         match difference {
             DiffItem::Add(path, new) => builder.put(path, None, new),
             DiffItem::Update {
@@ -141,62 +141,64 @@ pub(crate) fn plan(shown: &Shown, wanted: &Manifest) -> Plan {
     builder.build()
 }
 
-/// A tree that was to appear as a whole and is not complete appears as a whole still.
-pub(crate) fn incomplete_trees_are_not_shown(shown: &mut Shown, wanted: &Manifest) {
+/// Resets the version of every incomplete subtree that must be replaced atomically, so that the next plan still
+/// replaces it as a whole.
+pub(crate) fn invalidate_incomplete_trees(materialized: &mut MaterializedTree, manifest: &Manifest) {
     let mut incomplete = Vec::new();
-    for difference in shown.diff(wanted.live()) {
+    for difference in materialized.diff(manifest.live()) {
         let path = match difference {
             DiffItem::Add(path, _) | DiffItem::Remove(path, _) => path,
             DiffItem::Update { new: (path, _), .. } => path,
         };
-        let around = path.ancestors().chain([path.clone()]);
-        let whole = |root: &FilePath| wanted.get(root).is_some_and(|live| live.origin != Origin::Put);
-        incomplete.extend(around.into_iter().find(whole));
+        let enclosing = path.ancestors().chain([path.clone()]);
+        let is_atomic_root = |root: &FilePath| manifest.get(root).is_some_and(|live| live.origin != Origin::Put);
+        incomplete.extend(enclosing.into_iter().find(is_atomic_root));
     }
     for root in incomplete {
-        if let Some(live) = shown.get_mut(&root) {
+        if let Some(live) = materialized.get_mut(&root) {
             live.version = 0;
         }
     }
 }
 
 struct Builder<'a> {
-    shown: &'a Shown,
-    wanted: &'a Manifest,
-    same: Vec<(FilePath, Live)>,
-    /// Trees that appear as a whole.
+    materialized: &'a MaterializedTree,
+    manifest: &'a Manifest,
+    unchanged: Vec<(FilePath, LiveEntry)>,
+    /// The roots of subtrees that are replaced atomically.
     roots: BTreeSet<FilePath>,
-    /// Where something is taken from whole.
+    /// The source paths of moves.
     moved: BTreeSet<FilePath>,
     puts: BTreeMap<u64, Vec<Job>>,
-    /// With the version that removed them.
+    /// The paths to remove, each with the version that removed it.
     removals: BTreeMap<FilePath, u64>,
 }
 
 impl Builder<'_> {
-    /// The outermost tree around the path that has been replaced and is not shown like that yet.
-    fn fresh_root(&self, path: &FilePath) -> Option<FilePath> {
-        let around = path.ancestors().chain([path.clone()]);
-        around.into_iter().find(|root| {
-            let Some(live) = self.wanted.get(root) else {
+    /// Returns the outermost subtree containing the path that the manifest has replaced and that is not materialized
+    /// yet.
+    fn pending_replacement_root(&self, path: &FilePath) -> Option<FilePath> {
+        let enclosing = path.ancestors().chain([path.clone()]);
+        enclosing.into_iter().find(|root| {
+            let Some(live) = self.manifest.get(root) else {
                 return false;
             };
-            let shown = self.shown.get(root).map(|shown| shown.version);
-            live.entry.is_directory() && live.origin != Origin::Put && shown != Some(live.version)
+            let materialized = self.materialized.get(root).map(|materialized| materialized.version);
+            live.entry.is_directory() && live.origin != Origin::Put && materialized != Some(live.version)
         })
     }
 
-    fn put(&mut self, path: &FilePath, old: Option<&Live>, new: &Live) {
-        if let Some(root) = self.fresh_root(path) {
+    fn put(&mut self, path: &FilePath, old: Option<&LiveEntry>, new: &LiveEntry) {
+        if let Some(root) = self.pending_replacement_root(path) {
             self.roots.insert(root);
             return;
         }
         if old.is_some_and(|old| old.entry == new.entry) {
-            self.same.push((path.clone(), new.clone()));
+            self.unchanged.push((path.clone(), new.clone()));
             return;
         }
         let job = match (&new.entry, &new.origin) {
-            (Entry::Directory { mode }, _) => Job::Folder {
+            (Entry::Directory { mode }, _) => Job::Directory {
                 path: path.clone(),
                 mode: *mode,
             },
@@ -210,7 +212,7 @@ impl Builder<'_> {
             (Entry::File(file), _) => Job::File {
                 path: path.clone(),
                 file: file.clone(),
-                bytes_stand: old
+                metadata_only: old
                     .and_then(|old| old.entry.file())
                     .is_some_and(|old| (old.content, old.layout, old.size) == (file.content, file.layout, file.size)),
             },
@@ -223,51 +225,52 @@ impl Builder<'_> {
     }
 
     fn remove(&mut self, path: &FilePath) {
-        if self.fresh_root(path).is_some() {
+        if self.pending_replacement_root(path).is_some() {
             return;
         }
-        let until = self.wanted.past(path).next_back().map_or(0, |past| past.until);
-        // All of it goes with the outermost folder that goes.
+        let until = self.manifest.past(path).next_back().map_or(0, |past| past.until);
+        // The path is removed together with its outermost removed parent directory.
         let mut top = path.clone();
-        while let Some(above) = top.parent() {
-            match self.wanted.get(&above) {
+        while let Some(parent) = top.parent() {
+            match self.manifest.get(&parent) {
                 Some(live) if live.entry.is_directory() => break,
-                // What takes the folder's place takes all of it away.
+                // The entry that replaces the directory also removes its contents.
                 Some(_) => return,
-                None => top = above,
+                None => top = parent,
             }
         }
         let version = self.removals.entry(top).or_default();
         *version = until.max(*version);
     }
 
-    /// Whether what is shown at `from` is, as it is, what is wanted at `to`.
+    /// Returns whether the materialized entries at `from` are exactly those that the manifest has at `to`.
     fn can_move(&self, from: &FilePath, to: &FilePath) -> bool {
-        // What is below the place is there in a folder that was made for it, before the folder itself was to be shown.
-        let is_taken = !within(self.shown, to).is_empty();
-        if self.wanted.get(from).is_some() || is_taken || to.is_within(from) {
+        // The target may already have children, in a directory that was created for them before the directory's own
+        // change was applied.
+        let is_taken = !subtree_paths(self.materialized, to).is_empty();
+        if self.manifest.get(from).is_some() || is_taken || to.is_within(from) {
             return false;
         }
-        let parent_stands = to.parent().is_none_or(|parent| {
-            let shown = self.shown.get(&parent);
-            shown.is_some_and(|live| live.entry.is_directory())
+        let parent_exists = to.parent().is_none_or(|parent| {
+            let materialized = self.materialized.get(&parent);
+            materialized.is_some_and(|live| live.entry.is_directory())
         });
-        let there = within(self.shown, from);
+        let source_paths = subtree_paths(self.materialized, from);
         let mut count = 0;
-        let all_wanted = self.wanted.tree(to).all(|(path, live)| {
+        let all_match = self.manifest.tree(to).all(|(path, live)| {
             count += 1;
-            let before = path.moved(to, from);
-            before.is_some_and(|before| stands(self.shown, &before, &live.entry))
+            let before = path.replace_prefix(to, from);
+            before.is_some_and(|before| is_materialized(self.materialized, &before, &live.entry))
         });
-        parent_stands && all_wanted && count == there.len() && count > 0
+        parent_exists && all_match && count == source_paths.len() && count > 0
     }
 
     fn tree(&self, root: &FilePath) -> Job {
-        let all = self.wanted.tree(root);
+        let all = self.manifest.tree(root);
         let entries: Vec<(FilePath, Entry)> = all.map(|(path, live)| (path.clone(), live.entry.clone())).collect();
         let kept = entries
             .iter()
-            .filter(|(path, entry)| entry.file().is_some() && stands(self.shown, path, entry));
+            .filter(|(path, entry)| entry.file().is_some() && is_materialized(self.materialized, path, entry));
         Job::Tree {
             root: root.clone(),
             keep: kept.map(|(path, _)| path.clone()).collect(),
@@ -278,7 +281,7 @@ impl Builder<'_> {
     fn build(mut self) -> Plan {
         let mut units: BTreeMap<u64, Vec<Job>> = BTreeMap::new();
         for root in &self.roots {
-            let Some(live) = self.wanted.get(root) else { continue };
+            let Some(live) = self.manifest.get(root) else { continue };
             let job = match &live.origin {
                 Origin::Moved(from) if self.can_move(from, root) => {
                     self.moved.insert(from.clone());
@@ -292,8 +295,8 @@ impl Builder<'_> {
             units.entry(live.version).or_default().push(job);
         }
         for (version, mut jobs) in std::mem::take(&mut self.puts) {
-            // Folders first, and parents before children.
-            jobs.sort_by_key(|job| !matches!(job, Job::Folder { .. }));
+            // The stable sort puts directories first and keeps parents before children.
+            jobs.sort_by_key(|job| !matches!(job, Job::Directory { .. }));
             units.entry(version).or_default().extend(jobs);
         }
         for (root, version) in std::mem::take(&mut self.removals) {
@@ -302,9 +305,9 @@ impl Builder<'_> {
             }
             units.entry(version).or_default().push(Job::Remove { root });
         }
-        self.move_only_what_stands(&mut units);
+        self.replace_invalid_moves(&mut units);
         Plan {
-            same: self.same,
+            unchanged: self.unchanged,
             units: units
                 .into_iter()
                 .map(|(version, jobs)| Unit { version, jobs })
@@ -312,50 +315,50 @@ impl Builder<'_> {
         }
     }
 
-    /// What an earlier job takes away, or has moved already, cannot be moved, nor can anything to where an earlier job makes something:
-    /// it is made from its contents, and what was to be moved goes.
-    fn move_only_what_stands(&self, units: &mut BTreeMap<u64, Vec<Job>>) {
-        let (mut gone, mut made) = (BTreeSet::new(), BTreeSet::new());
+    /// Replaces the moves that an earlier job invalidates by removing or moving the source, or by creating something at
+    /// the target. For such a move, the target is created from its chunks and the source is removed.
+    fn replace_invalid_moves(&self, units: &mut BTreeMap<u64, Vec<Job>>) {
+        let (mut removed, mut created) = (BTreeSet::new(), BTreeSet::new());
         let has_within = |set: &BTreeSet<FilePath>, path: &FilePath| {
-            let (after, before) = path.below();
+            let (after, before) = path.descendant_range();
             set.contains(path) || set.range(after..before).next().is_some()
         };
         for jobs in units.values_mut() {
-            let mut left_over = Vec::new();
+            let mut source_removals = Vec::new();
             for job in jobs.iter_mut() {
                 if let Job::Move { from, to } = job {
-                    let is_gone = from.ancestors().any(|path| gone.contains(&path)) || has_within(&gone, from);
-                    if is_gone || has_within(&made, to) {
-                        left_over.push(Job::Remove { root: from.clone() });
-                        *job = self.made(to);
+                    let is_gone = from.ancestors().any(|path| removed.contains(&path)) || has_within(&removed, from);
+                    if is_gone || has_within(&created, to) {
+                        source_removals.push(Job::Remove { root: from.clone() });
+                        *job = self.created(to);
                     }
                 }
-                let (going, coming) = match &*job {
+                let (removed_path, created_path) = match &*job {
                     Job::Remove { root } => (Some(root), None),
                     Job::Move { from, to } => (Some(from), Some(to)),
                     Job::Tree { root: path, .. } | Job::File { path, .. } | Job::Link { path, .. } => {
                         (Some(path), Some(path))
                     }
-                    Job::Folder { path, .. } => (None, Some(path)),
+                    Job::Directory { path, .. } => (None, Some(path)),
                 };
-                gone.extend(going.cloned());
-                made.extend(coming.cloned());
+                removed.extend(removed_path.cloned());
+                created.extend(created_path.cloned());
             }
-            gone.extend(left_over.iter().filter_map(|job| match job {
+            removed.extend(source_removals.iter().filter_map(|job| match job {
                 Job::Remove { root } => Some(root.clone()),
                 _ => None,
             }));
-            jobs.extend(left_over);
+            jobs.extend(source_removals);
         }
     }
 
-    /// The job that makes what is wanted at a path where nothing is.
-    fn made(&self, path: &FilePath) -> Job {
-        match self.wanted.get(path).map(|live| &live.entry) {
+    /// Returns the job that creates the manifest's entry at a path that does not exist yet.
+    fn created(&self, path: &FilePath) -> Job {
+        match self.manifest.get(path).map(|live| &live.entry) {
             Some(Entry::File(file)) => Job::File {
                 path: path.clone(),
                 file: file.clone(),
-                bytes_stand: false,
+                metadata_only: false,
             },
             Some(Entry::Symlink { target }) => Job::Link {
                 path: path.clone(),

@@ -1,27 +1,30 @@
-//! Nodes that follow a manifest while they crash, and chunks that are lost, late or wrong on their way.
+//! A deterministic simulation of nodes that follow the manifest while they crash and while chunks are lost, delayed or
+//! corrupted.
 //!
-//! Every run is made of one seed: `CONCLAVE_SIM_SEED=N` repeats one, `CONCLAVE_SIM_SEEDS=N` runs as many.
+//! One seed determines each run. `CONCLAVE_SIM_SEED=N` repeats one run, and `CONCLAVE_SIM_SEEDS=N` sets the number of
+//! runs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
-use conclave_catalog::NodeId;
-use conclave_catalog::files::{
-    ContentHash, Entry, Expected, FileEntry, FilePath, FilesCommand, Layout, Live, Manifest, Modified, Origin, Step,
+use conclave_cluster_state::NodeId;
+use conclave_cluster_state::files::{
+    ContentHash, Entry, Expected, FileEntry, FilePath, FilesCommand, Layout, LiveEntry, Manifest, Modified, Origin,
+    Step,
 };
 
-use super::fetch::{Ask, Fetcher, Input};
-use super::plan::{Job, Shown, incomplete_trees_are_not_shown, plan};
+use super::fetch::{ChunkRequest, FetchEvent, FetchScheduler};
+use super::plan::{Job, MaterializedTree, invalidate_incomplete_trees, plan};
 
 const NODES: u64 = 3;
 const CHANGES: u64 = 40;
-/// Steps after which a world without new changes and faults must have come to rest.
-const REST_STEPS: usize = 4000;
+/// Maximum number of steps for the nodes to converge once changes and faults have stopped.
+const MAX_CONVERGENCE_STEPS: usize = 4000;
 
-/// SplitMix64: a few lines, and the same on every machine.
-struct Chance(u64);
+/// A SplitMix64 random number generator, which is short and gives the same sequence on every machine.
+struct SplitMix64(u64);
 
-impl Chance {
+impl SplitMix64 {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
@@ -41,29 +44,29 @@ impl Chance {
 
 type Disk = BTreeMap<FilePath, Entry>;
 
-/// An answer on its way.
-struct Answer {
+/// A response in transit.
+struct PendingResponse {
     due: u64,
     to: usize,
-    ask: Ask,
+    request: ChunkRequest,
 }
 
 struct Node {
     known: Manifest,
     disk: Disk,
-    shown: Shown,
+    materialized: MaterializedTree,
     chunks: BTreeSet<ContentHash>,
-    fetcher: Fetcher,
+    scheduler: FetchScheduler,
 }
 
 struct World {
-    chance: Chance,
+    rng: SplitMix64,
     now: u64,
     history: Vec<Manifest>,
-    /// Every state that each whole tree ever had; the absence of it is one.
+    /// Every state that each atomically replaced subtree has had, including its absence.
     trees: HashMap<FilePath, Vec<Disk>>,
     nodes: Vec<Node>,
-    answers: Vec<Answer>,
+    responses: Vec<PendingResponse>,
     faults: bool,
 }
 
@@ -90,29 +93,29 @@ impl World {
         let node = || Node {
             known: Manifest::default(),
             disk: Disk::new(),
-            shown: Shown::new(),
+            materialized: MaterializedTree::new(),
             chunks: BTreeSet::new(),
-            fetcher: Fetcher::default(),
+            scheduler: FetchScheduler::default(),
         };
         Self {
-            chance: Chance(seed),
+            rng: SplitMix64(seed),
             now: 0,
             history: vec![Manifest::default()],
             trees: HashMap::new(),
             nodes: (0..NODES).map(|_| node()).collect(),
-            answers: Vec::new(),
+            responses: Vec::new(),
             faults: true,
         }
     }
 
     fn file(&mut self) -> Entry {
         let mut content = [0; 32];
-        content[0] = u8::try_from(self.chance.below(24)).unwrap();
+        content[0] = u8::try_from(self.rng.below(24)).unwrap();
         let content = ContentHash(content);
-        // As an upload does: on a majority before it is named.
-        let spared = usize::try_from(self.chance.below(NODES)).unwrap();
+        // As in a real upload, a majority stores the chunk before the manifest references it.
+        let skipped_node = usize::try_from(self.rng.below(NODES)).unwrap();
         for (number, node) in self.nodes.iter_mut().enumerate() {
-            if number != spared {
+            if number != skipped_node {
                 node.chunks.insert(content);
             }
         }
@@ -120,16 +123,16 @@ impl World {
             content,
             layout: Layout::Whole,
             size: content.0[0].into(),
-            mode: if self.chance.one_in(4) { 0o600 } else { 0o644 },
+            mode: if self.rng.one_in(4) { 0o600 } else { 0o644 },
             modified: Modified::default(),
         })
     }
 
-    fn whole(&mut self) -> FilePath {
-        path(&format!("whole/{}", self.chance.below(3)))
+    fn random_atomic_root(&mut self) -> FilePath {
+        path(&format!("whole/{}", self.rng.below(3)))
     }
 
-    fn loose(&mut self) -> FilePath {
+    fn random_plain_path(&mut self) -> FilePath {
         let names = [
             "loose/a",
             "loose/a/b",
@@ -138,17 +141,17 @@ impl World {
             "loose/d",
             "loose/d/e",
         ];
-        path(names[usize::try_from(self.chance.below(6)).unwrap()])
+        path(names[usize::try_from(self.rng.below(6)).unwrap()])
     }
 
     fn change(&mut self) {
         let (expected, directory) = (Expected::Anything, Entry::Directory { mode: 0o755 });
-        let steps = match self.chance.below(8) {
+        let steps = match self.rng.below(8) {
             0..=2 => {
-                let root = self.whole();
+                let root = self.random_atomic_root();
                 let mut entries = vec![(root.clone(), directory)];
                 for name in ["x", "y", "z"] {
-                    if !self.chance.one_in(3) {
+                    if !self.rng.one_in(3) {
                         entries.push((root.join(name).unwrap(), self.file()));
                     }
                 }
@@ -159,37 +162,40 @@ impl World {
                 }]
             }
             3 => vec![Step::Rename {
-                from: self.whole(),
-                to: self.whole(),
+                from: self.random_atomic_root(),
+                to: self.random_atomic_root(),
                 expected,
             }],
             4 => vec![Step::Rename {
-                from: self.loose(),
-                to: self.loose(),
+                from: self.random_plain_path(),
+                to: self.random_plain_path(),
                 expected,
             }],
             5 => vec![Step::Remove {
-                root: if self.chance.one_in(2) {
-                    self.whole()
+                root: if self.rng.one_in(2) {
+                    self.random_atomic_root()
                 } else {
-                    self.loose()
+                    self.random_plain_path()
                 },
                 expected,
             }],
             6 => vec![Step::Put {
-                path: self.loose(),
+                path: self.random_plain_path(),
                 entry: directory,
                 expected,
             }],
             _ => {
                 let (first, second) = (self.file(), self.file());
                 let put = |path, entry| Step::Put { path, entry, expected };
-                vec![put(self.loose(), first), put(self.loose(), second)]
+                vec![
+                    put(self.random_plain_path(), first),
+                    put(self.random_plain_path(), second),
+                ]
             }
         };
         let mut next = self.history.last().unwrap().clone();
         let index = u64::try_from(self.history.len()).unwrap();
-        // One that does not fit changes nothing, as in Raft.
+        // A conflicting change has no effect, as in Raft.
         let _fits = next.apply(index, FilesCommand::Change { set: None, steps });
         for number in 0..3 {
             let root = path(&format!("whole/{number}"));
@@ -207,33 +213,33 @@ impl World {
         let newest = u64::try_from(self.history.len()).unwrap() - 1;
         let ahead = newest.saturating_sub(at);
         if ahead > 0 {
-            let to = at + 1 + self.chance.below(ahead);
+            let to = at + 1 + self.rng.below(ahead);
             let to = if self.faults { to } else { newest };
             self.nodes[number].known = self.history[usize::try_from(to).unwrap()].clone();
         }
     }
 
-    /// One pass, or the beginning of one: a crash comes between two jobs.
+    /// Runs one reconciliation pass, which a crash between two jobs may interrupt.
     fn pass(&mut self, number: usize) {
-        let jobs_done = if self.faults && self.chance.one_in(3) {
-            usize::try_from(self.chance.below(3)).unwrap()
+        let jobs_done = if self.faults && self.rng.one_in(3) {
+            usize::try_from(self.rng.below(3)).unwrap()
         } else {
             usize::MAX
         };
         let now = Duration::from_millis(self.now);
         let node = &mut self.nodes[number];
-        let plan = plan(&node.shown, &node.known);
-        for (at, live) in plan.same {
-            node.shown.insert(at, live);
+        let plan = plan(&node.materialized, &node.known);
+        for (at, live) in plan.unchanged {
+            node.materialized.insert(at, live);
         }
-        let (mut wants, mut done, mut complete) = (Vec::new(), 0, true);
+        let (mut needed_chunks, mut done, mut complete) = (Vec::new(), 0, true);
         for unit in plan.units {
-            let needs: Vec<&FileEntry> = unit.jobs.iter().flat_map(Job::needs).collect();
+            let needed_files: Vec<&FileEntry> = unit.jobs.iter().flat_map(Job::needed_files).collect();
             let chunks = &self.nodes[number].chunks;
-            let lacks = needs.iter().filter(|file| !chunks.contains(&file.content));
-            let lacks: Vec<_> = lacks.map(|file| (file.content, file.size)).collect();
-            if !lacks.is_empty() {
-                wants.extend(lacks);
+            let missing = needed_files.iter().filter(|file| !chunks.contains(&file.content));
+            let missing: Vec<_> = missing.map(|file| (file.content, file.size)).collect();
+            if !missing.is_empty() {
+                needed_chunks.extend(missing);
                 complete = false;
                 continue;
             }
@@ -243,10 +249,10 @@ impl World {
                     return;
                 }
                 let node = &mut self.nodes[number];
-                work(&mut node.disk, &job, &node.known);
-                job.done(&mut node.shown, &node.known);
+                apply_job(&mut node.disk, &job, &node.known);
+                job.record_applied(&mut node.materialized, &node.known);
                 done += 1;
-                self.check_whole_trees(number);
+                self.check_atomic_trees(number);
             }
         }
         let node = &mut self.nodes[number];
@@ -256,27 +262,27 @@ impl World {
                 manifest_disk(&node.known),
                 "a complete pass has done everything"
             );
-            node.shown = node.known.live().clone();
+            node.materialized = node.known.live().clone();
         }
-        let asks = node.fetcher.step(now, Input::Want(wants));
-        self.send(number, asks);
+        let requests = node.scheduler.step(now, FetchEvent::Needed(needed_chunks));
+        self.send(number, requests);
     }
 
-    /// A tree that is only ever replaced as a whole is never seen as a mixture.
-    fn check_whole_trees(&self, number: usize) {
+    /// Asserts that a subtree that is only replaced atomically never contains a mixture of versions.
+    fn check_atomic_trees(&self, number: usize) {
         for (root, states) in &self.trees {
             let seen = subtree(&self.nodes[number].disk, root);
             assert!(
                 states.contains(&seen),
-                "node {number} shows a mixture at {root}: {seen:#?}"
+                "node {number} has a mixture of versions at {root}: {seen:#?}"
             );
         }
     }
 
-    /// What was remembered is lost; the disk is looked at as a starting node does.
+    /// Discards the node's in-memory state and rescans its disk, as at startup.
     fn crash(&mut self, number: usize) {
         let node = &mut self.nodes[number];
-        let mut shown = Shown::new();
+        let mut materialized = MaterializedTree::new();
         for (at, entry) in &node.disk {
             let live = node
                 .known
@@ -289,84 +295,81 @@ impl World {
                     .map(|past| past.version)
             };
             let live = match live {
-                Some(live) => Live {
+                Some(live) => LiveEntry {
                     entry: entry.clone(),
                     ..live.clone()
                 },
                 None => {
                     let known = entry.is_directory() || past().is_some();
-                    assert!(
-                        known,
-                        "node {number} takes {at}, which it put there, for somebody's edit"
-                    );
-                    Live {
+                    assert!(known, "node {number} mistakes its own file {at} for a local edit");
+                    LiveEntry {
                         entry: entry.clone(),
                         version: past().unwrap_or_default(),
                         origin: Origin::Put,
                     }
                 }
             };
-            shown.insert(at.clone(), live);
+            materialized.insert(at.clone(), live);
         }
-        incomplete_trees_are_not_shown(&mut shown, &node.known);
-        node.shown = shown;
-        node.fetcher = Fetcher::default();
-        self.answers.retain(|answer| answer.to != number);
+        invalidate_incomplete_trees(&mut materialized, &node.known);
+        node.materialized = materialized;
+        node.scheduler = FetchScheduler::default();
+        self.responses.retain(|response| response.to != number);
         let peers = (0..NODES).filter(|id| *id != number as u64).map(NodeId).collect();
-        let asks = self.nodes[number]
-            .fetcher
-            .step(Duration::from_millis(self.now), Input::Peers(peers));
-        self.send(number, asks);
+        let requests = self.nodes[number]
+            .scheduler
+            .step(Duration::from_millis(self.now), FetchEvent::Peers(peers));
+        self.send(number, requests);
     }
 
-    fn send(&mut self, to: usize, asks: Vec<Ask>) {
-        for ask in asks {
-            let due = self.now + 1 + self.chance.below(50);
-            self.answers.push(Answer { due, to, ask });
+    fn send(&mut self, to: usize, requests: Vec<ChunkRequest>) {
+        for request in requests {
+            let due = self.now + 1 + self.rng.below(50);
+            self.responses.push(PendingResponse { due, to, request });
         }
     }
 
-    /// One answer arrives: whole, in part, wrong, or not at all.
+    /// Delivers one response, which may be complete, partial, corrupt or lost.
     fn deliver(&mut self) {
-        self.now += 1 + self.chance.below(20);
-        let due: Vec<usize> = (0..self.answers.len())
-            .filter(|at| self.answers[*at].due <= self.now)
+        self.now += 1 + self.rng.below(20);
+        let due: Vec<usize> = (0..self.responses.len())
+            .filter(|at| self.responses[*at].due <= self.now)
             .collect();
         let now = Duration::from_millis(self.now);
         if due.is_empty() {
             for number in 0..self.nodes.len() {
-                let asks = self.nodes[number].fetcher.step(now, Input::Tick);
-                self.send(number, asks);
+                let requests = self.nodes[number].scheduler.step(now, FetchEvent::Tick);
+                self.send(number, requests);
             }
             return;
         }
-        let chosen = due[usize::try_from(self.chance.below(due.len() as u64)).unwrap()];
-        let Answer { to, ask, .. } = self.answers.swap_remove(chosen);
-        let peer = usize::try_from(ask.peer.0).unwrap();
-        let breaks = self.faults && self.chance.one_in(5);
+        let chosen = due[usize::try_from(self.rng.below(due.len() as u64)).unwrap()];
+        let PendingResponse { to, request, .. } = self.responses.swap_remove(chosen);
+        let peer = usize::try_from(request.peer.0).unwrap();
+        let fails = self.faults && self.rng.one_in(5);
         let mut inputs = Vec::new();
-        for hash in &ask.hashes {
-            if breaks && self.chance.one_in(2) {
+        for hash in &request.hashes {
+            if fails && self.rng.one_in(2) {
                 break;
             }
             if !self.nodes[peer].chunks.contains(hash) {
                 continue;
             }
-            if self.faults && self.chance.one_in(20) {
-                inputs.push(Input::Wrong(ask.peer, *hash));
+            if self.faults && self.rng.one_in(20) {
+                inputs.push(FetchEvent::Corrupt(request.peer, *hash));
                 continue;
             }
             self.nodes[to].chunks.insert(*hash);
-            inputs.push(Input::Got(*hash));
+            inputs.push(FetchEvent::Received(*hash));
         }
-        inputs.push(if breaks {
-            Input::Failed(ask.id)
+        inputs.push(if fails {
+            FetchEvent::Failed(request.id)
         } else {
-            Input::Answered(ask.id)
+            FetchEvent::Completed(request.id)
         });
         for input in inputs {
-            let asks = self.nodes[to].fetcher.step(now, input);
-            self.send(to, asks);
+            let requests = self.nodes[to].scheduler.step(now, input);
+            self.send(to, requests);
         }
     }
 
@@ -376,27 +379,27 @@ impl World {
         }
         let mut changes = 0;
         while changes < CHANGES {
-            let number = usize::try_from(self.chance.below(NODES)).unwrap();
-            match self.chance.below(10) {
+            let number = usize::try_from(self.rng.below(NODES)).unwrap();
+            match self.rng.below(10) {
                 0 => {
                     self.change();
                     changes += 1;
                 }
                 1..=2 => self.follow(number),
                 3..=5 => self.pass(number),
-                6 if self.chance.one_in(3) => self.crash(number),
+                6 if self.rng.one_in(3) => self.crash(number),
                 _ => self.deliver(),
             }
         }
         self.faults = false;
         for step in 0.. {
-            assert!(step < REST_STEPS, "the nodes do not come to rest");
+            assert!(step < MAX_CONVERGENCE_STEPS, "the nodes did not converge");
             for number in 0..self.nodes.len() {
                 self.follow(number);
                 self.pass(number);
             }
-            let wanted = manifest_disk(self.history.last().unwrap());
-            if self.nodes.iter().all(|node| node.disk == wanted) {
+            let expected = manifest_disk(self.history.last().unwrap());
+            if self.nodes.iter().all(|node| node.disk == expected) {
                 return;
             }
             self.deliver();
@@ -404,21 +407,21 @@ impl World {
     }
 }
 
-/// What a job does to a disk.
-fn work(disk: &mut Disk, job: &Job, wanted: &Manifest) {
+/// Applies a job to a simulated disk.
+fn apply_job(disk: &mut Disk, job: &Job, manifest: &Manifest) {
     let clear = |disk: &mut Disk, root: &FilePath| {
         for at in within(disk, root) {
             disk.remove(&at);
         }
     };
-    let make_way = |disk: &mut Disk, to: &FilePath| {
-        for above in to.ancestors() {
-            if disk.get(&above).is_none_or(|entry| !entry.is_directory()) {
-                let entry = match wanted.get(&above).map(|live| &live.entry) {
+    let create_parents = |disk: &mut Disk, to: &FilePath| {
+        for ancestor in to.ancestors() {
+            if disk.get(&ancestor).is_none_or(|entry| !entry.is_directory()) {
+                let entry = match manifest.get(&ancestor).map(|live| &live.entry) {
                     Some(entry) if entry.is_directory() => entry.clone(),
                     _ => Entry::Directory { mode: 0o755 },
                 };
-                disk.insert(above, entry);
+                disk.insert(ancestor, entry);
             }
         }
     };
@@ -426,10 +429,10 @@ fn work(disk: &mut Disk, job: &Job, wanted: &Manifest) {
         Job::Tree { root, entries, keep } => {
             for at in keep {
                 let kept = entries.iter().find(|(other, _)| other == at).map(|(_, entry)| entry);
-                assert_eq!(disk.get(at), kept, "what is to be kept is there");
+                assert_eq!(disk.get(at), kept, "a reused file must exist");
             }
             clear(disk, root);
-            make_way(disk, root);
+            create_parents(disk, root);
             disk.extend(entries.iter().cloned());
         }
         Job::Move { from, to } => {
@@ -437,15 +440,15 @@ fn work(disk: &mut Disk, job: &Job, wanted: &Manifest) {
             let moved = subtree(disk, from);
             assert!(!moved.is_empty(), "there is something to move");
             clear(disk, from);
-            make_way(disk, to);
+            create_parents(disk, to);
             disk.extend(
                 moved
                     .into_iter()
-                    .map(|(at, entry)| (at.moved(from, to).unwrap(), entry)),
+                    .map(|(at, entry)| (at.replace_prefix(from, to).unwrap(), entry)),
             );
         }
-        Job::Folder { path, mode } => {
-            make_way(disk, path);
+        Job::Directory { path, mode } => {
+            create_parents(disk, path);
             if disk.get(path).is_some_and(|entry| !entry.is_directory()) {
                 clear(disk, path);
             }
@@ -454,19 +457,19 @@ fn work(disk: &mut Disk, job: &Job, wanted: &Manifest) {
         Job::File {
             path,
             file,
-            bytes_stand,
+            metadata_only,
         } => {
-            if *bytes_stand {
-                let same = disk.get(path).and_then(Entry::file).map(|there| there.content);
-                assert_eq!(same, Some(file.content), "the bytes stand");
+            if *metadata_only {
+                let same = disk.get(path).and_then(Entry::file).map(|existing| existing.content);
+                assert_eq!(same, Some(file.content), "the content must already be on disk");
             }
             clear(disk, path);
-            make_way(disk, path);
+            create_parents(disk, path);
             disk.insert(path.clone(), Entry::File(file.clone()));
         }
         Job::Link { path, target } => {
             clear(disk, path);
-            make_way(disk, path);
+            create_parents(disk, path);
             let target = target.clone();
             disk.insert(path.clone(), Entry::Symlink { target });
         }
@@ -475,7 +478,7 @@ fn work(disk: &mut Disk, job: &Job, wanted: &Manifest) {
 }
 
 #[test]
-fn nodes_come_to_show_the_manifest_whatever_happens() {
+fn nodes_converge_to_the_manifest_despite_faults() {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seeds = match number("CONCLAVE_SIM_SEED") {
         Some(seed) => seed..seed + 1,
@@ -483,9 +486,9 @@ fn nodes_come_to_show_the_manifest_whatever_happens() {
     };
     for seed in seeds {
         let run = std::panic::catch_unwind(|| World::new(seed).run());
-        if let Err(why) = run {
+        if let Err(panic_payload) = run {
             eprintln!("seed {seed}: repeat it with CONCLAVE_SIM_SEED={seed}");
-            std::panic::resume_unwind(why);
+            std::panic::resume_unwind(panic_payload);
         }
     }
 }

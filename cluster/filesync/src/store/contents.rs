@@ -1,38 +1,38 @@
-//! The chunks of a file, from the lists that are in the store.
+//! Resolves the chunks of a file from the chunk lists in the store.
 
-use conclave_catalog::files::ContentHash;
+use conclave_cluster_state::files::ContentHash;
 
 use super::ChunkStore;
-use crate::chunk::{Index, Listed, read_index, read_list};
+use crate::chunk::{ChunkList, ChunkRef, decode_any_list, decode_chunk_list};
 
-/// What the list of a file names, as far as it is here.
+/// The chunks that a file's list references, as far as the locally stored lists reveal them.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Contents {
-    /// Lists that the list names, here or not.
-    pub(crate) lists: Vec<Listed>,
-    /// Those of them that are not.
-    pub(crate) lacking: Vec<Listed>,
-    /// Chunks, in the order of the file.
-    pub(crate) chunks: Vec<Listed>,
+pub(crate) struct FileChunks {
+    /// The nested lists that the top-level list references, whether or not they are stored locally.
+    pub(crate) lists: Vec<ChunkRef>,
+    /// The nested lists that are missing locally.
+    pub(crate) missing_lists: Vec<ChunkRef>,
+    /// The chunks, in file order.
+    pub(crate) chunks: Vec<ChunkRef>,
 }
 
-impl Contents {
-    /// `None` when the list itself is not here, or is none.
-    pub(crate) fn of(store: &ChunkStore, list: ContentHash) -> Option<Self> {
-        let lists = match read_index(&store.get(list)?)? {
-            Index::Chunks(chunks) => {
+impl FileChunks {
+    /// Loads the chunk lists of a file. Returns `None` if the top-level list is missing or invalid.
+    pub(crate) fn load(store: &ChunkStore, list: ContentHash) -> Option<Self> {
+        let lists = match decode_any_list(&store.get(list)?)? {
+            ChunkList::Chunks(chunks) => {
                 return Some(Self {
                     chunks,
                     ..Self::default()
                 });
             }
-            Index::Lists(lists) => lists,
+            ChunkList::Lists(lists) => lists,
         };
         let mut contents = Self::default();
         for list in &lists {
-            match store.get(list.hash).and_then(|bytes| read_list(&bytes)) {
+            match store.get(list.hash).and_then(|bytes| decode_chunk_list(&bytes)) {
                 Some(chunks) => contents.chunks.extend(chunks),
-                None => contents.lacking.push(*list),
+                None => contents.missing_lists.push(*list),
             }
         }
         contents.lists = lists;

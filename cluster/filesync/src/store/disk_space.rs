@@ -1,4 +1,4 @@
-//! Whether the disk takes more.
+//! Checks for free disk space.
 
 use std::path::Path;
 
@@ -6,12 +6,13 @@ use rustix::io::Errno;
 
 use crate::FileSyncError;
 
-/// Refuses what would leave less than `reserve` bytes of the disk to the others: Raft and the database stop when it is full.
-pub(crate) fn check(folder: &Path, bytes: u64, reserve: u64) -> Result<(), FileSyncError> {
-    let free = conclave_runtime::free_bytes(folder).map_err(FileSyncError::system("inspect", folder))?;
+/// Rejects a write that would leave less than `reserve` bytes free, because Raft and the database stop when the disk is
+/// full.
+pub(crate) fn check(dir: &Path, bytes: u64, reserve: u64) -> Result<(), FileSyncError> {
+    let free = conclave_runtime::free_bytes(dir).map_err(FileSyncError::system("inspect", dir))?;
     if free < bytes.saturating_add(reserve) {
         return Err(FileSyncError::DiskFull {
-            path: folder.to_owned(),
+            path: dir.to_owned(),
             free,
             reserve,
         });
@@ -19,12 +20,12 @@ pub(crate) fn check(folder: &Path, bytes: u64, reserve: u64) -> Result<(), FileS
     Ok(())
 }
 
-/// Whether two folders share a disk. One that is not there yet will be on the other's.
+/// Returns whether two directories are on the same file system. A directory that does not exist yet is assumed to be.
 pub(crate) fn is_same_disk(one: &Path, other: &Path) -> Result<bool, FileSyncError> {
-    let disk = |folder: &Path| match rustix::fs::stat(folder) {
+    let disk = |dir: &Path| match rustix::fs::stat(dir) {
         Ok(stat) => Ok(Some(stat.st_dev)),
         Err(Errno::NOENT) => Ok(None),
-        Err(error) => Err(FileSyncError::system("inspect", folder)(error.into())),
+        Err(error) => Err(FileSyncError::system("inspect", dir)(error.into())),
     };
     let (one, other) = (disk(one)?, disk(other)?);
     Ok(one.is_none() || other.is_none() || one == other)

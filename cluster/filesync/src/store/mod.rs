@@ -1,8 +1,9 @@
-//! The chunk store of this node: one file for each chunk, named by its hash.
+//! The local chunk store: one file per chunk, named by its hash.
 //!
-//! Blocking: callers are on threads of their own. A chunk is written to `incoming/` under its name, made durable there and moved to its
-//! place. What a crash leaves in `incoming/` is looked at when the store is opened: whole chunks are taken over, the rest is removed.
-//! So one sync makes a whole batch durable, and nothing has to be remembered about it.
+//! The methods block, so callers run them on blocking threads. A chunk is written to `incoming/` under its hash, synced
+//! there, and then renamed to its final path. Opening the store recovers `incoming/` after a crash: complete chunks are
+//! kept and the rest is removed. One sync therefore makes an entire batch durable, without any other record of the
+//! batch.
 
 mod contents;
 mod disk_space;
@@ -17,18 +18,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_catalog::files::ContentHash;
+use conclave_cluster_state::files::ContentHash;
 use tokio::time::Instant;
 
 use crate::FileSyncError;
 use crate::chunk::{Chunk, STORED_BYTES_MAX, hash_of};
-pub(crate) use contents::Contents;
-pub(crate) use sweep::{Kept, sweepable};
+pub(crate) use contents::FileChunks;
+pub(crate) use sweep::{ChunkUsage, sweepable};
 
-/// From so many files on, one sync of the file system is cheaper than one for each.
+/// Maximum number of files that are synced individually. For more files, one sync of the file system is cheaper.
 const SYNC_EACH_MAX: usize = 16;
 
-/// The store. Cheap to clone.
+/// The chunk store. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ChunkStore {
     inner: Arc<Inner>,
@@ -38,29 +39,29 @@ struct Inner {
     chunks: PathBuf,
     incoming: PathBuf,
     damaged: PathBuf,
-    /// Bytes of the disk that stay free for Raft and the database.
+    /// Bytes of disk space that must stay free for Raft and the database.
     reserve: u64,
-    index: Mutex<HashMap<ContentHash, Stored>>,
+    index: Mutex<HashMap<ContentHash, IndexEntry>>,
     next: AtomicU64,
-    found_damaged: AtomicU64,
+    damaged_count: AtomicU64,
 }
 
-struct Stored {
+struct IndexEntry {
     bytes: u32,
-    /// When it was written or asked for; the start of the process for what was there before.
+    /// The time of the last write or request. For a chunk from before startup, the time when the store was opened.
     touched: Instant,
-    /// Uploads and readers that need it.
+    /// The number of uploads and readers that hold a lease on the chunk.
     leases: u32,
 }
 
-/// Chunks that are kept until this is dropped, whether a file names them or not.
+/// Protects chunks from garbage collection until it is dropped, even if no file references them.
 pub(crate) struct Lease {
     store: ChunkStore,
     hashes: Vec<ContentHash>,
 }
 
 impl ChunkStore {
-    /// Opens the store below `dir`, and repairs what a crash has left.
+    /// Opens the store in `dir` and recovers from any crash.
     pub(crate) fn open(dir: &Path, reserve: u64) -> Result<Self, FileSyncError> {
         let inner = Inner {
             chunks: dir.join("chunks"),
@@ -69,19 +70,19 @@ impl ChunkStore {
             reserve,
             index: Mutex::default(),
             next: AtomicU64::new(0),
-            found_damaged: AtomicU64::new(0),
+            damaged_count: AtomicU64::new(0),
         };
         let store = Self { inner: Arc::new(inner) };
-        store.make_folders()?;
+        store.create_dirs()?;
         store.load()?;
-        store.take_incoming_over()?;
+        store.recover_incoming()?;
         Ok(store)
     }
 
-    fn make_folders(&self) -> Result<(), FileSyncError> {
+    fn create_dirs(&self) -> Result<(), FileSyncError> {
         let shards = (0..=u8::MAX).map(|byte| self.inner.chunks.join(format!("{byte:02x}")));
-        for folder in shards.chain([self.inner.incoming.clone(), self.inner.damaged.clone()]) {
-            std::fs::create_dir_all(&folder).map_err(FileSyncError::system("create", &folder))?;
+        for dir in shards.chain([self.inner.incoming.clone(), self.inner.damaged.clone()]) {
+            std::fs::create_dir_all(&dir).map_err(FileSyncError::system("create", &dir))?;
         }
         Ok(())
     }
@@ -96,23 +97,23 @@ impl ChunkStore {
                     continue;
                 };
                 let Ok(metadata) = entry.metadata() else { continue };
-                let stored = Stored {
+                let indexed = IndexEntry {
                     bytes: u32::try_from(metadata.len()).unwrap_or(u32::MAX),
                     touched,
                     leases: 0,
                 };
-                index.insert(hash, stored);
+                index.insert(hash, indexed);
             }
         }
         Ok(())
     }
 
-    fn take_incoming_over(&self) -> Result<(), FileSyncError> {
+    fn recover_incoming(&self) -> Result<(), FileSyncError> {
         for path in read_dir(&self.inner.incoming)? {
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-            let named = name.split('.').next().and_then(ContentHash::from_text);
-            let whole = named.filter(|hash| std::fs::read(&path).is_ok_and(|bytes| hash_of(&bytes) == *hash));
-            match whole {
+            let claimed_hash = name.split('.').next().and_then(ContentHash::from_text);
+            let complete = claimed_hash.filter(|hash| std::fs::read(&path).is_ok_and(|bytes| hash_of(&bytes) == *hash));
+            match complete {
                 Some(hash) => {
                     let file = File::open(&path).and_then(|file| {
                         file.sync_all()?;
@@ -127,7 +128,7 @@ impl ChunkStore {
         Ok(())
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<ContentHash, Stored>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<ContentHash, IndexEntry>> {
         self.inner.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -140,32 +141,35 @@ impl ChunkStore {
         self.lock().contains_key(&hash)
     }
 
-    /// How many chunks, and how many bytes.
+    /// Returns the number of chunks and their total size.
     pub(crate) fn totals(&self) -> (usize, u64) {
         let index = self.lock();
-        (index.len(), index.values().map(|stored| u64::from(stored.bytes)).sum())
+        (
+            index.len(),
+            index.values().map(|indexed| u64::from(indexed.bytes)).sum(),
+        )
     }
 
-    /// Chunks that were found damaged since the start.
-    pub(crate) fn found_damaged(&self) -> u64 {
-        self.inner.found_damaged.load(Ordering::Relaxed)
+    /// Returns the number of damaged chunks found since startup.
+    pub(crate) fn damaged_count(&self) -> u64 {
+        self.inner.damaged_count.load(Ordering::Relaxed)
     }
 
-    /// Which of these are not here. Those that are stay for the time of grace.
+    /// Returns the hashes that are not in the store. Restarts the grace period of the chunks that are.
     pub(crate) fn missing(&self, hashes: impl IntoIterator<Item = ContentHash>) -> Vec<ContentHash> {
         let mut index = self.lock();
         let now = Instant::now();
-        let lacks = |hash: &ContentHash| match index.get_mut(hash) {
-            Some(stored) => {
-                stored.touched = now;
+        let is_missing = |hash: &ContentHash| match index.get_mut(hash) {
+            Some(indexed) => {
+                indexed.touched = now;
                 false
             }
             None => true,
         };
-        hashes.into_iter().filter(lacks).collect()
+        hashes.into_iter().filter(is_missing).collect()
     }
 
-    /// A lease for chunks that will come to it.
+    /// Returns an empty lease, to which the caller adds chunks.
     pub(crate) fn lease(&self) -> Lease {
         Lease {
             store: self.clone(),
@@ -173,44 +177,48 @@ impl ChunkStore {
         }
     }
 
-    /// Whether the disk of a folder takes so many bytes more.
+    /// Checks that the disk of a directory has space for this many more bytes.
     ///
     /// # Errors
-    /// [`FileSyncError::DiskFull`] when too little of it would stay free.
-    pub(crate) fn check_space(&self, folder: &Path, bytes: u64) -> Result<(), FileSyncError> {
-        disk_space::check(folder, bytes, self.inner.reserve)
+    /// [`FileSyncError::DiskFull`] if too little space would stay free.
+    pub(crate) fn check_space(&self, dir: &Path, bytes: u64) -> Result<(), FileSyncError> {
+        disk_space::check(dir, bytes, self.inner.reserve)
     }
 
-    /// The same for chunks, in this store.
+    /// Checks that the store's disk has space for this many more bytes of chunks.
     ///
     /// # Errors
     /// [`FileSyncError::DiskFull`]
-    pub(crate) fn check_room(&self, bytes: u64) -> Result<(), FileSyncError> {
+    pub(crate) fn check_store_space(&self, bytes: u64) -> Result<(), FileSyncError> {
         self.check_space(&self.inner.incoming, bytes)
     }
 
-    /// Whether there is room for a file: so many bytes in the data directory, and so many in the tree at `root`.
+    /// Checks that there is space for a file: `store_bytes` in the data directory and `tree_bytes` in the tree at
+    /// `root`.
     ///
     /// # Errors
     /// [`FileSyncError::DiskFull`]
-    pub(crate) fn check_file(&self, root: &Path, stored: u64, shown: u64) -> Result<(), FileSyncError> {
+    pub(crate) fn check_file_space(&self, root: &Path, store_bytes: u64, tree_bytes: u64) -> Result<(), FileSyncError> {
         if disk_space::is_same_disk(&self.inner.incoming, root)? {
-            return self.check_room(stored.saturating_add(shown));
+            return self.check_store_space(store_bytes.saturating_add(tree_bytes));
         }
-        self.check_room(stored)?;
-        self.check_space(root, shown)
+        self.check_store_space(store_bytes)?;
+        self.check_space(root, tree_bytes)
     }
 
-    /// Stores chunks whose names have been verified; they are on disk for good when it returns. How many were new.
+    /// Durably stores chunks whose hashes the caller has verified. Returns the number of new chunks.
     ///
     /// # Errors
-    /// [`FileSyncError::DiskFull`] before anything is written, when too little of the disk would stay free.
+    /// [`FileSyncError::DiskFull`], before anything is written, if too little space would stay free.
     pub(crate) fn put(&self, chunks: &[Chunk]) -> Result<usize, FileSyncError> {
-        let wanted: std::collections::HashSet<_> = self
+        let missing_hashes: std::collections::HashSet<_> = self
             .missing(chunks.iter().map(|chunk| chunk.hash))
             .into_iter()
             .collect();
-        let mut new: Vec<&Chunk> = chunks.iter().filter(|chunk| wanted.contains(&chunk.hash)).collect();
+        let mut new: Vec<&Chunk> = chunks
+            .iter()
+            .filter(|chunk| missing_hashes.contains(&chunk.hash))
+            .collect();
         new.sort_unstable_by_key(|chunk| chunk.hash);
         new.dedup_by_key(|chunk| chunk.hash);
         if new.is_empty() {
@@ -222,8 +230,8 @@ impl ChunkStore {
         let outcome = self.write_all(&new, &mut written);
         if let Err(error) = outcome {
             for (path, ..) in written {
-                // It would be removed at the next start.
-                let _gone = std::fs::remove_file(path);
+                // If the removal fails, the next startup cleans up the file.
+                let _already_gone = std::fs::remove_file(path);
             }
             return Err(error);
         }
@@ -241,7 +249,7 @@ impl ChunkStore {
             let size = u32::try_from(chunk.bytes.len())
                 .ok()
                 .filter(|size| *size as usize <= STORED_BYTES_MAX);
-            let size = size.ok_or(FileSyncError::Refused(
+            let size = size.ok_or(FileSyncError::Rejected(
                 chunk.hash.to_string(),
                 "a chunk must not exceed 4 MiB",
             ))?;
@@ -258,109 +266,111 @@ impl ChunkStore {
             };
             write().map_err(FileSyncError::system("write", &path))?;
         }
-        let folder = File::open(incoming).map_err(FileSyncError::system("open", incoming))?;
+        let dir = File::open(incoming).map_err(FileSyncError::system("open", incoming))?;
         let synced = if chunks.len() <= SYNC_EACH_MAX {
-            folder.sync_all()
+            dir.sync_all()
         } else {
-            rustix::fs::syncfs(&folder).map_err(Into::into)
+            rustix::fs::syncfs(&dir).map_err(Into::into)
         };
         synced.map_err(FileSyncError::system("sync", incoming))
     }
 
-    /// Whoever sweeps holds the same lock: a chunk that comes back while it is swept is not lost.
+    /// Moves written chunks to their final paths. Garbage collection takes the same lock, so it cannot remove a chunk
+    /// that is being stored again.
     fn move_in(&self, written: &[(PathBuf, ContentHash, u32)]) -> Result<(), FileSyncError> {
         let mut index = self.lock();
         let touched = Instant::now();
         for (path, hash, bytes) in written {
-            let place = self.path(*hash);
-            if let Err(error) = std::fs::rename(path, &place) {
-                // Its folder may have been removed by hand.
-                let folder = place.parent().unwrap_or(&self.inner.chunks);
-                std::fs::create_dir_all(folder)
-                    .and_then(|()| std::fs::rename(path, &place))
+            let final_path = self.path(*hash);
+            if let Err(error) = std::fs::rename(path, &final_path) {
+                // The shard directory may have been removed manually.
+                let dir = final_path.parent().unwrap_or(&self.inner.chunks);
+                std::fs::create_dir_all(dir)
+                    .and_then(|()| std::fs::rename(path, &final_path))
                     .map_err(|_| error)
-                    .map_err(FileSyncError::system("move", &place))?;
+                    .map_err(FileSyncError::system("move", &final_path))?;
             }
-            let stored = index.entry(*hash).or_insert(Stored {
+            let indexed = index.entry(*hash).or_insert(IndexEntry {
                 bytes: *bytes,
                 touched,
                 leases: 0,
             });
-            stored.touched = touched;
+            indexed.touched = touched;
         }
         Ok(())
     }
 
-    /// A chunk, verified. One that is damaged is set aside, as if it had never been here.
+    /// Reads and verifies a chunk. A damaged chunk is quarantined and treated as missing.
     pub(crate) fn get(&self, hash: ContentHash) -> Option<Bytes> {
         let path = self.path(hash);
         let read = std::fs::read(&path);
         match read {
             Ok(bytes) if hash_of(&bytes) == hash => {
                 if !self.has(hash) {
-                    // Put back by hand, or written since.
-                    let stored = Stored {
+                    // The chunk was restored manually or has just been written.
+                    let indexed = IndexEntry {
                         bytes: u32::try_from(bytes.len()).unwrap_or(u32::MAX),
                         touched: Instant::now(),
                         leases: 0,
                     };
-                    self.lock().entry(hash).or_insert(stored);
+                    self.lock().entry(hash).or_insert(indexed);
                 }
                 Some(bytes.into())
             }
             Ok(_) => {
-                self.set_aside(hash, &path);
+                self.quarantine(hash, &path);
                 None
             }
             Err(error) => {
                 let lost = self.lock().remove(&hash).is_some();
                 if lost {
                     tracing::warn!(path = %path.display(), %error, "failed to read a stored chunk; fetching it again");
-                    self.inner.found_damaged.fetch_add(1, Ordering::Relaxed);
+                    self.inner.damaged_count.fetch_add(1, Ordering::Relaxed);
                 }
                 None
             }
         }
     }
 
-    fn set_aside(&self, hash: ContentHash, path: &Path) {
-        let aside = self.inner.damaged.join(hash.to_string());
+    fn quarantine(&self, hash: ContentHash, path: &Path) {
+        let quarantine_path = self.inner.damaged.join(hash.to_string());
         tracing::warn!(
-            path = %path.display(), kept = %aside.display(),
+            path = %path.display(), kept = %quarantine_path.display(),
             "a stored chunk is damaged; quarantining it and fetching it again"
         );
         let mut index = self.lock();
-        if let Err(error) = std::fs::rename(path, &aside) {
+        if let Err(error) = std::fs::rename(path, &quarantine_path) {
             tracing::warn!(path = %path.display(), %error, "failed to quarantine a damaged chunk");
         }
         index.remove(&hash);
-        self.inner.found_damaged.fetch_add(1, Ordering::Relaxed);
+        self.inner.damaged_count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Every chunk there is, in the order of names.
+    /// Returns the hashes of all chunks, sorted.
     pub(crate) fn all(&self) -> Vec<ContentHash> {
         let mut all: Vec<ContentHash> = self.lock().keys().copied().collect();
         all.sort_unstable();
         all
     }
 
-    /// Removes what no file names, nobody holds and nobody has asked for within the time of grace. How many, and how many bytes.
+    /// Garbage-collects the chunks that are unreferenced, have no lease, and were not requested within the grace
+    /// period. Returns their number and total size.
     pub(crate) fn sweep(&self, live: &std::collections::HashSet<ContentHash>, grace: Duration) -> (usize, u64) {
         let now = Instant::now();
-        let kept = |stored: &Stored| Kept {
-            idle: now.saturating_duration_since(stored.touched),
-            leases: stored.leases,
+        let usage = |indexed: &IndexEntry| ChunkUsage {
+            idle: now.saturating_duration_since(indexed.touched),
+            leases: indexed.leases,
         };
         let candidates = {
             let index = self.lock();
-            sweepable(index.iter().map(|(hash, stored)| (*hash, kept(stored))), live, grace)
+            sweepable(index.iter().map(|(hash, indexed)| (*hash, usage(indexed))), live, grace)
         };
         let (mut count, mut bytes) = (0, 0);
         for hash in candidates {
-            // One at a time: whoever waits for the lock waits for one removal.
+            // The lock is taken once per chunk, so that other callers wait for at most one removal.
             let mut index = self.lock();
-            let still = index.get(&hash).map(kept).filter(|kept| kept.is_idle(grace));
-            if still.is_none() {
+            let still_idle = index.get(&hash).map(usage).filter(|usage| usage.is_idle(grace));
+            if still_idle.is_none() {
                 continue;
             }
             let path = self.path(hash);
@@ -370,7 +380,7 @@ impl ChunkStore {
                 }
                 _ => {
                     count += 1;
-                    bytes += index.remove(&hash).map_or(0, |stored| u64::from(stored.bytes));
+                    bytes += index.remove(&hash).map_or(0, |indexed| u64::from(indexed.bytes));
                 }
             }
         }
@@ -379,12 +389,13 @@ impl ChunkStore {
 }
 
 impl Lease {
-    /// Keeps these from now on, here already or not. Those that come later are kept when they have come and are named again.
+    /// Adds the chunks that are in the store to the lease. A chunk that is stored later is protected only if it is
+    /// added again.
     pub(crate) fn add(&mut self, hashes: impl IntoIterator<Item = ContentHash>) {
         let mut index = self.store.lock();
         for hash in hashes {
-            if let Some(stored) = index.get_mut(&hash) {
-                stored.leases += 1;
+            if let Some(indexed) = index.get_mut(&hash) {
+                indexed.leases += 1;
                 self.hashes.push(hash);
             }
         }
@@ -395,8 +406,8 @@ impl Drop for Lease {
     fn drop(&mut self) {
         let mut index = self.store.lock();
         for hash in &self.hashes {
-            if let Some(stored) = index.get_mut(hash) {
-                stored.leases = stored.leases.saturating_sub(1);
+            if let Some(indexed) = index.get_mut(hash) {
+                indexed.leases = indexed.leases.saturating_sub(1);
             }
         }
     }
@@ -422,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_come_back_and_damage_is_noticed() {
+    fn chunks_round_trip_and_corruption_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let store = ChunkStore::open(dir.path(), 0).unwrap();
         let hello = chunk("hello");
@@ -431,57 +442,62 @@ mod tests {
         assert_eq!(store.get(hello.hash), Some(hello.bytes.clone()));
         std::fs::write(store.path(hello.hash), b"jello").unwrap();
         assert_eq!(store.get(hello.hash), None);
-        assert_eq!((store.has(hello.hash), store.found_damaged()), (false, 1));
-        let aside = dir.path().join("damaged").join(hello.hash.to_string());
-        assert_eq!(std::fs::read(aside).unwrap(), b"jello");
+        assert_eq!((store.has(hello.hash), store.damaged_count()), (false, 1));
+        let quarantine_path = dir.path().join("damaged").join(hello.hash.to_string());
+        assert_eq!(std::fs::read(quarantine_path).unwrap(), b"jello");
         store.put(std::slice::from_ref(&hello)).unwrap();
         assert_eq!(store.get(hello.hash), Some(hello.bytes));
     }
 
     #[test]
-    fn what_a_crash_leaves_is_repaired() {
+    fn open_recovers_incoming_chunks_after_a_crash() {
         let dir = tempfile::tempdir().unwrap();
         drop(ChunkStore::open(dir.path(), 0).unwrap());
-        let (whole, torn) = (chunk("whole"), chunk("torn"));
+        let (complete, torn) = (chunk("whole"), chunk("torn"));
         let incoming = dir.path().join("incoming");
-        std::fs::write(incoming.join(format!("{}.7", whole.hash)), &whole.bytes).unwrap();
+        std::fs::write(incoming.join(format!("{}.7", complete.hash)), &complete.bytes).unwrap();
         std::fs::write(incoming.join(format!("{}.8", torn.hash)), b"to").unwrap();
         std::fs::write(incoming.join("what"), b"").unwrap();
         let store = ChunkStore::open(dir.path(), 0).unwrap();
-        assert_eq!(store.get(whole.hash), Some(whole.bytes));
+        assert_eq!(store.get(complete.hash), Some(complete.bytes));
         assert!(!store.has(torn.hash));
         assert_eq!(std::fs::read_dir(incoming).unwrap().count(), 0);
     }
 
     #[test]
-    fn a_full_disk_is_refused_before_anything_is_written() {
+    fn a_full_disk_is_rejected_before_anything_is_written() {
         let dir = tempfile::tempdir().unwrap();
         let store = ChunkStore::open(dir.path(), u64::MAX / 2).unwrap();
-        let refused = store.put(&[chunk("x")]);
-        assert!(matches!(refused, Err(FileSyncError::DiskFull { .. })), "{refused:?}");
+        let rejected = store.put(&[chunk("x")]);
+        assert!(matches!(rejected, Err(FileSyncError::DiskFull { .. })), "{rejected:?}");
         assert_eq!(std::fs::read_dir(dir.path().join("incoming")).unwrap().count(), 0);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_what_nobody_needs_is_swept() {
+    async fn sweep_removes_only_unreferenced_idle_chunks() {
         let dir = tempfile::tempdir().unwrap();
         let store = ChunkStore::open(dir.path(), 0).unwrap();
-        let [named, held, asked, left] = ["named", "held", "asked", "left"].map(chunk);
+        let [referenced, leased, requested, unused] = ["named", "held", "asked", "left"].map(chunk);
         store
-            .put(&[named.clone(), held.clone(), asked.clone(), left.clone()])
+            .put(&[referenced.clone(), leased.clone(), requested.clone(), unused.clone()])
             .unwrap();
         let mut lease = store.lease();
-        lease.add([held.hash]);
+        lease.add([leased.hash]);
         let grace = Duration::from_secs(3600);
-        let live = HashSet::from([named.hash]);
-        assert_eq!(store.sweep(&live, grace), (0, 0), "the time of grace is not over");
+        let live = HashSet::from([referenced.hash]);
+        assert_eq!(store.sweep(&live, grace), (0, 0), "the grace period has not expired");
         tokio::time::advance(grace * 2).await;
-        assert_eq!(store.missing([asked.hash]), []);
+        assert_eq!(store.missing([requested.hash]), []);
         assert_eq!(store.sweep(&live, grace), (1, 4));
-        assert!(store.has(named.hash) && store.has(held.hash) && store.has(asked.hash) && !store.has(left.hash));
+        assert!(
+            store.has(referenced.hash)
+                && store.has(leased.hash)
+                && store.has(requested.hash)
+                && !store.has(unused.hash)
+        );
         drop(lease);
         tokio::time::advance(grace * 2).await;
         assert_eq!(store.sweep(&live, grace).0, 2);
-        assert_eq!(store.all(), [named.hash]);
+        assert_eq!(store.all(), [referenced.hash]);
     }
 }

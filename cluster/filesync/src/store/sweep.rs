@@ -1,31 +1,31 @@
-//! Which chunks may go. Pure.
+//! Selects the chunks to garbage-collect. This module does no I/O.
 
 use std::collections::HashSet;
 use std::time::Duration;
 
-use conclave_catalog::files::ContentHash;
+use conclave_cluster_state::files::ContentHash;
 
-/// What is known of a stored chunk.
+/// The usage of a stored chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Kept {
-    /// How long nobody has written it or asked for it.
+pub(crate) struct ChunkUsage {
+    /// The time since the chunk was last written or requested.
     pub(crate) idle: Duration,
-    /// Uploads and readers that hold it.
+    /// The number of uploads and readers that hold a lease on the chunk.
     pub(crate) leases: u32,
 }
 
-impl Kept {
+impl ChunkUsage {
     pub(crate) fn is_idle(self, grace: Duration) -> bool {
         self.leases == 0 && self.idle > grace
     }
 }
 
-/// The chunks that nothing in `live` names, that nobody holds, and that were idle for longer than `grace`.
+/// Returns the chunks that are not in `live`, have no lease, and have been idle for longer than `grace`.
 pub(crate) fn sweepable(
-    stored: impl Iterator<Item = (ContentHash, Kept)>,
+    stored: impl Iterator<Item = (ContentHash, ChunkUsage)>,
     live: &HashSet<ContentHash>,
     grace: Duration,
 ) -> Vec<ContentHash> {
-    let may_go = |(hash, kept): &(ContentHash, Kept)| kept.is_idle(grace) && !live.contains(hash);
-    stored.filter(may_go).map(|(hash, _)| hash).collect()
+    let is_garbage = |(hash, usage): &(ContentHash, ChunkUsage)| usage.is_idle(grace) && !live.contains(hash);
+    stored.filter(is_garbage).map(|(hash, _)| hash).collect()
 }

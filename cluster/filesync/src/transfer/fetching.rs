@@ -1,29 +1,29 @@
-//! Carries out what [`Fetcher`] decides.
+//! Fetches chunks in the background by sending the requests that [`FetchScheduler`] schedules.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use conclave_catalog::files::ContentHash;
+use conclave_cluster_state::files::ContentHash;
 use conclave_runtime::{Shutdown, Tasks};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::Peers;
-use crate::core::fetch::{Ask, Fetcher, Input};
-use crate::error::blocking;
+use crate::core::fetch::{ChunkRequest, FetchEvent, FetchScheduler};
+use crate::error::run_blocking;
 use crate::store::ChunkStore;
 
-/// What happened and was not told to the planner yet.
-const WAITING: usize = 256;
-/// How often the peers are looked at while something is fetched.
-const LOOK: Duration = Duration::from_millis(500);
-/// What came is written when it is so much, or the answer is over.
-const STORE_BYTES: usize = 4 << 20;
+/// Capacity of the scheduler's input queue.
+const INPUT_QUEUE_CAPACITY: usize = 256;
+/// Interval at which the set of peers is refreshed while chunks are being fetched.
+const PEER_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of received bytes after which chunks are written to the store. The rest is written when the response ends.
+const STORE_BATCH_BYTES: usize = 4 << 20;
 
-/// Fetches in the background. Cheap to clone.
+/// A handle to the background task that fetches chunks. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Fetching {
-    inputs: mpsc::Sender<Input>,
+pub(crate) struct BackgroundFetcher {
+    inputs: mpsc::Sender<FetchEvent>,
     arrived: watch::Receiver<u64>,
     backlog: Arc<Mutex<(usize, u64)>>,
     failure: Arc<Mutex<Option<String>>>,
@@ -33,14 +33,14 @@ struct Driver {
     store: ChunkStore,
     peers: Peers,
     tasks: Tasks,
-    inputs: mpsc::Sender<Input>,
+    inputs: mpsc::Sender<FetchEvent>,
     arrived: watch::Sender<u64>,
     failure: Arc<Mutex<Option<String>>>,
 }
 
-impl Fetching {
+impl BackgroundFetcher {
     pub(crate) fn start(store: &ChunkStore, peers: &Peers, tasks: &Tasks) -> Self {
-        let (inputs, receiver) = mpsc::channel(WAITING);
+        let (inputs, receiver) = mpsc::channel(INPUT_QUEUE_CAPACITY);
         let (sender, arrived) = watch::channel(0);
         let (backlog, failure) = (Arc::default(), Arc::default());
         let driver = Driver {
@@ -63,23 +63,23 @@ impl Fetching {
         }
     }
 
-    /// These are needed. They come in this order, more or less.
-    pub(crate) async fn want(&self, hashes: Vec<(ContentHash, u64)>) {
-        // It is refused when the node stops.
-        let _stopping = self.inputs.send(Input::Want(hashes)).await;
+    /// Queues chunks for fetching. They arrive roughly in this order.
+    pub(crate) async fn enqueue(&self, hashes: Vec<(ContentHash, u64)>) {
+        // The send fails if the node is stopping.
+        let _stopping = self.inputs.send(FetchEvent::Needed(hashes)).await;
     }
 
-    /// Woken when chunks have come.
+    /// Returns a receiver that is notified when chunks arrive.
     pub(crate) fn arrived(&self) -> watch::Receiver<u64> {
         self.arrived.clone()
     }
 
-    /// Chunks and bytes that are still to come, as far as is known.
+    /// Returns the number of chunks still to fetch and their total size, as far as it is known.
     pub(crate) fn backlog(&self) -> (usize, u64) {
         *self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Why what came could not be kept.
+    /// Returns the error that currently prevents storing fetched chunks, if any.
     pub(crate) fn failure(&self) -> Option<String> {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -87,19 +87,19 @@ impl Fetching {
 
 async fn run(
     driver: Arc<Driver>,
-    mut inputs: mpsc::Receiver<Input>,
+    mut inputs: mpsc::Receiver<FetchEvent>,
     backlog: Arc<Mutex<(usize, u64)>>,
     shutdown: Shutdown,
 ) {
-    let (begin, mut fetcher) = (Instant::now(), Fetcher::default());
+    let (started, mut scheduler) = (Instant::now(), FetchScheduler::default());
     loop {
-        let wake = fetcher.wake_at().map(|at| begin + at);
-        let idle = fetcher.backlog().0 == 0;
+        let wake = scheduler.wake_at().map(|at| started + at);
+        let idle = scheduler.backlog().0 == 0;
         let pause = async {
             match wake {
                 _ if idle => std::future::pending().await,
-                Some(at) => tokio::time::sleep_until(at.min(Instant::now() + LOOK)).await,
-                None => tokio::time::sleep(LOOK).await,
+                Some(at) => tokio::time::sleep_until(at.min(Instant::now() + PEER_REFRESH_INTERVAL)).await,
+                None => tokio::time::sleep(PEER_REFRESH_INTERVAL).await,
             }
         };
         let input = tokio::select! {
@@ -108,77 +108,78 @@ async fn run(
                 Some(input) => input,
                 None => return,
             },
-            () = pause => Input::Tick,
+            () = pause => FetchEvent::Tick,
         };
-        let now = begin.elapsed();
-        let mut asks = fetcher.step(now, Input::Peers(driver.peers.alive()));
-        asks.extend(fetcher.step(now, input));
-        let left = fetcher.backlog();
-        let before = std::mem::replace(&mut *backlog.lock().unwrap_or_else(PoisonError::into_inner), left);
-        if before.0 > 0 && left.0 == 0 {
-            // Whoever waits for the last has been woken when it came, and may have looked before this was known.
+        let now = started.elapsed();
+        let mut requests = scheduler.step(now, FetchEvent::Peers(driver.peers.alive()));
+        requests.extend(scheduler.step(now, input));
+        let remaining = scheduler.backlog();
+        let before = std::mem::replace(&mut *backlog.lock().unwrap_or_else(PoisonError::into_inner), remaining);
+        if before.0 > 0 && remaining.0 == 0 {
+            // A task that waits for the last chunk was notified when it arrived, but may have read the backlog before
+            // this update.
             driver.arrived.send_modify(|count| *count += 1);
         }
-        for ask in asks {
-            driver.tasks.spawn("fetch chunks", Arc::clone(&driver).ask(ask));
+        for request in requests {
+            driver.tasks.spawn("fetch chunks", Arc::clone(&driver).request(request));
         }
     }
 }
 
 impl Driver {
-    async fn ask(self: Arc<Self>, ask: Ask) {
-        let (mut waiting, mut bytes, mut kept) = (Vec::new(), 0, true);
-        // Some may have been given in the meantime.
-        let missing = self.store.missing(ask.hashes.iter().copied());
-        for hash in ask.hashes.iter().filter(|hash| !missing.contains(hash)) {
-            let _stopping = self.inputs.send(Input::Got(*hash)).await;
+    async fn request(self: Arc<Self>, request: ChunkRequest) {
+        let (mut batch, mut bytes, mut stored) = (Vec::new(), 0, true);
+        // A peer may have pushed some of the chunks in the meantime.
+        let missing = self.store.missing(request.hashes.iter().copied());
+        for hash in request.hashes.iter().filter(|hash| !missing.contains(hash)) {
+            let _stopping = self.inputs.send(FetchEvent::Received(*hash)).await;
         }
         if missing.is_empty() {
             self.arrived.send_modify(|count| *count += 1);
-            let _stopping = self.inputs.send(Input::Answered(ask.id)).await;
+            let _stopping = self.inputs.send(FetchEvent::Completed(request.id)).await;
             return;
         }
-        // What could not be kept is not brought here again and again while the disk is full.
-        let (store, expected) = (self.store.clone(), ask.bytes);
-        if let Err(error) = blocking(move || store.check_room(expected)).await {
-            self.fail(Some(error.to_string()));
-            let _stopping = self.inputs.send(Input::Failed(ask.id)).await;
+        // Checking the space first avoids repeatedly downloading chunks that cannot be stored while the disk is full.
+        let (store, expected) = (self.store.clone(), request.bytes);
+        if let Err(error) = run_blocking(move || store.check_store_space(expected)).await {
+            self.set_failure(Some(error.to_string()));
+            let _stopping = self.inputs.send(FetchEvent::Failed(request.id)).await;
             return;
         }
         let outcome = async {
-            let mut answer = self.peers.fetch(ask.peer, &missing).await?;
-            while let Some((right, wrong)) = answer.next().await? {
-                for wrong in wrong {
-                    let _stopping = self.inputs.send(Input::Wrong(ask.peer, wrong.0)).await;
+            let mut response = self.peers.fetch(request.peer, &missing).await?;
+            while let Some((valid, corrupt)) = response.next().await? {
+                for corrupt in corrupt {
+                    let _stopping = self.inputs.send(FetchEvent::Corrupt(request.peer, corrupt.0)).await;
                 }
-                bytes += right.iter().map(|chunk| chunk.bytes.len()).sum::<usize>();
-                waiting.extend(right);
-                if bytes >= STORE_BYTES {
+                bytes += valid.iter().map(|chunk| chunk.bytes.len()).sum::<usize>();
+                batch.extend(valid);
+                if bytes >= STORE_BATCH_BYTES {
                     bytes = 0;
-                    kept &= self.keep(std::mem::take(&mut waiting)).await;
+                    stored &= self.store_chunks(std::mem::take(&mut batch)).await;
                 }
             }
             Ok::<_, String>(())
         };
         let outcome = outcome.await;
-        kept &= self.keep(waiting).await;
+        stored &= self.store_chunks(batch).await;
         if let Err(reason) = &outcome {
-            tracing::debug!(peer = %ask.peer, reason, "failed to fetch chunks from a peer");
+            tracing::debug!(peer = %request.peer, reason, "failed to fetch chunks from a peer");
         }
-        let ended = if outcome.is_ok() && kept {
-            Input::Answered(ask.id)
+        let event = if outcome.is_ok() && stored {
+            FetchEvent::Completed(request.id)
         } else {
-            Input::Failed(ask.id)
+            FetchEvent::Failed(request.id)
         };
-        let _stopping = self.inputs.send(ended).await;
+        let _stopping = self.inputs.send(event).await;
     }
 
-    /// Remembers why nothing can be kept, or that it can be.
-    fn fail(&self, reason: Option<String>) {
+    /// Sets or clears the error that prevents storing chunks.
+    fn set_failure(&self, reason: Option<String>) {
         *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = reason;
     }
 
-    async fn keep(&self, chunks: Vec<crate::chunk::Chunk>) -> bool {
+    async fn store_chunks(&self, chunks: Vec<crate::chunk::Chunk>) -> bool {
         if chunks.is_empty() {
             return true;
         }
@@ -186,13 +187,13 @@ impl Driver {
             self.store.clone(),
             chunks.iter().map(|chunk| chunk.hash).collect::<Vec<_>>(),
         );
-        let kept = blocking(move || store.put(&chunks)).await;
-        self.fail(kept.as_ref().err().map(ToString::to_string));
-        if kept.is_err() {
+        let stored = run_blocking(move || store.put(&chunks)).await;
+        self.set_failure(stored.as_ref().err().map(ToString::to_string));
+        if stored.is_err() {
             return false;
         }
         for hash in hashes {
-            let _stopping = self.inputs.send(Input::Got(hash)).await;
+            let _stopping = self.inputs.send(FetchEvent::Received(hash)).await;
         }
         self.arrived.send_modify(|count| *count += 1);
         true

@@ -1,39 +1,39 @@
-//! Chunks on their way between nodes, on port 22000.
+//! Transfers chunks between nodes, on port 22000.
 
 mod fetching;
 mod peers;
+mod replicator;
 mod service;
-mod spread;
 
-pub(crate) use fetching::Fetching;
+pub(crate) use fetching::BackgroundFetcher;
 pub(crate) use peers::Peers;
-pub(crate) use service::{Members, Service};
-pub(crate) use spread::Spread;
+pub(crate) use replicator::ChunkReplicator;
+pub(crate) use service::{ChunkService, MembershipCheck};
 
 use bytes::Bytes;
-use conclave_catalog::files::ContentHash;
+use conclave_cluster_state::files::ContentHash;
 use conclave_proto::files as proto;
 use tonic::Status;
 
 use crate::chunk::{Chunk, STORED_BYTES_MAX};
 
-/// A message holds one chunk, or small ones up to this.
+/// Target size of a message. A message holds one large chunk, or several small ones up to this size.
 const MESSAGE_BYTES: usize = 1 << 20;
-/// The largest message: the largest chunk and its frame.
+/// Maximum size of a message: the largest stored object plus framing.
 pub(crate) const MESSAGE_BYTES_MAX: usize = STORED_BYTES_MAX + (1 << 20);
 
-fn hash_from(bytes: &[u8]) -> Result<ContentHash, Status> {
+fn hash_from_proto(bytes: &[u8]) -> Result<ContentHash, Status> {
     bytes
         .try_into()
         .map(ContentHash)
         .map_err(|_| Status::invalid_argument("a hash must have 32 bytes"))
 }
 
-fn hash_out(hash: &ContentHash) -> Bytes {
+fn hash_to_proto(hash: &ContentHash) -> Bytes {
     Bytes::copy_from_slice(&hash.0)
 }
 
-/// Chunks as messages: small ones together.
+/// Packs chunks into messages, combining small ones.
 fn messages<'a>(chunks: impl IntoIterator<Item = &'a Chunk>) -> Vec<proto::Chunks> {
     let (mut messages, mut bytes) = (vec![proto::Chunks::default()], 0);
     for chunk in chunks {
@@ -44,7 +44,7 @@ fn messages<'a>(chunks: impl IntoIterator<Item = &'a Chunk>) -> Vec<proto::Chunk
         bytes += chunk.bytes.len().max(1);
         if let Some(message) = messages.last_mut() {
             message.chunks.push(proto::Chunk {
-                hash: hash_out(&chunk.hash),
+                hash: hash_to_proto(&chunk.hash),
                 data: chunk.bytes.clone(),
             });
         }

@@ -1,12 +1,12 @@
-//! The other nodes, and the calls to them.
+//! The gRPC client for chunk transfers to and from the other nodes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use conclave_catalog::NodeId;
-use conclave_catalog::files::ContentHash;
+use conclave_cluster_state::NodeId;
+use conclave_cluster_state::files::ContentHash;
 use conclave_consensus::Consensus;
 use conclave_net::{NodeIdentity, PeerConnector};
 use conclave_proto::files::contents_client::ContentsClient;
@@ -14,37 +14,40 @@ use conclave_proto::files::{FetchRequest, MissingRequest};
 use futures::stream;
 use tonic::transport::Channel;
 
-use super::{MESSAGE_BYTES_MAX, hash_from, hash_out, messages};
+use super::{MESSAGE_BYTES_MAX, hash_from_proto, hash_to_proto, messages};
 use crate::chunk::{Chunk, hash_of};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// The longest that a peer may take over one batch, or between two messages of one: 4 MiB at 1 Mbit/s, and then some.
+/// Timeout for sending one batch to a peer, and between two messages of a response. It allows 4 MiB at 1 Mbit/s, with a
+/// margin.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(60);
-/// Batches up to this are sent without asking first: the question takes as long as the answer saves.
-const UNASKED_BYTES: usize = 256 << 10;
+/// Maximum size of a batch that is sent without first querying which chunks the peer is missing. For such a batch, the
+/// query takes as long as it would save.
+const SMALL_BATCH_BYTES: usize = 256 << 10;
 
-/// A peer sent bytes that do not have the hash that they were asked for.
+/// The hash of a chunk for which a peer sent corrupt data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ReceivedWrong(pub(crate) ContentHash);
+pub(crate) struct CorruptChunk(pub(crate) ContentHash);
 
-/// Two connections to a peer, so that what somebody waits for is not queued behind a large transfer.
+/// The traffic class of a request. Each class has a separate connection, so that latency-sensitive requests are not
+/// queued behind a large transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Lane {
+enum TrafficClass {
     Small,
     Bulk,
 }
 
-/// What was moved, and what went wrong, since the start.
+/// Counters of transferred bytes and corrupt chunks since startup.
 #[derive(Default)]
 pub(crate) struct Counters {
     pub(crate) bytes_received: AtomicU64,
     pub(crate) bytes_sent: AtomicU64,
-    pub(crate) wrong: AtomicU64,
+    pub(crate) corrupt: AtomicU64,
 }
 
-type ChannelKey = (NodeId, String, u16, Lane);
+type ChannelKey = (NodeId, String, u16, TrafficClass);
 
-/// Asks the other nodes. Cheap to clone.
+/// A client for the other nodes. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Peers {
     consensus: Consensus,
@@ -67,7 +70,7 @@ impl Peers {
         })
     }
 
-    /// The other nodes, those first that are held for alive.
+    /// Returns the other nodes, with those that are considered alive first.
     pub(crate) fn others(&self) -> Vec<NodeId> {
         let state = self.consensus.state().borrow().clone();
         let me = self.consensus.me();
@@ -76,7 +79,7 @@ impl Peers {
         others.into_iter().map(|node| node.id).collect()
     }
 
-    /// Those that are held for alive; all, when none is.
+    /// Returns the other nodes that are considered alive, or all other nodes if none is.
     pub(crate) fn alive(&self) -> BTreeSet<NodeId> {
         let state = self.consensus.state().borrow().clone();
         let me = self.consensus.me();
@@ -88,15 +91,15 @@ impl Peers {
         alive
     }
 
-    /// How many nodes are a majority of the cluster.
+    /// Returns the number of nodes that form a majority of the cluster.
     pub(crate) fn majority(&self) -> usize {
         self.consensus.state().borrow().nodes().len() / 2 + 1
     }
 
-    fn client(&self, node: NodeId, lane: Lane) -> Result<ContentsClient<Channel>, String> {
+    fn client(&self, node: NodeId, class: TrafficClass) -> Result<ContentsClient<Channel>, String> {
         let state = self.consensus.state().borrow().clone();
         let record = state.nodes().get(&node).ok_or("the node has left the cluster")?;
-        let key = (node, record.address.clone(), record.ports.files, lane);
+        let key = (node, record.address.clone(), record.ports.files, class);
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         channels.retain(|(id, ..), _| state.nodes().contains_key(id));
         let channel = match channels.get(&key) {
@@ -113,39 +116,43 @@ impl Peers {
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// Gives a node what it lacks of these chunks. They are on its disk for good when it returns.
-    pub(crate) async fn give(&self, node: NodeId, chunks: &[Chunk]) -> Result<(), String> {
+    /// Sends a node the chunks that it is missing. The node has stored them durably when this returns.
+    pub(crate) async fn send_chunks(&self, node: NodeId, chunks: &[Chunk]) -> Result<(), String> {
         let bytes: usize = chunks.iter().map(|chunk| chunk.bytes.len()).sum();
-        let lane = if bytes <= UNASKED_BYTES {
-            Lane::Small
+        let class = if bytes <= SMALL_BATCH_BYTES {
+            TrafficClass::Small
         } else {
-            Lane::Bulk
+            TrafficClass::Bulk
         };
-        let mut client = self.client(node, lane)?;
-        let given: Vec<_> = if bytes <= UNASKED_BYTES {
+        let mut client = self.client(node, class)?;
+        let outgoing: Vec<_> = if bytes <= SMALL_BATCH_BYTES {
             messages(chunks)
         } else {
-            let asked = MissingRequest {
-                hashes: chunks.iter().map(|chunk| hash_out(&chunk.hash)).collect(),
+            let request = MissingRequest {
+                hashes: chunks.iter().map(|chunk| hash_to_proto(&chunk.hash)).collect(),
             };
-            let missing = tokio::time::timeout(CALL_TIMEOUT, client.missing(asked))
+            let missing = tokio::time::timeout(CALL_TIMEOUT, client.missing(request))
                 .await
                 .map_err(|_| "timed out waiting for a response".to_owned())?
                 .map_err(|status| status.message().to_owned())?;
-            let missing: Result<BTreeSet<_>, _> =
-                missing.into_inner().hashes.iter().map(|hash| hash_from(hash)).collect();
+            let missing: Result<BTreeSet<_>, _> = missing
+                .into_inner()
+                .hashes
+                .iter()
+                .map(|hash| hash_from_proto(hash))
+                .collect();
             let missing = missing.map_err(|status| status.message().to_owned())?;
             if missing.is_empty() {
                 return Ok(());
             }
             messages(chunks.iter().filter(|chunk| missing.contains(&chunk.hash)))
         };
-        let sent = given
+        let sent = outgoing
             .iter()
             .flat_map(|message| &message.chunks)
             .map(|chunk| chunk.data.len())
             .sum();
-        tokio::time::timeout(BATCH_TIMEOUT, client.give(stream::iter(given)))
+        tokio::time::timeout(BATCH_TIMEOUT, client.give(stream::iter(outgoing)))
             .await
             .map_err(|_| "the transfer timed out".to_owned())?
             .map_err(|status| status.message().to_owned())?;
@@ -153,30 +160,38 @@ impl Peers {
         Ok(())
     }
 
-    /// Asks a node for chunks.
-    pub(crate) async fn fetch(&self, node: NodeId, hashes: &[ContentHash]) -> Result<Answer, String> {
-        let lane = if hashes.len() == 1 { Lane::Small } else { Lane::Bulk };
-        let mut client = self.client(node, lane)?;
-        let request = FetchRequest {
-            hashes: hashes.iter().map(hash_out).collect(),
+    /// Requests chunks from a node.
+    pub(crate) async fn fetch(&self, node: NodeId, hashes: &[ContentHash]) -> Result<FetchResponse, String> {
+        let class = if hashes.len() == 1 {
+            TrafficClass::Small
+        } else {
+            TrafficClass::Bulk
         };
-        let answer = tokio::time::timeout(CALL_TIMEOUT, client.fetch(request));
-        let messages = answer.await.map_err(late)?.map_err(said)?.into_inner();
-        Ok(Answer {
+        let mut client = self.client(node, class)?;
+        let request = FetchRequest {
+            hashes: hashes.iter().map(hash_to_proto).collect(),
+        };
+        let response = tokio::time::timeout(CALL_TIMEOUT, client.fetch(request));
+        let messages = response
+            .await
+            .map_err(timeout_message)?
+            .map_err(status_message)?
+            .into_inner();
+        Ok(FetchResponse {
             node,
-            asked: hashes.iter().copied().collect(),
+            requested: hashes.iter().copied().collect(),
             messages,
             counters: Arc::clone(&self.counters),
         })
     }
 
-    /// One chunk, now, from whoever has it.
+    /// Fetches one chunk immediately from the first peer that has it.
     pub(crate) async fn fetch_one(&self, hash: ContentHash) -> Option<Chunk> {
         for node in self.others() {
             let fetched = async {
-                let mut answer = self.fetch(node, &[hash]).await?;
-                let some = answer.next().await?;
-                Ok::<_, String>(some.and_then(|(right, _)| right.into_iter().next()))
+                let mut response = self.fetch(node, &[hash]).await?;
+                let first_batch = response.next().await?;
+                Ok::<_, String>(first_batch.and_then(|(valid, _)| valid.into_iter().next()))
             };
             match fetched.await {
                 Ok(Some(chunk)) => return Some(chunk),
@@ -188,49 +203,50 @@ impl Peers {
     }
 }
 
-fn late(_: tokio::time::error::Elapsed) -> String {
+fn timeout_message(_: tokio::time::error::Elapsed) -> String {
     "the transfer timed out".to_owned()
 }
 
-fn said(status: tonic::Status) -> String {
+fn status_message(status: tonic::Status) -> String {
     status.message().to_owned()
 }
 
-/// Chunks on their way from a node.
-pub(crate) struct Answer {
+/// A stream of chunks from a peer.
+pub(crate) struct FetchResponse {
     node: NodeId,
-    asked: BTreeSet<ContentHash>,
+    requested: BTreeSet<ContentHash>,
     messages: tonic::Streaming<conclave_proto::files::Chunks>,
     counters: Arc<Counters>,
 }
 
-impl Answer {
-    /// The next chunks, verified, and which of them were wrong. `None` at the end.
-    pub(crate) async fn next(&mut self) -> Result<Option<(Vec<Chunk>, Vec<ReceivedWrong>)>, String> {
+impl FetchResponse {
+    /// Returns the verified chunks of the next message and the hashes of its corrupt chunks. Returns `None` at the end
+    /// of the stream.
+    pub(crate) async fn next(&mut self) -> Result<Option<(Vec<Chunk>, Vec<CorruptChunk>)>, String> {
         let message = tokio::time::timeout(BATCH_TIMEOUT, self.messages.message());
-        let Some(message) = message.await.map_err(late)?.map_err(said)? else {
+        let Some(message) = message.await.map_err(timeout_message)?.map_err(status_message)? else {
             return Ok(None);
         };
         let verified = tokio::task::spawn_blocking(move || {
-            let named = message.chunks.into_iter();
-            named
-                .map(|chunk| (hash_from(&chunk.hash), hash_of(&chunk.data), chunk.data))
+            let claimed = message.chunks.into_iter();
+            claimed
+                .map(|chunk| (hash_from_proto(&chunk.hash), hash_of(&chunk.data), chunk.data))
                 .collect::<Vec<_>>()
         });
         let verified = verified.await.map_err(|error| error.to_string())?;
-        let (mut right, mut wrong) = (Vec::new(), Vec::new());
-        for (named, hash, bytes) in verified {
-            let named = named.map_err(said)?;
+        let (mut valid, mut corrupt) = (Vec::new(), Vec::new());
+        for (claimed, hash, bytes) in verified {
+            let claimed = claimed.map_err(status_message)?;
             count(&self.counters.bytes_received, bytes.len());
-            if named == hash && self.asked.contains(&hash) {
-                right.push(Chunk { hash, bytes });
+            if claimed == hash && self.requested.contains(&hash) {
+                valid.push(Chunk { hash, bytes });
             } else {
                 let node = self.node;
-                tracing::warn!(%node, chunk = %named, "a peer sent a corrupt chunk; fetching it from another peer");
-                self.counters.wrong.fetch_add(1, Ordering::Relaxed);
-                wrong.push(ReceivedWrong(named));
+                tracing::warn!(%node, chunk = %claimed, "a peer sent a corrupt chunk; fetching it from another peer");
+                self.counters.corrupt.fetch_add(1, Ordering::Relaxed);
+                corrupt.push(CorruptChunk(claimed));
             }
         }
-        Ok(Some((right, wrong)))
+        Ok(Some((valid, corrupt)))
     }
 }

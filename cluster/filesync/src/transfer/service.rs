@@ -1,8 +1,8 @@
-//! What peers may ask for.
+//! The gRPC service through which peers fetch and push chunks.
 
 use std::pin::Pin;
 
-use conclave_catalog::NodeId;
+use conclave_cluster_state::NodeId;
 use conclave_consensus::Consensus;
 use conclave_net::PeerIdentity;
 use conclave_proto::files::contents_server::Contents;
@@ -13,25 +13,25 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{MESSAGE_BYTES, hash_from, hash_out, messages};
+use super::{MESSAGE_BYTES, hash_from_proto, hash_to_proto, messages};
 use crate::FileSyncError;
 use crate::chunk::{Chunk, hash_of};
-use crate::error::blocking;
+use crate::error::run_blocking;
 use crate::store::ChunkStore;
 
-/// Chunks that are read for a peer ahead of what it has taken.
+/// Number of messages that are read from disk ahead of what the peer has received.
 const READ_AHEAD: usize = 2;
-/// Names in one request.
-const ASKED_MAX: usize = 100_000;
-/// What is given at once is written at once, up to this.
-const GIVEN_BYTES: usize = 16 << 20;
+/// Maximum number of hashes in one request.
+const MAX_HASHES_PER_REQUEST: usize = 100_000;
+/// Number of pushed bytes after which the buffered chunks are written to the store.
+const STORE_BATCH_BYTES: usize = 16 << 20;
 
-/// Who may ask: members of the cluster.
+/// Authorizes requests. Only members of the cluster are allowed.
 #[derive(Clone)]
-pub(crate) struct Members(pub(crate) Consensus);
+pub(crate) struct MembershipCheck(pub(crate) Consensus);
 
-impl Members {
-    /// TLS has proven the peer's identity; whether it is a member is the state's word.
+impl MembershipCheck {
+    /// Checks that the caller is a member according to the cluster state. TLS has already authenticated the caller.
     pub(crate) fn check<T>(&self, request: &Request<T>) -> Result<(), Status> {
         let peer = request.extensions().get::<PeerIdentity>();
         let state = self.0.state().borrow().clone();
@@ -45,34 +45,35 @@ impl Members {
     }
 }
 
-pub(crate) struct Service {
-    pub(crate) members: Members,
+pub(crate) struct ChunkService {
+    pub(crate) members: MembershipCheck,
     pub(crate) store: ChunkStore,
     pub(crate) tasks: Tasks,
 }
 
-fn refused(error: FileSyncError) -> Status {
+fn error_to_status(error: FileSyncError) -> Status {
     match error {
         FileSyncError::DiskFull { .. } => Status::resource_exhausted(error.to_string()),
         other => Status::internal(other.to_string()),
     }
 }
 
-async fn keep(store: &ChunkStore, chunks: Vec<Chunk>) -> Result<usize, Status> {
+async fn verify_and_store(store: &ChunkStore, chunks: Vec<Chunk>) -> Result<usize, Status> {
     let store = store.clone();
-    let kept = blocking(move || {
-        if let Some(wrong) = chunks.iter().find(|chunk| hash_of(&chunk.bytes) != chunk.hash) {
-            return Ok(Err(wrong.hash));
+    let result = run_blocking(move || {
+        if let Some(corrupt) = chunks.iter().find(|chunk| hash_of(&chunk.bytes) != chunk.hash) {
+            return Ok(Err(corrupt.hash));
         }
         store.put(&chunks).map(Ok)
     });
-    kept.await
-        .map_err(refused)?
+    result
+        .await
+        .map_err(error_to_status)?
         .map_err(|hash| Status::data_loss(format!("the data sent for {hash} does not match that hash")))
 }
 
 #[tonic::async_trait]
-impl Contents for Service {
+impl Contents for ChunkService {
     type FetchStream = Pin<Box<dyn Stream<Item = Result<Chunks, Status>> + Send>>;
 
     async fn fetch(&self, request: Request<FetchRequest>) -> Result<Response<Self::FetchStream>, Status> {
@@ -80,7 +81,7 @@ impl Contents for Service {
         let hashes = request.into_inner().hashes;
         let hashes = hashes
             .iter()
-            .map(|hash| hash_from(hash))
+            .map(|hash| hash_from_proto(hash))
             .collect::<Result<Vec<_>, _>>()?;
         let (sender, receiver) = mpsc::channel(READ_AHEAD);
         let store = self.store.clone();
@@ -88,7 +89,7 @@ impl Contents for Service {
             let mut hashes = hashes.into_iter();
             loop {
                 let (store, mut rest) = (store.clone(), hashes);
-                let read = blocking(move || {
+                let read = run_blocking(move || {
                     let (mut chunks, mut bytes) = (Vec::new(), 0);
                     while bytes < MESSAGE_BYTES
                         && let Some(hash) = rest.next()
@@ -117,39 +118,39 @@ impl Contents for Service {
 
     async fn give(&self, request: Request<Streaming<Chunks>>) -> Result<Response<GiveReply>, Status> {
         self.members.check(&request)?;
-        let mut given = request.into_inner();
-        let (mut waiting, mut bytes, mut stored) = (Vec::new(), 0, 0);
-        while let Some(message) = given.message().await? {
+        let mut incoming = request.into_inner();
+        let (mut batch, mut bytes, mut stored) = (Vec::new(), 0, 0);
+        while let Some(message) = incoming.message().await? {
             for chunk in message.chunks {
                 bytes += chunk.data.len();
-                waiting.push(Chunk {
-                    hash: hash_from(&chunk.hash)?,
+                batch.push(Chunk {
+                    hash: hash_from_proto(&chunk.hash)?,
                     bytes: chunk.data,
                 });
             }
-            if bytes >= GIVEN_BYTES {
-                stored += keep(&self.store, std::mem::take(&mut waiting)).await?;
+            if bytes >= STORE_BATCH_BYTES {
+                stored += verify_and_store(&self.store, std::mem::take(&mut batch)).await?;
                 bytes = 0;
             }
         }
-        stored += keep(&self.store, waiting).await?;
+        stored += verify_and_store(&self.store, batch).await?;
         let stored = u32::try_from(stored).unwrap_or(u32::MAX);
         Ok(Response::new(GiveReply { stored }))
     }
 
     async fn missing(&self, request: Request<MissingRequest>) -> Result<Response<MissingReply>, Status> {
         self.members.check(&request)?;
-        let asked = request.into_inner().hashes;
-        if asked.len() > ASKED_MAX {
+        let requested = request.into_inner().hashes;
+        if requested.len() > MAX_HASHES_PER_REQUEST {
             return Err(Status::invalid_argument("too many hashes in one request"));
         }
-        let hashes = asked
+        let hashes = requested
             .iter()
-            .map(|hash| hash_from(hash))
+            .map(|hash| hash_from_proto(hash))
             .collect::<Result<Vec<_>, _>>()?;
         let missing = self.store.missing(hashes);
         Ok(Response::new(MissingReply {
-            hashes: missing.iter().map(hash_out).collect(),
+            hashes: missing.iter().map(hash_to_proto).collect(),
         }))
     }
 }

@@ -1,4 +1,5 @@
-//! Carries out a plan's jobs. Each can be repeated, and a crash in the middle of one leaves the old or the new.
+//! Applies the jobs of a plan to the disk. Every job is idempotent, and a crash during a job leaves either the old or
+//! the new state.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
@@ -7,68 +8,69 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-use conclave_catalog::files::{ContentHash, Entry, FileEntry, FilePath, Layout, Manifest};
-use conclave_runtime::Paced;
+use conclave_cluster_state::files::{ContentHash, Entry, FileEntry, FilePath, Layout, Manifest};
+use conclave_runtime::PacedWriter;
 use rustix::fs::{AtFlags, Mode, OFlags};
 
 use super::disk::{
-    Disk, Kind, Place, Stamp, is_nothing, make_folder, names, open_beneath, set_mode, set_modified, stamp_at, times,
-    unlink,
+    Disk, EntryKind, Location, Stamp, create_private_dir, is_not_found, names, open_beneath, set_mode, set_modified,
+    stamp_at, times, unlink,
 };
-use super::unsynced::Unsynced;
+use super::unsynced::UnsyncedLog;
 use super::{SYNC_EACH_MAX, is_editable};
 use crate::FileSyncError;
-use crate::chunk::Listed;
+use crate::chunk::ChunkRef;
 use crate::core::plan::Job;
-use crate::store::{ChunkStore, Contents};
+use crate::store::{ChunkStore, FileChunks};
 
-/// What is written of a large file goes to the disk in pieces of this, while the next is read and verified: little is left to the sync.
-const WRITE_OUT_BYTES: u64 = 8 << 20;
-/// A file of so much is shown before it is synced.
-const SYNCED_LATER_BYTES: u64 = 8 << 20;
-/// For whom the process's rights do not hold.
-const OWNER_MAY_ALL: u32 = 0o700;
+/// Number of bytes after which writeback of a large file is started. Writeback overlaps with reading and verifying the
+/// next chunks, so the final sync has little to do.
+const WRITEBACK_BYTES: u64 = 8 << 20;
+/// Minimum size of a file that is made visible before it is synced.
+const DEFERRED_SYNC_MIN_BYTES: u64 = 8 << 20;
+/// Mode bits that give the owner full access, which a process that is subject to permission checks needs.
+const OWNER_RWX: u32 = 0o700;
 
-/// What became of a job.
+/// The outcome of a job.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Done {
-    /// The tree shows it.
-    Yes,
-    /// Somebody has changed these on disk, and where they are that counts: they are taken up first.
-    Edited(Vec<FilePath>),
-    /// These chunks are not here.
-    Lacking(Vec<(ContentHash, u64)>),
+pub(crate) enum JobOutcome {
+    /// The job was applied to the tree.
+    Applied,
+    /// These paths in an editable directory have local edits, which must be published first.
+    LocallyEdited(Vec<FilePath>),
+    /// These chunks are missing locally.
+    MissingChunks(Vec<(ContentHash, u64)>),
 }
 
-/// Works on the tree, and knows what it has put there.
-pub(crate) struct Hands {
+/// Applies jobs to the tree and tracks the entries that it has written.
+pub(crate) struct Applier {
     pub(crate) disk: Arc<Disk>,
     pub(crate) store: ChunkStore,
-    /// What this node has put to a path, or has taken up from there.
+    /// The stamp of every tracked path, which is a path that this node has written or published.
     pub(crate) stamps: BTreeMap<FilePath, Stamp>,
-    /// Files of the present unit that are written and wait to be shown together.
+    /// The staged files of the current unit, which are waiting to be moved into the tree together.
     staged: HashMap<FilePath, Vec<u8>>,
-    /// Folders whose names changed: they are synced when everything is to be seen.
+    /// Directories whose entries have changed. They are synced after all changes are visible.
     touched: HashSet<Option<FilePath>>,
-    /// Folders that get their mode when nothing is to be done in them any more.
+    /// Directories whose final mode is set after all work inside them is finished.
     modes: Vec<(FilePath, u32)>,
-    unsynced: Unsynced,
-    /// What was found and kept aside.
+    unsynced: UnsyncedLog,
+    /// The number of entries that were quarantined.
     pub(crate) quarantined: u64,
 }
 
-enum Fault {
-    Lacks(Vec<(ContentHash, u64)>),
+enum ApplyError {
+    MissingChunks(Vec<(ContentHash, u64)>),
     Io(io::Error),
 }
 
-impl From<io::Error> for Fault {
+impl From<io::Error> for ApplyError {
     fn from(error: io::Error) -> Self {
         Self::Io(error)
     }
 }
 
-impl From<rustix::io::Errno> for Fault {
+impl From<rustix::io::Errno> for ApplyError {
     fn from(error: rustix::io::Errno) -> Self {
         Self::Io(error.into())
     }
@@ -78,27 +80,27 @@ fn os(bytes: &[u8]) -> &std::ffi::OsStr {
     std::ffi::OsStr::from_bytes(bytes)
 }
 
-/// Has the system begin to write a part of a file to the disk. It is told that nobody will read it, which has this effect; what is being
-/// written stays in memory all the same.
-fn begin_to_write_out(file: &File, from: u64, bytes: u64) {
-    let told = rustix::fs::fadvise(
+/// Starts writeback of a range of a file. `POSIX_FADV_DONTNEED` has this side effect, and the pages that are being
+/// written stay in memory.
+fn start_writeback(file: &File, from: u64, bytes: u64) {
+    let advised = rustix::fs::fadvise(
         file,
         from,
         std::num::NonZeroU64::new(bytes),
         rustix::fs::Advice::DontNeed,
     );
-    // The sync that follows writes all of it anyway, and says when that fails.
-    if let Err(error) = told {
+    // The later sync writes all data anyway, and reports any failure.
+    if let Err(error) = advised {
         tracing::trace!(%error, "fadvise failed");
     }
 }
 
-impl Hands {
+impl Applier {
     pub(crate) fn new(
         disk: Arc<Disk>,
         store: ChunkStore,
         stamps: BTreeMap<FilePath, Stamp>,
-        unsynced: Unsynced,
+        unsynced: UnsyncedLog,
     ) -> Self {
         Self {
             disk,
@@ -112,11 +114,11 @@ impl Hands {
         }
     }
 
-    /// Writes the files of a unit, so that showing them takes no more than as many renames.
+    /// Writes the files of a unit to the staging directory, so that making them visible takes only one rename each.
     pub(crate) fn stage(&mut self, jobs: &[Job]) -> Result<(), FileSyncError> {
         let disk = Arc::clone(&self.disk);
         for name in std::mem::take(&mut self.staged).into_values() {
-            clear(disk.staging(), &name).map_err(FileSyncError::system("clear", "the staging directory"))?;
+            remove_staged(disk.staging(), &name).map_err(FileSyncError::system("clear", "the staging directory"))?;
         }
         let files: Vec<(&FilePath, &FileEntry)> = jobs
             .iter()
@@ -124,7 +126,7 @@ impl Hands {
                 Job::File {
                     path,
                     file,
-                    bytes_stand: false,
+                    metadata_only: false,
                 } => Some((path, file)),
                 _ => None,
             })
@@ -132,80 +134,82 @@ impl Hands {
         if files.len() < 2 {
             return Ok(());
         }
-        let each = files.len() <= SYNC_EACH_MAX;
+        let sync_each = files.len() <= SYNC_EACH_MAX;
         for (path, file) in files {
             let name = disk.new_name();
             let written = self
                 .write(disk.staging(), &name, file)
-                .and_then(|out| if each { Ok(out.sync_data()?) } else { Ok(()) });
+                .and_then(|out| if sync_each { Ok(out.sync_data()?) } else { Ok(()) });
             match written {
                 Ok(()) => {
                     self.staged.insert(path.clone(), name);
                 }
-                // The job itself will say what is lacking.
-                Err(Fault::Lacks(_)) => {}
-                Err(Fault::Io(error)) => return Err(disk.system("write", path)(error)),
+                // The job itself reports the missing chunks later.
+                Err(ApplyError::MissingChunks(_)) => {}
+                Err(ApplyError::Io(error)) => return Err(disk.system("write", path)(error)),
             }
         }
-        if !each {
+        if !sync_each {
             disk.sync_all()?;
         }
         Ok(())
     }
 
-    /// Does one job.
-    pub(crate) fn work(&mut self, job: &Job, wanted: &Manifest) -> Result<Done, FileSyncError> {
-        let at = match job {
+    /// Applies one job.
+    pub(crate) fn apply(&mut self, job: &Job, manifest: &Manifest) -> Result<JobOutcome, FileSyncError> {
+        let job_path = match job {
             Job::Tree { root, .. } | Job::Remove { root } => root,
             Job::Move { from, .. } => from,
-            Job::Folder { path, .. } | Job::File { path, .. } | Job::Link { path, .. } => path,
+            Job::Directory { path, .. } | Job::File { path, .. } | Job::Link { path, .. } => path,
         };
-        let edited = self.edits(at).map_err(self.disk.system("inspect", at))?;
-        if !edited.is_empty() && is_editable(at) && !matches!(job, Job::Folder { .. }) {
-            return Ok(Done::Edited(edited));
+        let edited = self
+            .local_edits(job_path)
+            .map_err(self.disk.system("inspect", job_path))?;
+        if !edited.is_empty() && is_editable(job_path) && !matches!(job, Job::Directory { .. }) {
+            return Ok(JobOutcome::LocallyEdited(edited));
         }
         let outcome = match job {
-            Job::Tree { root, entries, .. } => self.tree(root, entries, job, wanted),
-            Job::Move { from, to } => self.shift(from, to, wanted),
-            Job::Folder { path, mode } => self.folder(path, *mode, wanted),
+            Job::Tree { root, entries, .. } => self.tree(root, entries, job, manifest),
+            Job::Move { from, to } => self.move_entry(from, to, manifest),
+            Job::Directory { path, mode } => self.dir(path, *mode, manifest),
             Job::File {
                 path,
                 file,
-                bytes_stand: true,
-            } if edited.is_empty() => self.retitle(path, file),
-            Job::File { path, file, .. } => self.file(path, file, wanted),
-            Job::Link { path, target } => self.link(path, target.as_bytes(), wanted),
+                metadata_only: true,
+            } if edited.is_empty() => self.update_metadata(path, file),
+            Job::File { path, file, .. } => self.file(path, file, manifest),
+            Job::Link { path, target } => self.link(path, target.as_bytes(), manifest),
             Job::Remove { root } => self.remove(root),
         };
         match outcome {
-            Ok(()) => Ok(Done::Yes),
-            Err(Fault::Lacks(hashes)) => Ok(Done::Lacking(hashes)),
-            Err(Fault::Io(error)) => Err(self.disk.system("write", at)(error)),
+            Ok(()) => Ok(JobOutcome::Applied),
+            Err(ApplyError::MissingChunks(hashes)) => Ok(JobOutcome::MissingChunks(hashes)),
+            Err(ApplyError::Io(error)) => Err(self.disk.system("write", job_path)(error)),
         }
     }
 
-    /// What at and below a path is not what this node has put there.
-    fn edits(&self, root: &FilePath) -> io::Result<Vec<FilePath>> {
-        let (mut edits, mut open) = (Vec::new(), vec![root.clone()]);
-        while let Some(path) = open.pop() {
+    /// Returns the files and links at and below a path that differ from what this node wrote there.
+    fn local_edits(&self, root: &FilePath) -> io::Result<Vec<FilePath>> {
+        let (mut local_edits, mut pending) = (Vec::new(), vec![root.clone()]);
+        while let Some(path) = pending.pop() {
             let Some(stamp) = self.disk.stamp(&path)? else { continue };
-            if stamp.kind == Kind::Directory {
+            if stamp.kind == EntryKind::Directory {
                 let names = match self.disk.names(Some(&path)) {
-                    Err(error) if is_nothing(&error) => continue,
+                    Err(error) if is_not_found(&error) => continue,
                     other => other?,
                 };
-                open.extend(names.into_iter().filter_map(|name| path.join(name).ok()));
+                pending.extend(names.into_iter().filter_map(|name| path.join(name).ok()));
             } else if !self.stamps.get(&path).is_some_and(|known| known.same_bytes(&stamp)) {
-                edits.push(path);
+                local_edits.push(path);
             }
         }
-        Ok(edits)
+        Ok(local_edits)
     }
 
-    /// Whether a file's bytes are here: which chunks are not.
-    pub(crate) fn lacking(store: &ChunkStore, file: &FileEntry) -> Vec<(ContentHash, u64)> {
+    /// Returns the chunks of a file that are missing locally, with their sizes.
+    pub(crate) fn missing_chunks(store: &ChunkStore, file: &FileEntry) -> Vec<(ContentHash, u64)> {
         if !store.has(file.content) {
-            // Of a list, the size is a guess.
+            // The size of a chunk list is an estimate.
             let bytes = match file.layout {
                 Layout::Whole => file.size,
                 Layout::Listed => file.size / 4096,
@@ -215,110 +219,115 @@ impl Hands {
         if file.layout == Layout::Whole {
             return Vec::new();
         }
-        let Some(contents) = Contents::of(store, file.content) else {
+        let Some(contents) = FileChunks::load(store, file.content) else {
             return vec![(file.content, file.size / 4096)];
         };
-        let list = contents.lacking.into_iter().chain(contents.chunks);
-        let list: Vec<Listed> = list.collect();
+        let list = contents.missing_lists.into_iter().chain(contents.chunks);
+        let list: Vec<ChunkRef> = list.collect();
         let missing: HashSet<ContentHash> = store
-            .missing(list.iter().map(|listed| listed.hash))
+            .missing(list.iter().map(|chunk_ref| chunk_ref.hash))
             .into_iter()
             .collect();
-        let mut named = HashSet::new();
-        let lacks = list
+        let mut seen = HashSet::new();
+        let missing_refs = list
             .into_iter()
-            .filter(|listed| missing.contains(&listed.hash) && named.insert(listed.hash));
-        lacks.map(|listed| (listed.hash, u64::from(listed.bytes))).collect()
+            .filter(|chunk_ref| missing.contains(&chunk_ref.hash) && seen.insert(chunk_ref.hash));
+        missing_refs
+            .map(|chunk_ref| (chunk_ref.hash, u64::from(chunk_ref.bytes)))
+            .collect()
     }
 
-    fn pour(&self, file: &FileEntry, out: &mut File) -> Result<(), Fault> {
-        let lacks = |hash: ContentHash, bytes: u64| Fault::Lacks(vec![(hash, bytes)]);
+    fn write_content(&self, file: &FileEntry, out: &mut File) -> Result<(), ApplyError> {
+        let missing_error = |hash: ContentHash, bytes: u64| ApplyError::MissingChunks(vec![(hash, bytes)]);
         let first = self
             .store
             .get(file.content)
-            .ok_or_else(|| lacks(file.content, file.size))?;
+            .ok_or_else(|| missing_error(file.content, file.size))?;
         if file.layout == Layout::Whole {
             return Ok(out.write_all(&first)?);
         }
-        let contents = Contents::of(&self.store, file.content);
+        let contents = FileChunks::load(&self.store, file.content);
         let contents = contents.ok_or_else(|| io::Error::other("its chunk list is invalid"))?;
-        if !contents.lacking.is_empty() {
-            let lists = contents.lacking.into_iter();
-            return Err(Fault::Lacks(lists.map(|list| (list.hash, list.bytes.into())).collect()));
+        if !contents.missing_lists.is_empty() {
+            let lists = contents.missing_lists.into_iter();
+            return Err(ApplyError::MissingChunks(
+                lists.map(|list| (list.hash, list.bytes.into())).collect(),
+            ));
         }
-        let (mut written, mut begun, mut paced) = (0, 0, Paced::new(out));
-        for listed in contents.chunks {
+        let (mut written, mut writeback_offset, mut paced) = (0, 0, PacedWriter::new(out));
+        for chunk_ref in contents.chunks {
             let bytes = self
                 .store
-                .get(listed.hash)
-                .ok_or_else(|| lacks(listed.hash, listed.bytes.into()))?;
+                .get(chunk_ref.hash)
+                .ok_or_else(|| missing_error(chunk_ref.hash, chunk_ref.bytes.into()))?;
             paced.write_all(&bytes)?;
             written += bytes.len() as u64;
-            if written - begun >= WRITE_OUT_BYTES {
-                begin_to_write_out(out, begun, written - begun);
-                begun = written;
+            if written - writeback_offset >= WRITEBACK_BYTES {
+                start_writeback(out, writeback_offset, written - writeback_offset);
+                writeback_offset = written;
             }
         }
         Ok(())
     }
 
-    /// Writes a file into a folder that nobody sees yet. Not synced.
-    fn write(&self, folder: BorrowedFd<'_>, name: &[u8], file: &FileEntry) -> Result<File, Fault> {
+    /// Writes a file into a directory that is not yet visible. Does not sync the file.
+    fn write(&self, dir: BorrowedFd<'_>, name: &[u8], file: &FileEntry) -> Result<File, ApplyError> {
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let opened = rustix::fs::openat(folder, os(name), flags, Mode::from_raw_mode(0o600))?;
+        let opened = rustix::fs::openat(dir, os(name), flags, Mode::from_raw_mode(0o600))?;
         let mut out = File::from(opened);
-        let poured = self.pour(file, &mut out).and_then(|()| {
+        let result = self.write_content(file, &mut out).and_then(|()| {
             rustix::fs::fchmod(&out, Mode::from_raw_mode(file.mode))?;
             Ok(rustix::fs::futimens(&out, &times(file.modified))?)
         });
-        if let Err(fault) = poured {
-            unlink(folder, name, false)?;
-            return Err(fault);
+        if let Err(cause) = result {
+            unlink(dir, name, false)?;
+            return Err(cause);
         }
         Ok(out)
     }
 
-    /// The place of a path. Folders that are missing are made as they are wanted; what is in the way of one goes.
-    fn place(&mut self, path: &FilePath, wanted: &Manifest) -> Result<Place, Fault> {
-        match self.disk.place(path) {
-            Err(error) if is_nothing(&error) => {}
+    /// Resolves the location of a path. Creates missing parent directories with their modes from the manifest,
+    /// replacing any entry that is in the way.
+    fn location(&mut self, path: &FilePath, manifest: &Manifest) -> Result<Location, ApplyError> {
+        match self.disk.location(path) {
+            Err(error) if is_not_found(&error) => {}
             other => return Ok(other?),
         }
-        for above in path.ancestors() {
-            let there = self.disk.stamp(&above)?;
-            if there.is_none_or(|stamp| stamp.kind != Kind::Directory) {
-                let mode = match wanted.get(&above).map(|live| &live.entry) {
+        for parent in path.ancestors() {
+            let existing = self.disk.stamp(&parent)?;
+            if existing.is_none_or(|stamp| stamp.kind != EntryKind::Directory) {
+                let mode = match manifest.get(&parent).map(|live| &live.entry) {
                     Some(Entry::Directory { mode }) => *mode,
                     _ => 0o755,
                 };
-                self.folder(&above, mode, wanted)?;
+                self.dir(&parent, mode, manifest)?;
             }
         }
-        Ok(self.disk.place(path)?)
+        Ok(self.disk.location(path)?)
     }
 
-    /// Puts what is staged to its path, and does away with what was there.
-    fn show(&mut self, staged: &[u8], path: &FilePath, wanted: &Manifest) -> Result<(), Fault> {
-        let place = self.place(path, wanted)?;
-        if self.disk.put(staged, &place)? {
+    /// Moves a staged entry to its path and discards the previous entry.
+    fn install(&mut self, staged: &[u8], path: &FilePath, manifest: &Manifest) -> Result<(), ApplyError> {
+        let location = self.location(path, manifest)?;
+        if self.disk.put(staged, &location)? {
             self.discard(staged, path)?;
         }
         self.touched.insert(path.parent());
         Ok(())
     }
 
-    fn file(&mut self, path: &FilePath, file: &FileEntry, wanted: &Manifest) -> Result<(), Fault> {
+    fn file(&mut self, path: &FilePath, file: &FileEntry, manifest: &Manifest) -> Result<(), ApplyError> {
         let disk = Arc::clone(&self.disk);
         let name = match self.staged.remove(path) {
             Some(name) => name,
             None => {
                 let name = disk.new_name();
-                let later = file.size >= SYNCED_LATER_BYTES;
-                if later {
-                    self.unsynced.note(path)?;
+                let defer_sync = file.size >= DEFERRED_SYNC_MIN_BYTES;
+                if defer_sync {
+                    self.unsynced.record(path)?;
                 }
                 let out = self.write(disk.staging(), &name, file)?;
-                if later {
+                if defer_sync {
                     self.unsynced.add(path.clone(), out);
                 } else {
                     out.sync_data()?;
@@ -327,71 +336,71 @@ impl Hands {
             }
         };
         let stamp = stamp_at(disk.staging(), &name)?;
-        self.show(&name, path, wanted)?;
-        self.know(path, stamp);
+        self.install(&name, path, manifest)?;
+        self.track(path, stamp);
         Ok(())
     }
 
-    fn link(&mut self, path: &FilePath, target: &[u8], wanted: &Manifest) -> Result<(), Fault> {
+    fn link(&mut self, path: &FilePath, target: &[u8], manifest: &Manifest) -> Result<(), ApplyError> {
         let name = self.disk.new_name();
         let disk = Arc::clone(&self.disk);
         rustix::fs::symlinkat(os(target), disk.staging(), os(&name))?;
         let stamp = stamp_at(disk.staging(), &name)?;
-        self.show(&name, path, wanted)?;
-        self.know(path, stamp);
+        self.install(&name, path, manifest)?;
+        self.track(path, stamp);
         Ok(())
     }
 
-    fn folder(&mut self, path: &FilePath, mode: u32, wanted: &Manifest) -> Result<(), Fault> {
+    fn dir(&mut self, path: &FilePath, mode: u32, manifest: &Manifest) -> Result<(), ApplyError> {
         let stamp = self.disk.stamp(path)?;
-        if stamp.is_none_or(|stamp| stamp.kind != Kind::Directory) {
+        if stamp.is_none_or(|stamp| stamp.kind != EntryKind::Directory) {
             let name = self.disk.new_name();
-            make_folder(self.disk.staging(), &name)?;
-            set_mode(self.disk.staging(), &name, mode | OWNER_MAY_ALL)?;
-            self.show(&name, path, wanted)?;
+            create_private_dir(self.disk.staging(), &name)?;
+            set_mode(self.disk.staging(), &name, mode | OWNER_RWX)?;
+            self.install(&name, path, manifest)?;
         } else {
-            // Work in it may come; its mode comes last.
-            let place = self.place(path, wanted)?;
-            set_mode(place.folder.as_fd(), &place.name, mode | OWNER_MAY_ALL)?;
+            // Later jobs may write into the directory, so its final mode is set last.
+            let location = self.location(path, manifest)?;
+            set_mode(location.dir.as_fd(), &location.name, mode | OWNER_RWX)?;
         }
         self.modes.push((path.clone(), mode));
         let stamp = self.disk.stamp(path)?.map(|stamp| Stamp { mode, ..stamp });
-        self.know(path, stamp);
+        self.track(path, stamp);
         Ok(())
     }
 
-    fn retitle(&mut self, path: &FilePath, file: &FileEntry) -> Result<(), Fault> {
-        let place = self.disk.place(path)?;
-        set_mode(place.folder.as_fd(), &place.name, file.mode)?;
-        set_modified(place.folder.as_fd(), &place.name, file.modified)?;
+    fn update_metadata(&mut self, path: &FilePath, file: &FileEntry) -> Result<(), ApplyError> {
+        let location = self.disk.location(path)?;
+        set_mode(location.dir.as_fd(), &location.name, file.mode)?;
+        set_modified(location.dir.as_fd(), &location.name, file.modified)?;
         let stamp = self.disk.stamp(path)?;
-        self.know(path, stamp);
+        self.track(path, stamp);
         Ok(())
     }
 
-    fn shift(&mut self, from: &FilePath, to: &FilePath, wanted: &Manifest) -> Result<(), Fault> {
-        let there = self.disk.place(from)?;
-        let place = self.place(to, wanted)?;
+    fn move_entry(&mut self, from: &FilePath, to: &FilePath, manifest: &Manifest) -> Result<(), ApplyError> {
+        let source = self.disk.location(from)?;
+        let location = self.location(to, manifest)?;
         let flags = rustix::fs::RenameFlags::NOREPLACE;
-        rustix::fs::renameat_with(&there.folder, os(&there.name), &place.folder, os(&place.name), flags)?;
+        rustix::fs::renameat_with(&source.dir, os(&source.name), &location.dir, os(&location.name), flags)?;
         self.touched.extend([from.parent(), to.parent()]);
-        for path in self.known_within(from) {
-            if let (Some(stamp), Some(place)) = (self.stamps.remove(&path), path.moved(from, to)) {
-                self.stamps.insert(place, stamp);
+        for path in self.tracked_within(from) {
+            if let (Some(stamp), Some(location)) = (self.stamps.remove(&path), path.replace_prefix(from, to)) {
+                self.stamps.insert(location, stamp);
             }
         }
         Ok(())
     }
 
-    fn remove(&mut self, root: &FilePath) -> Result<(), Fault> {
-        let place = match self.disk.place(root) {
-            Err(error) if is_nothing(&error) => return Ok(()),
+    fn remove(&mut self, root: &FilePath) -> Result<(), ApplyError> {
+        let location = match self.disk.location(root) {
+            Err(error) if is_not_found(&error) => return Ok(()),
             other => other?,
         };
-        if let Some(name) = self.disk.take(&place)? {
+        if let Some(name) = self.disk.move_to_staging(&location)? {
             self.discard(&name, root)?;
         }
-        self.forget(root);
+        self.untrack_subtree(root);
         self.touched.insert(root.parent());
         Ok(())
     }
@@ -401,43 +410,43 @@ impl Hands {
         root: &FilePath,
         entries: &[(FilePath, Entry)],
         job: &Job,
-        wanted: &Manifest,
-    ) -> Result<(), Fault> {
+        manifest: &Manifest,
+    ) -> Result<(), ApplyError> {
         let name = self.disk.new_name();
         let disk = Arc::clone(&self.disk);
-        make_folder(disk.staging(), &name)?;
+        create_private_dir(disk.staging(), &name)?;
         let built = self.build(&name, root, entries, job);
         let stamps = match built {
             Ok(stamps) => stamps,
-            Err(fault) => {
-                clear(disk.staging(), &name)?;
-                return Err(fault);
+            Err(cause) => {
+                remove_staged(disk.staging(), &name)?;
+                return Err(cause);
             }
         };
-        self.show(&name, root, wanted)?;
-        self.forget(root);
+        self.install(&name, root, manifest)?;
+        self.untrack_subtree(root);
         self.stamps.extend(stamps);
-        let own = disk.stamp(root)?;
-        self.know(root, own);
+        let root_stamp = disk.stamp(root)?;
+        self.track(root, root_stamp);
         Ok(())
     }
 
-    /// Builds a whole tree where nobody sees it. On disk for good when it returns.
+    /// Builds a complete subtree in the staging directory and makes it durable.
     fn build(
         &self,
         staged: &[u8],
         root: &FilePath,
         entries: &[(FilePath, Entry)],
         job: &Job,
-    ) -> Result<Vec<(FilePath, Stamp)>, Fault> {
+    ) -> Result<Vec<(FilePath, Stamp)>, ApplyError> {
         let top = open_beneath(self.disk.staging(), staged, OFlags::RDONLY | OFlags::DIRECTORY)?;
-        let keep = match job {
-            Job::Tree { keep, .. } => Some(keep),
+        let reusable = match job {
+            Job::Tree { keep: reusable, .. } => Some(reusable),
             _ => None,
         };
-        let each = entries.len() <= SYNC_EACH_MAX;
+        let sync_each = entries.len() <= SYNC_EACH_MAX;
         let (mut stamps, mut modes) = (Vec::new(), Vec::new());
-        let mut folder: (Vec<u8>, OwnedFd) = (Vec::new(), open_beneath(top.as_fd(), b".", OFlags::RDONLY)?);
+        let mut dir: (Vec<u8>, OwnedFd) = (Vec::new(), open_beneath(top.as_fd(), b".", OFlags::RDONLY)?);
         for (path, entry) in entries {
             let Some(below) = path.as_bytes().get(root.as_bytes().len() + 1..) else {
                 if let Entry::Directory { mode } = entry {
@@ -446,145 +455,156 @@ impl Hands {
                 continue;
             };
             let slash = below.iter().rposition(|byte| *byte == b'/');
-            let above = slash.map_or(b"".as_slice(), |slash| &below[..slash]);
+            let parent = slash.map_or(b"".as_slice(), |slash| &below[..slash]);
             let name = path.name();
-            if folder.0 != above {
-                let opened = open_beneath(top.as_fd(), above, OFlags::RDONLY | OFlags::DIRECTORY);
+            if dir.0 != parent {
+                let opened = open_beneath(top.as_fd(), parent, OFlags::RDONLY | OFlags::DIRECTORY);
                 let opened = match opened {
-                    Err(_) if above.is_empty() => open_beneath(top.as_fd(), b".", OFlags::RDONLY),
+                    Err(_) if parent.is_empty() => open_beneath(top.as_fd(), b".", OFlags::RDONLY),
                     other => other,
                 };
-                folder = (above.to_vec(), opened?);
+                dir = (parent.to_vec(), opened?);
             }
             match entry {
                 Entry::Directory { mode } => {
-                    make_folder(folder.1.as_fd(), name)?;
+                    create_private_dir(dir.1.as_fd(), name)?;
                     modes.push((below.to_vec(), *mode));
                     continue;
                 }
                 Entry::Symlink { target } => {
-                    rustix::fs::symlinkat(os(target.as_bytes()), &folder.1, os(name))?;
+                    rustix::fs::symlinkat(os(target.as_bytes()), &dir.1, os(name))?;
                 }
                 Entry::File(file) => {
-                    let kept = keep.is_some_and(|keep| keep.contains(path)) && self.keep(path, &folder.1, name);
-                    if !kept {
-                        let out = self.write(folder.1.as_fd(), name, file)?;
-                        if each {
+                    let reused =
+                        reusable.is_some_and(|reusable| reusable.contains(path)) && self.keep(path, &dir.1, name);
+                    if !reused {
+                        let out = self.write(dir.1.as_fd(), name, file)?;
+                        if sync_each {
                             out.sync_data()?;
                         }
                     }
                 }
             }
-            if let Some(stamp) = stamp_at(folder.1.as_fd(), name)? {
+            if let Some(stamp) = stamp_at(dir.1.as_fd(), name)? {
                 stamps.push((path.clone(), stamp));
             }
         }
-        if each {
+        if sync_each {
+            for (below, _) in modes.iter().filter(|(below, _)| below != b".") {
+                rustix::fs::fsync(open_beneath(top.as_fd(), below, OFlags::RDONLY | OFlags::DIRECTORY)?)?;
+            }
             rustix::fs::fsync(&top)?;
         } else {
             rustix::fs::syncfs(&top)?;
         }
-        // Children first: a folder without rights for its owner is not entered again.
+        // Children come first, because a directory whose mode excludes its owner cannot be entered afterwards.
         for (below, mode) in modes.into_iter().rev() {
             set_mode(top.as_fd(), &below, mode)?;
         }
         Ok(stamps)
     }
 
-    /// Takes a file that stands over by a link, if it is still what this node has put there.
-    fn keep(&self, path: &FilePath, folder: &OwnedFd, name: &[u8]) -> bool {
+    /// Reuses an existing file through a hard link, if it is unchanged since this node wrote it. Returns whether it
+    /// succeeded.
+    fn keep(&self, path: &FilePath, dir: &OwnedFd, name: &[u8]) -> bool {
         let Some(known) = self.stamps.get(path) else {
             return false;
         };
-        let Ok(there) = self.disk.place(path) else { return false };
-        let linked = rustix::fs::linkat(&there.folder, os(&there.name), folder, os(name), AtFlags::empty());
+        let Ok(source) = self.disk.location(path) else {
+            return false;
+        };
+        let linked = rustix::fs::linkat(&source.dir, os(&source.name), dir, os(name), AtFlags::empty());
         if linked.is_err() {
             return false;
         }
-        let same = stamp_at(folder.as_fd(), name).is_ok_and(|stamp| stamp.is_some_and(|stamp| stamp == *known));
+        let same = stamp_at(dir.as_fd(), name).is_ok_and(|stamp| stamp.is_some_and(|stamp| stamp == *known));
         if !same {
-            // What could not be removed makes the write that follows fail, and the job is repeated.
-            let _removed = unlink(folder.as_fd(), name, false);
+            // If the removal fails, the following write fails too and the job is retried.
+            let _removed = unlink(dir.as_fd(), name, false);
         }
         same
     }
 
-    /// Does away with what was taken out of the tree; what this node does not know is kept outside.
-    fn discard(&mut self, staged: &[u8], path: &FilePath) -> Result<(), Fault> {
+    /// Deletes an entry that was moved out of the tree. Untracked files are quarantined instead of deleted.
+    fn discard(&mut self, staged: &[u8], path: &FilePath) -> Result<(), ApplyError> {
         let disk = Arc::clone(&self.disk);
         self.discard_at(disk.staging(), staged, path)
     }
 
-    fn discard_at(&mut self, folder: BorrowedFd<'_>, name: &[u8], path: &FilePath) -> Result<(), Fault> {
-        let Some(stamp) = stamp_at(folder, name)? else {
+    fn discard_at(&mut self, dir: BorrowedFd<'_>, name: &[u8], path: &FilePath) -> Result<(), ApplyError> {
+        let Some(stamp) = stamp_at(dir, name)? else {
             return Ok(());
         };
-        if stamp.kind == Kind::Directory {
-            set_mode(folder, name, stamp.mode | OWNER_MAY_ALL)?;
-            let inner = open_beneath(folder, name, OFlags::RDONLY | OFlags::DIRECTORY)?;
+        if stamp.kind == EntryKind::Directory {
+            set_mode(dir, name, stamp.mode | OWNER_RWX)?;
+            let inner = open_beneath(dir, name, OFlags::RDONLY | OFlags::DIRECTORY)?;
             for child in names(inner.as_fd())? {
                 match path.join(&child) {
                     Ok(path) => self.discard_at(inner.as_fd(), &child, &path)?,
-                    Err(_) => self.set_aside(inner.as_fd(), &child, path)?,
+                    Err(_) => self.quarantine(inner.as_fd(), &child, path)?,
                 }
             }
-            return Ok(unlink(folder, name, true)?);
+            return Ok(unlink(dir, name, true)?);
         }
         if self.stamps.get(path).is_some_and(|known| known.same_bytes(&stamp)) {
-            return Ok(unlink(folder, name, false)?);
+            return Ok(unlink(dir, name, false)?);
         }
-        self.set_aside(folder, name, path)
+        self.quarantine(dir, name, path)
     }
 
-    fn set_aside(&mut self, folder: BorrowedFd<'_>, name: &[u8], path: &FilePath) -> Result<(), Fault> {
-        self.disk.quarantine(folder, name, path)?;
+    fn quarantine(&mut self, dir: BorrowedFd<'_>, name: &[u8], path: &FilePath) -> Result<(), ApplyError> {
+        self.disk.quarantine(dir, name, path)?;
         self.quarantined += 1;
         Ok(())
     }
 
-    /// Takes out of the tree what this node does not know.
-    pub(crate) fn expel(&mut self, path: &FilePath) -> Result<(), FileSyncError> {
-        let refused = |error| self.disk.system("quarantine", path)(error);
-        let place = match self.disk.place(path) {
-            Err(error) if is_nothing(&error) => return Ok(()),
-            other => other.map_err(refused)?,
+    /// Removes a path from the tree and quarantines the untracked files at or below it.
+    pub(crate) fn evict(&mut self, path: &FilePath) -> Result<(), FileSyncError> {
+        let io_error = |error| self.disk.system("quarantine", path)(error);
+        let location = match self.disk.location(path) {
+            Err(error) if is_not_found(&error) => return Ok(()),
+            other => other.map_err(io_error)?,
         };
         let disk = Arc::clone(&self.disk);
-        let Some(name) = disk.take(&place).map_err(disk.system("quarantine", path))? else {
+        let Some(name) = disk
+            .move_to_staging(&location)
+            .map_err(disk.system("quarantine", path))?
+        else {
             return Ok(());
         };
         self.stamps.remove(path);
         match self.discard(&name, path) {
-            Ok(()) | Err(Fault::Lacks(_)) => Ok(()),
-            Err(Fault::Io(error)) => Err(disk.system("quarantine", path)(error)),
+            Ok(()) | Err(ApplyError::MissingChunks(_)) => Ok(()),
+            Err(ApplyError::Io(error)) => Err(disk.system("quarantine", path)(error)),
         }
     }
 
-    /// The same for files that a failure of the machine has left half written, so that it has not to be found out again.
-    pub(crate) fn expel_for_good(&mut self, spoiled: &[FilePath]) -> Result<(), FileSyncError> {
-        for path in spoiled {
-            self.expel(path)?;
+    /// Removes files that a machine crash left partly written, like [`Self::evict`]. The removal is durable, so the
+    /// next startup does not have to detect them again.
+    pub(crate) fn evict_durably(&mut self, corrupt: &[FilePath]) -> Result<(), FileSyncError> {
+        for path in corrupt {
+            self.evict(path)?;
         }
         rustix::fs::syncfs(self.disk.staging())
             .map_err(|error| FileSyncError::system("sync", "the resource directory")(error.into()))?;
-        self.unsynced.forget()
+        self.unsynced.clear()
     }
 
-    fn know(&mut self, path: &FilePath, stamp: Option<Stamp>) {
+    fn track(&mut self, path: &FilePath, stamp: Option<Stamp>) {
         match stamp {
             Some(stamp) => self.stamps.insert(path.clone(), stamp),
             None => self.stamps.remove(path),
         };
     }
 
-    fn forget(&mut self, root: &FilePath) {
-        for path in self.known_within(root) {
+    fn untrack_subtree(&mut self, root: &FilePath) {
+        for path in self.tracked_within(root) {
             self.stamps.remove(&path);
         }
     }
 
-    fn known_within(&self, root: &FilePath) -> Vec<FilePath> {
-        let (from, to) = root.below();
+    fn tracked_within(&self, root: &FilePath) -> Vec<FilePath> {
+        let (from, to) = root.descendant_range();
         let below = self.stamps.range(from..to).map(|(path, _)| path.clone());
         self.stamps
             .contains_key(root)
@@ -594,26 +614,27 @@ impl Hands {
             .collect()
     }
 
-    /// Ends a pass: folders get their modes, innermost first.
-    pub(crate) fn settle(&mut self) -> Result<(), FileSyncError> {
+    /// Finishes a pass by setting the final modes of directories, innermost first.
+    pub(crate) fn finalize_modes(&mut self) -> Result<(), FileSyncError> {
         let mut modes = std::mem::take(&mut self.modes);
         modes.sort_by(|(a, _), (b, _)| b.cmp(a));
         for (path, mode) in modes {
             let set = self
                 .disk
-                .place(&path)
-                .and_then(|place| set_mode(place.folder.as_fd(), &place.name, mode));
+                .location(&path)
+                .and_then(|location| set_mode(location.dir.as_fd(), &location.name, mode));
             match set {
-                Err(error) if !is_nothing(&error) => return Err(self.disk.system("set the mode of", &path)(error)),
+                Err(error) if !is_not_found(&error) => return Err(self.disk.system("set the mode of", &path)(error)),
                 _ => {}
             }
         }
         Ok(())
     }
 
-    /// Makes durable what a pass has shown. Files that could not be synced, which are to be made anew, and why.
+    /// Makes the changes of a pass durable. Returns the files that failed to sync and must be rewritten, with their
+    /// errors.
     pub(crate) fn sync(&mut self) -> Result<Vec<(FilePath, FileSyncError)>, FileSyncError> {
-        self.sync_folders()?;
+        self.sync_dirs()?;
         let failed = self.unsynced.sync()?.into_iter().map(|(path, error)| {
             let error = self.disk.system("sync", &path)(error);
             (path, error)
@@ -621,18 +642,18 @@ impl Hands {
         Ok(failed.collect())
     }
 
-    fn sync_folders(&mut self) -> Result<(), FileSyncError> {
+    fn sync_dirs(&mut self) -> Result<(), FileSyncError> {
         let touched = std::mem::take(&mut self.touched);
         if touched.len() > SYNC_EACH_MAX {
             return self.disk.sync_all();
         }
-        for folder in touched {
+        for dir in touched {
             let synced = self
                 .disk
-                .open_at(folder.as_ref(), OFlags::RDONLY | OFlags::DIRECTORY)
+                .open_at(dir.as_ref(), OFlags::RDONLY | OFlags::DIRECTORY)
                 .and_then(|opened| Ok(rustix::fs::fsync(&opened)?));
             match synced {
-                Err(error) if !is_nothing(&error) => return Err(FileSyncError::system("sync", "a folder")(error)),
+                Err(error) if !is_not_found(&error) => return Err(FileSyncError::system("sync", "a directory")(error)),
                 _ => {}
             }
         }
@@ -640,17 +661,17 @@ impl Hands {
     }
 }
 
-/// Removes something that was never seen.
-fn clear(folder: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
-    let Some(stamp) = stamp_at(folder, name)? else {
+/// Recursively removes a staged entry that was never visible.
+fn remove_staged(dir: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
+    let Some(stamp) = stamp_at(dir, name)? else {
         return Ok(());
     };
-    if stamp.kind == Kind::Directory {
-        set_mode(folder, name, OWNER_MAY_ALL)?;
-        let inner = open_beneath(folder, name, OFlags::RDONLY | OFlags::DIRECTORY)?;
+    if stamp.kind == EntryKind::Directory {
+        set_mode(dir, name, OWNER_RWX)?;
+        let inner = open_beneath(dir, name, OFlags::RDONLY | OFlags::DIRECTORY)?;
         for child in names(inner.as_fd())? {
-            clear(inner.as_fd(), &child)?;
+            remove_staged(inner.as_fd(), &child)?;
         }
     }
-    unlink(folder, name, stamp.kind == Kind::Directory)
+    unlink(dir, name, stamp.kind == EntryKind::Directory)
 }

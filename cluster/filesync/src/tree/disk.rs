@@ -1,4 +1,5 @@
-//! The disk below the root of the tree: every path is resolved beneath it, and no symbolic link is ever followed.
+//! File system access below the root of the tree. Every path is resolved beneath the root, and symbolic links are never
+//! followed.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -8,7 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use conclave_catalog::files::{FilePath, Modified};
+use conclave_cluster_state::files::{FilePath, Modified};
 use rustix::fs::{
     AtFlags, CWD, FileType, Mode, OFlags, RawDir, RenameFlags, ResolveFlags, Stat, Timespec, Timestamps, mkdirat,
     openat2, renameat, renameat_with, statat, unlinkat, utimensat,
@@ -17,30 +18,31 @@ use rustix::io::Errno;
 
 use crate::FileSyncError;
 
-/// Beside the areas, on the same file system: what is in the making. Its name is one that no path may have.
+/// The staging directory for entries that are being written. It is in the root of the tree, on the same file system,
+/// and its name is not a valid resource path.
 const STAGING: &str = ".conclave-staging";
 const BENEATH: ResolveFlags = ResolveFlags::BENEATH
     .union(ResolveFlags::NO_SYMLINKS)
     .union(ResolveFlags::NO_MAGICLINKS);
 
-/// What something is.
+/// The type of a file system entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum EntryKind {
     File,
     Directory,
     Symlink,
-    /// A pipe, a socket, a device.
+    /// A pipe, socket or device.
     Other,
 }
 
-/// What the disk says about a path. Two that are equal are of the same file, unchanged.
+/// The metadata of a path. Two equal stamps describe the same unchanged file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Stamp {
-    pub(crate) kind: Kind,
+    pub(crate) kind: EntryKind,
     pub(crate) device: u64,
     pub(crate) inode: u64,
     pub(crate) size: u64,
-    /// The nine permissions.
+    /// The nine permission bits.
     pub(crate) mode: u32,
     pub(crate) modified: Modified,
 }
@@ -48,10 +50,10 @@ pub(crate) struct Stamp {
 impl Stamp {
     fn of(stat: &Stat) -> Self {
         let kind = match FileType::from_raw_mode(stat.st_mode) {
-            FileType::RegularFile => Kind::File,
-            FileType::Directory => Kind::Directory,
-            FileType::Symlink => Kind::Symlink,
-            _ => Kind::Other,
+            FileType::RegularFile => EntryKind::File,
+            FileType::Directory => EntryKind::Directory,
+            FileType::Symlink => EntryKind::Symlink,
+            _ => EntryKind::Other,
         };
         Self {
             kind,
@@ -66,14 +68,15 @@ impl Stamp {
         }
     }
 
-    /// Whether it is the same file with the same bytes, as far as can be seen without reading it. A directory's time says nothing.
+    /// Returns whether both stamps describe the same file with the same content, judging by metadata only. The
+    /// modification time of a directory is ignored.
     pub(crate) fn same_bytes(&self, other: &Self) -> bool {
         let same = (self.kind, self.device, self.inode) == (other.kind, other.device, other.inode);
-        same && (self.kind == Kind::Directory || (self.size, self.modified) == (other.size, other.modified))
+        same && (self.kind == EntryKind::Directory || (self.size, self.modified) == (other.size, other.modified))
     }
 }
 
-/// An open tree.
+/// A handle to the open tree.
 pub(crate) struct Disk {
     path: PathBuf,
     root: OwnedFd,
@@ -82,9 +85,9 @@ pub(crate) struct Disk {
     next: AtomicU64,
 }
 
-/// A place: its folder, and its name there.
-pub(crate) struct Place {
-    pub(crate) folder: OwnedFd,
+/// The location of an entry: its open parent directory and its name.
+pub(crate) struct Location {
+    pub(crate) dir: OwnedFd,
     pub(crate) name: Vec<u8>,
 }
 
@@ -93,7 +96,7 @@ fn os(bytes: &[u8]) -> &OsStr {
 }
 
 impl Disk {
-    /// Opens the tree; what was in the making when the node stopped is removed.
+    /// Opens the tree and removes any staged entries left over from the previous run.
     pub(crate) fn open(path: &Path, quarantine: PathBuf) -> Result<Self, FileSyncError> {
         let staging = path.join(STAGING);
         match std::fs::remove_dir_all(&staging) {
@@ -102,8 +105,8 @@ impl Disk {
             }
             _ => {}
         }
-        for folder in [&staging, &quarantine] {
-            std::fs::create_dir_all(folder).map_err(FileSyncError::system("create", folder))?;
+        for dir in [&staging, &quarantine] {
+            std::fs::create_dir_all(dir).map_err(FileSyncError::system("create", dir))?;
         }
         let open = |path: &Path| {
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -120,10 +123,10 @@ impl Disk {
     }
 
     pub(crate) fn system(&self, what: &'static str, path: &FilePath) -> impl FnOnce(io::Error) -> FileSyncError {
-        FileSyncError::system(what, self.full(path))
+        FileSyncError::system(what, self.absolute_path(path))
     }
 
-    pub(crate) fn full(&self, path: &FilePath) -> PathBuf {
+    pub(crate) fn absolute_path(&self, path: &FilePath) -> PathBuf {
         self.path.join(os(path.as_bytes()))
     }
 
@@ -135,76 +138,77 @@ impl Disk {
         self.next.fetch_add(1, Ordering::Relaxed).to_string().into_bytes()
     }
 
-    /// Opens something beneath the root.
+    /// Opens a path beneath the root, or the root itself for `None`.
     pub(crate) fn open_at(&self, path: Option<&FilePath>, flags: OFlags) -> io::Result<OwnedFd> {
         let bytes = path.map_or(b".".as_slice(), |path| path.as_bytes());
         open_beneath(self.root.as_fd(), bytes, flags)
     }
 
-    /// Where a path lies; an error when its folder is not there, or is none.
-    pub(crate) fn place(&self, path: &FilePath) -> io::Result<Place> {
-        let folder = self.open_at(path.parent().as_ref(), OFlags::RDONLY | OFlags::DIRECTORY)?;
+    /// Resolves the location of a path. Fails if its parent does not exist or is not a directory.
+    pub(crate) fn location(&self, path: &FilePath) -> io::Result<Location> {
+        let dir = self.open_at(path.parent().as_ref(), OFlags::RDONLY | OFlags::DIRECTORY)?;
         let name = path.name().to_vec();
-        Ok(Place { folder, name })
+        Ok(Location { dir, name })
     }
 
-    /// What is at a path; `None` for nothing.
+    /// Returns the stamp of a path, or `None` if it does not exist.
     pub(crate) fn stamp(&self, path: &FilePath) -> io::Result<Option<Stamp>> {
-        match self.place(path) {
-            Ok(place) => stamp_at(place.folder.as_fd(), &place.name),
-            Err(error) if is_nothing(&error) => Ok(None),
+        match self.location(path) {
+            Ok(location) => stamp_at(location.dir.as_fd(), &location.name),
+            Err(error) if is_not_found(&error) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// A file, for reading.
+    /// Opens a file for reading.
     pub(crate) fn read(&self, path: &FilePath) -> io::Result<File> {
         self.open_at(Some(path), OFlags::RDONLY | OFlags::NONBLOCK)
             .map(File::from)
     }
 
-    /// Makes a file's bytes durable, if there still is a file.
+    /// Makes a file's content durable, if the file still exists.
     pub(crate) fn sync_file(&self, path: &FilePath) -> io::Result<()> {
         match self.stamp(path)? {
-            Some(stamp) if stamp.kind == Kind::File => match self.read(path) {
-                Err(error) if is_nothing(&error) => Ok(()),
+            Some(stamp) if stamp.kind == EntryKind::File => match self.read(path) {
+                Err(error) if is_not_found(&error) => Ok(()),
                 other => other?.sync_data(),
             },
             _ => Ok(()),
         }
     }
 
-    /// Makes everything durable that has been written to the tree's file system.
+    /// Makes all writes to the tree's file system durable.
     pub(crate) fn sync_all(&self) -> Result<(), FileSyncError> {
         rustix::fs::syncfs(&self.root).map_err(|error| FileSyncError::system("sync", &self.path)(error.into()))
     }
 
     pub(crate) fn read_link(&self, path: &FilePath) -> io::Result<Vec<u8>> {
-        let place = self.place(path)?;
-        let target = rustix::fs::readlinkat(&place.folder, os(&place.name), Vec::new())?;
+        let location = self.location(path)?;
+        let target = rustix::fs::readlinkat(&location.dir, os(&location.name), Vec::new())?;
         Ok(target.into_bytes())
     }
 
-    /// The names in a folder of the tree, without the manager's own.
-    pub(crate) fn names(&self, folder: Option<&FilePath>) -> io::Result<Vec<Vec<u8>>> {
-        let folder = self.open_at(folder, OFlags::RDONLY | OFlags::DIRECTORY)?;
-        names(folder.as_fd())
+    /// Returns the names in a directory of the tree, excluding the manager's reserved names.
+    pub(crate) fn names(&self, dir: Option<&FilePath>) -> io::Result<Vec<Vec<u8>>> {
+        let dir = self.open_at(dir, OFlags::RDONLY | OFlags::DIRECTORY)?;
+        names(dir.as_fd())
     }
 
-    /// Puts what is staged under `staged` to a place. What was there, if anything, is staged under that name then: `true`.
-    /// At no moment is there nothing at the place.
-    pub(crate) fn put(&self, staged: &[u8], place: &Place) -> io::Result<bool> {
-        let (from, to) = (os(staged), os(&place.name));
-        // Somebody may make or remove something there all the while.
+    /// Atomically moves the entry named `staged` from the staging directory to a location. Returns `true` if it
+    /// replaced an entry, which is then in the staging directory under that name.
+    pub(crate) fn put(&self, staged: &[u8], location: &Location) -> io::Result<bool> {
+        let (from, to) = (os(staged), os(&location.name));
+        // Another process may keep creating and removing the target, so the rename is retried.
         for _ in 0..16 {
-            match renameat_with(&self.staging, from, &place.folder, to, RenameFlags::EXCHANGE) {
+            match renameat_with(&self.staging, from, &location.dir, to, RenameFlags::EXCHANGE) {
                 Ok(()) => return Ok(true),
                 Err(Errno::NOENT) => {}
-                // A file system that cannot do this, as some network ones: there is a moment without either then.
-                Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => return self.put_in_turn(staged, place),
+                // Some file systems, such as network ones, cannot exchange entries. With the fallback, the path briefly
+                // does not exist.
+                Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => return self.put_non_atomically(staged, location),
                 Err(error) => return Err(error.into()),
             }
-            match renameat_with(&self.staging, from, &place.folder, to, RenameFlags::NOREPLACE) {
+            match renameat_with(&self.staging, from, &location.dir, to, RenameFlags::NOREPLACE) {
                 Ok(()) => return Ok(false),
                 Err(Errno::EXIST) => {}
                 Err(error) => return Err(error.into()),
@@ -213,32 +217,32 @@ impl Disk {
         Err(io::Error::other("it is repeatedly being created and removed"))
     }
 
-    fn put_in_turn(&self, staged: &[u8], place: &Place) -> io::Result<bool> {
-        let aside = self.new_name();
-        let was_there = match renameat(&place.folder, os(&place.name), &self.staging, os(&aside)) {
+    fn put_non_atomically(&self, staged: &[u8], location: &Location) -> io::Result<bool> {
+        let temp_name = self.new_name();
+        let existed = match renameat(&location.dir, os(&location.name), &self.staging, os(&temp_name)) {
             Ok(()) => true,
             Err(Errno::NOENT) => false,
             Err(error) => return Err(error.into()),
         };
-        renameat(&self.staging, os(staged), &place.folder, os(&place.name))?;
-        if was_there {
-            renameat(&self.staging, os(&aside), &self.staging, os(staged))?;
+        renameat(&self.staging, os(staged), &location.dir, os(&location.name))?;
+        if existed {
+            renameat(&self.staging, os(&temp_name), &self.staging, os(staged))?;
         }
-        Ok(was_there)
+        Ok(existed)
     }
 
-    /// Takes what is at a place into the staging folder; its name there, or `None` when there is nothing.
-    pub(crate) fn take(&self, place: &Place) -> io::Result<Option<Vec<u8>>> {
+    /// Moves the entry at a location to the staging directory. Returns its name there, or `None` if it does not exist.
+    pub(crate) fn move_to_staging(&self, location: &Location) -> io::Result<Option<Vec<u8>>> {
         let name = self.new_name();
-        match renameat(&place.folder, os(&place.name), &self.staging, os(&name)) {
+        match renameat(&location.dir, os(&location.name), &self.staging, os(&name)) {
             Ok(()) => Ok(Some(name)),
             Err(Errno::NOENT) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Keeps something of which this node does not know what it is: out of the tree, for a person to look at.
-    pub(crate) fn quarantine(&self, folder: BorrowedFd<'_>, name: &[u8], path: &FilePath) -> io::Result<PathBuf> {
+    /// Moves an untracked entry to the quarantine directory, where an operator can inspect it.
+    pub(crate) fn quarantine(&self, dir: BorrowedFd<'_>, name: &[u8], path: &FilePath) -> io::Result<PathBuf> {
         let flat: Vec<u8> = path
             .as_bytes()
             .iter()
@@ -249,13 +253,13 @@ impl Disk {
         let mut kept = format!("{number:x}-").into_bytes();
         kept.extend_from_slice(tail);
         let to = self.quarantine.join(os(&kept));
-        match renameat(folder, os(name), CWD, &to) {
+        match renameat(dir, os(name), CWD, &to) {
             Ok(()) => {}
             Err(Errno::XDEV) => {
                 let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                let source = rustix::fs::openat(folder, os(name), flags, Mode::empty())?;
+                let source = rustix::fs::openat(dir, os(name), flags, Mode::empty())?;
                 io::copy(&mut File::from(source), &mut File::create(&to)?)?;
-                unlinkat(folder, os(name), AtFlags::empty())?;
+                unlinkat(dir, os(name), AtFlags::empty())?;
             }
             Err(error) => return Err(error.into()),
         }
@@ -267,76 +271,73 @@ impl Disk {
     }
 }
 
-/// Opens something beneath `folder`.
-pub(crate) fn open_beneath(folder: BorrowedFd<'_>, path: &[u8], flags: OFlags) -> io::Result<OwnedFd> {
+/// Opens a path beneath `dir`.
+pub(crate) fn open_beneath(dir: BorrowedFd<'_>, path: &[u8], flags: OFlags) -> io::Result<OwnedFd> {
     loop {
-        match openat2(folder, os(path), flags | OFlags::CLOEXEC, Mode::empty(), BENEATH) {
-            // Something was renamed meanwhile, and the kernel could not be sure.
+        match openat2(dir, os(path), flags | OFlags::CLOEXEC, Mode::empty(), BENEATH) {
+            // A concurrent rename prevented the kernel from verifying the path, so the call is retried.
             Err(Errno::AGAIN) => {}
             other => return Ok(other?),
         }
     }
 }
 
-/// Whether an error says that nothing is there.
-pub(crate) fn is_nothing(error: &io::Error) -> bool {
+/// Returns whether an error means that the path does not exist, or cannot be resolved without following a link.
+pub(crate) fn is_not_found(error: &io::Error) -> bool {
     let code = error.raw_os_error();
     [Errno::NOENT, Errno::NOTDIR, Errno::LOOP]
         .iter()
         .any(|errno| code == Some(errno.raw_os_error()))
 }
 
-pub(crate) fn stamp_at(folder: BorrowedFd<'_>, name: &[u8]) -> io::Result<Option<Stamp>> {
-    match statat(folder, os(name), AtFlags::SYMLINK_NOFOLLOW) {
+pub(crate) fn stamp_at(dir: BorrowedFd<'_>, name: &[u8]) -> io::Result<Option<Stamp>> {
+    match statat(dir, os(name), AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => Ok(Some(Stamp::of(&stat))),
         Err(Errno::NOENT) => Ok(None),
         Err(error) => Err(error.into()),
     }
 }
 
-pub(crate) fn names(folder: BorrowedFd<'_>) -> io::Result<Vec<Vec<u8>>> {
-    Ok(children(folder)?.into_iter().map(|(name, _)| name).collect())
+pub(crate) fn names(dir: BorrowedFd<'_>) -> io::Result<Vec<Vec<u8>>> {
+    Ok(children(dir)?.into_iter().map(|(name, _)| name).collect())
 }
 
-/// The names in a folder, and whether they are folders as far as the file system says so: that takes no look at each of them.
-pub(crate) fn children(folder: BorrowedFd<'_>) -> io::Result<Vec<(Vec<u8>, Option<bool>)>> {
-    let own = conclave_catalog::files::RESERVED_PREFIX;
+/// Returns the names in a directory and, if the file system reports it, whether each is a directory. This needs no
+/// `stat` call per entry.
+pub(crate) fn children(dir: BorrowedFd<'_>) -> io::Result<Vec<(Vec<u8>, Option<bool>)>> {
+    let reserved_prefix = conclave_cluster_state::files::RESERVED_PREFIX;
     let mut buffer = Vec::with_capacity(32 << 10);
-    let mut entries = RawDir::new(folder, buffer.spare_capacity_mut());
+    let mut entries = RawDir::new(dir, buffer.spare_capacity_mut());
     let mut children = Vec::new();
     while let Some(entry) = entries.next() {
         let entry = entry?;
         let name = entry.file_name().to_bytes().to_vec();
-        if name != b"." && name != b".." && !name.starts_with(own) {
-            let is_folder = match entry.file_type() {
+        if name != b"." && name != b".." && !name.starts_with(reserved_prefix) {
+            let is_dir = match entry.file_type() {
                 FileType::Unknown => None,
                 known => Some(known == FileType::Directory),
             };
-            children.push((name, is_folder));
+            children.push((name, is_dir));
         }
     }
     children.sort_unstable();
     Ok(children)
 }
 
-/// Gives something its mode. Never through a symbolic link: the name is opened first, and the mode is given to what was opened.
-pub(crate) fn set_mode(folder: BorrowedFd<'_>, name: &[u8], mode: u32) -> io::Result<()> {
+/// Sets the mode of an entry. It opens the entry first and changes the opened file, so it never follows a symbolic
+/// link.
+pub(crate) fn set_mode(dir: BorrowedFd<'_>, name: &[u8], mode: u32) -> io::Result<()> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let opened = rustix::fs::openat(folder, os(name), flags, Mode::empty())?;
+    let opened = rustix::fs::openat(dir, os(name), flags, Mode::empty())?;
     if FileType::from_raw_mode(rustix::fs::fstat(&opened)?.st_mode) == FileType::Symlink {
         return Ok(());
     }
-    let itself = format!("/proc/self/fd/{}", opened.as_raw_fd());
-    Ok(rustix::fs::chmod(itself, Mode::from_raw_mode(mode))?)
+    let fd_path = format!("/proc/self/fd/{}", opened.as_raw_fd());
+    Ok(rustix::fs::chmod(fd_path, Mode::from_raw_mode(mode))?)
 }
 
-pub(crate) fn set_modified(folder: BorrowedFd<'_>, name: &[u8], modified: Modified) -> io::Result<()> {
-    Ok(utimensat(
-        folder,
-        os(name),
-        &times(modified),
-        AtFlags::SYMLINK_NOFOLLOW,
-    )?)
+pub(crate) fn set_modified(dir: BorrowedFd<'_>, name: &[u8], modified: Modified) -> io::Result<()> {
+    Ok(utimensat(dir, os(name), &times(modified), AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
 pub(crate) fn times(modified: Modified) -> Timestamps {
@@ -350,17 +351,13 @@ pub(crate) fn times(modified: Modified) -> Timestamps {
     }
 }
 
-pub(crate) fn make_folder(folder: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
-    Ok(mkdirat(folder, os(name), Mode::from_raw_mode(0o700))?)
+pub(crate) fn create_private_dir(dir: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
+    Ok(mkdirat(dir, os(name), Mode::from_raw_mode(0o700))?)
 }
 
-pub(crate) fn unlink(folder: BorrowedFd<'_>, name: &[u8], is_folder: bool) -> io::Result<()> {
-    let flags = if is_folder {
-        AtFlags::REMOVEDIR
-    } else {
-        AtFlags::empty()
-    };
-    match unlinkat(folder, os(name), flags) {
+pub(crate) fn unlink(dir: BorrowedFd<'_>, name: &[u8], is_dir: bool) -> io::Result<()> {
+    let flags = if is_dir { AtFlags::REMOVEDIR } else { AtFlags::empty() };
+    match unlinkat(dir, os(name), flags) {
         Ok(()) | Err(Errno::NOENT) => Ok(()),
         Err(error) => Err(error.into()),
     }

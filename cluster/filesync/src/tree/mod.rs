@@ -2,23 +2,24 @@
 
 mod apply;
 mod disk;
-mod look;
 mod open;
 mod root;
+mod scanning;
 mod unsynced;
 
-pub(crate) use apply::{Done, Hands};
-pub(crate) use disk::{Disk, Kind, Stamp, children, is_nothing, open_beneath, stamp_at, times};
-pub(crate) use look::{Scan, has_content, scan};
-pub(crate) use open::{Beside, Opened, make_areas, open};
-pub(crate) use root::{Root, close};
+pub(crate) use apply::{Applier, JobOutcome};
+pub(crate) use disk::{Disk, EntryKind, Stamp, children, is_not_found, open_beneath, stamp_at, times};
+pub(crate) use open::{OpenedTree, TreeStatePaths, create_editable_dirs, open};
+pub(crate) use root::{Root, restrict_to_owner};
+pub(crate) use scanning::{Scan, has_content, scan};
 
-/// From so many files on, one sync of the file system is cheaper than one for each.
+/// Maximum number of files that are synced individually. For more files, one sync of the file system is cheaper.
 pub(crate) const SYNC_EACH_MAX: usize = 16;
-/// Where persons may put files, and every node takes them up. What is put elsewhere is undone.
-pub(crate) const EDITABLE: [&[u8]; 2] = [b"tenant-resources", b"global-resources"];
+/// The top-level directories that users may edit directly. Edits there are replicated to every node; edits elsewhere
+/// are reverted.
+pub(crate) const EDITABLE_DIRS: [&[u8]; 2] = [b"tenant-resources", b"global-resources"];
 
-/// Whether a person may change what is at the path.
-pub(crate) fn is_editable(path: &conclave_catalog::files::FilePath) -> bool {
-    EDITABLE.contains(&path.area())
+/// Returns whether users may edit the path directly.
+pub(crate) fn is_editable(path: &conclave_cluster_state::files::FilePath) -> bool {
+    EDITABLE_DIRS.contains(&path.first_component())
 }

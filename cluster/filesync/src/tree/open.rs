@@ -1,86 +1,97 @@
-//! What a node does with its tree when it starts.
+//! Opens and recovers the tree when the node starts.
 
 use std::collections::HashSet;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use conclave_catalog::files::{FilePath, Manifest};
+use conclave_cluster_state::files::{FilePath, Manifest};
 
 use super::disk::Disk;
-use super::look::{Look, look};
-use super::unsynced::Unsynced;
-use super::{EDITABLE, Hands, Root};
+use super::scanning::{StartupScan, scan_at_startup};
+use super::unsynced::UnsyncedLog;
+use super::{Applier, EDITABLE_DIRS, Root};
 use crate::FileSyncError;
-use crate::core::plan::Shown;
+use crate::core::plan::MaterializedTree;
 use crate::store::ChunkStore;
 
-/// Where this node remembers what concerns its tree.
+/// The paths outside the tree where this node stores the tree's state.
 #[derive(Debug, Clone)]
-pub(crate) struct Beside {
-    /// What was found in the tree and is nobody's.
+pub(crate) struct TreeStatePaths {
+    /// The directory for untracked entries that were removed from the tree.
     pub(crate) quarantine: PathBuf,
-    /// Which files were not synced yet.
+    /// The log of files that have not been synced yet.
     pub(crate) unsynced: PathBuf,
 }
 
-/// An open tree.
-pub(crate) struct Opened {
-    pub(crate) hands: Hands,
-    pub(crate) shown: Shown,
-    /// What is neither as the manifest has it nor as it ever had it.
-    pub(crate) foreign: Vec<FilePath>,
+/// The result of opening the tree.
+pub(crate) struct OpenedTree {
+    pub(crate) applier: Applier,
+    pub(crate) materialized: MaterializedTree,
+    /// Paths that match neither the current nor a previous manifest version.
+    pub(crate) untracked: Vec<FilePath>,
 }
 
-/// Opens the tree, finds what is in it, and does away with what a failure of the machine has left half written.
-pub(crate) fn open(root: &Root, beside: Beside, store: ChunkStore, wanted: &Manifest) -> Result<Opened, FileSyncError> {
+/// Opens and scans the tree, and removes files that a machine crash left partly written.
+pub(crate) fn open(
+    root: &Root,
+    state_paths: TreeStatePaths,
+    store: ChunkStore,
+    manifest: &Manifest,
+) -> Result<OpenedTree, FileSyncError> {
     root.check()?;
-    let disk = Disk::open(root.path(), beside.quarantine)?;
-    make_areas(root)?;
-    let (mut unsynced, left) = Unsynced::open(beside.unsynced)?;
+    let disk = Disk::open(root.path(), state_paths.quarantine)?;
+    create_editable_dirs(root)?;
+    let (mut unsynced, leftover) = UnsyncedLog::open(state_paths.unsynced)?;
     let mut unwritten = Vec::new();
-    for path in left.here {
+    for path in leftover.same_boot {
         if let Err(error) = disk.sync_file(&path) {
             tracing::warn!(%path, %error, "failed to sync the file; writing it again");
             unwritten.push(path);
         }
     }
-    let any_doubt = !left.doubtful.is_empty();
-    let doubtful: HashSet<FilePath> = left.doubtful.into_iter().collect();
-    let Look {
-        mut shown,
+    let has_doubtful = !leftover.doubtful.is_empty();
+    let doubtful: HashSet<FilePath> = leftover.doubtful.into_iter().collect();
+    let StartupScan {
+        mut materialized,
         mut stamps,
-        foreign,
-        spoiled,
-    } = look(&disk, wanted, &doubtful)?;
+        untracked,
+        corrupt,
+    } = scan_at_startup(&disk, manifest, &doubtful)?;
     for path in unwritten {
-        shown.remove(&path);
+        materialized.remove(&path);
     }
-    for area in EDITABLE {
-        let Ok(path) = FilePath::new(area) else { continue };
-        if wanted.get(&path).is_none() {
-            // The node makes these; they are nobody's edit.
-            shown.remove(&path);
+    for editable_dir in EDITABLE_DIRS {
+        let Ok(path) = FilePath::new(editable_dir) else {
+            continue;
+        };
+        if manifest.get(&path).is_none() {
+            // The node creates these directories itself, so they are not local edits.
+            materialized.remove(&path);
             if let Some(stamp) = disk.stamp(&path).map_err(disk.system("inspect", &path))? {
                 stamps.insert(path, stamp);
             }
         }
     }
-    if !any_doubt && unsynced.is_noted() {
-        unsynced.forget()?;
+    if !has_doubtful && unsynced.has_records() {
+        unsynced.clear()?;
     }
-    let mut hands = Hands::new(Arc::new(disk), store, stamps, unsynced);
-    if any_doubt {
-        hands.expel_for_good(&spoiled)?;
+    let mut applier = Applier::new(Arc::new(disk), store, stamps, unsynced);
+    if has_doubtful {
+        applier.evict_durably(&corrupt)?;
     }
-    Ok(Opened { hands, shown, foreign })
+    Ok(OpenedTree {
+        applier,
+        materialized,
+        untracked,
+    })
 }
 
-/// Makes the folders in which persons may put files.
-pub(crate) fn make_areas(root: &Root) -> Result<(), FileSyncError> {
-    for area in EDITABLE {
-        let folder = root.path().join(std::ffi::OsStr::from_bytes(area));
-        std::fs::create_dir_all(&folder).map_err(FileSyncError::system("create", &folder))?;
+/// Creates the editable directories.
+pub(crate) fn create_editable_dirs(root: &Root) -> Result<(), FileSyncError> {
+    for editable_dir in EDITABLE_DIRS {
+        let dir = root.path().join(std::ffi::OsStr::from_bytes(editable_dir));
+        std::fs::create_dir_all(&dir).map_err(FileSyncError::system("create", &dir))?;
     }
     Ok(())
 }

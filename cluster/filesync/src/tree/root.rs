@@ -1,7 +1,8 @@
-//! Whether the folder of the resources is the one that this node wrote to.
+//! Verifies that the resource directory is the one that this node wrote to.
 //!
-//! A disk that is not mounted looks like a tree from which everything was deleted. So the folder carries a mark, which the node remembers
-//! elsewhere: without it nothing is read from the folder and nothing written to it.
+//! An unmounted disk looks like a tree in which everything was deleted. The directory therefore contains a marker file
+//! with an ID, and the node stores the same ID elsewhere. Unless the two match, the node neither reads from nor writes
+//! to the directory.
 
 use std::fs::Permissions;
 use std::io::Write;
@@ -10,21 +11,21 @@ use std::path::{Path, PathBuf};
 
 use crate::FileSyncError;
 
-const MARK: &str = ".conclave-root";
+const MARKER_FILE: &str = ".conclave-root";
 
-/// The folder, and where its mark is remembered.
+/// The resource directory and the file that stores its expected ID.
 #[derive(Debug, Clone)]
 pub(crate) struct Root {
     path: PathBuf,
-    remembered: PathBuf,
+    expected_id_file: PathBuf,
 }
 
 impl Root {
-    /// `path` is the folder; what is remembered lies in `state`.
+    /// Creates a handle for the resource directory `path`. The expected ID is stored in the directory `state`.
     pub(crate) fn new(path: PathBuf, state: &Path) -> Self {
         Self {
             path,
-            remembered: state.join("root-mark"),
+            expected_id_file: state.join("root-mark"),
         }
     }
 
@@ -32,47 +33,49 @@ impl Root {
         &self.path
     }
 
-    /// Makes sure that it is the right one: a node that never had one makes it.
+    /// Verifies the directory's marker. Creates the directory and the marker if this node has no stored ID.
     ///
     /// # Errors
-    /// [`FileSyncError::ForeignRoot`]
+    /// [`FileSyncError::RootMismatch`]
     pub(crate) fn check(&self) -> Result<(), FileSyncError> {
-        let mark = self.path.join(MARK);
-        let remembered = match std::fs::read(&self.remembered) {
-            Ok(remembered) => remembered,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return self.make(&mark),
-            Err(error) => return Err(FileSyncError::system("read", &self.remembered)(error)),
+        let marker_path = self.path.join(MARKER_FILE);
+        let expected_id = match std::fs::read(&self.expected_id_file) {
+            Ok(expected_id) => expected_id,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return self.initialize(&marker_path),
+            Err(error) => return Err(FileSyncError::system("read", &self.expected_id_file)(error)),
         };
-        match std::fs::read(&mark) {
-            Ok(found) if found == remembered => Ok(()),
-            _ => Err(FileSyncError::ForeignRoot {
+        match std::fs::read(&marker_path) {
+            Ok(found) if found == expected_id => Ok(()),
+            _ => Err(FileSyncError::RootMismatch {
                 path: self.path.clone(),
-                marker: self.remembered.clone(),
+                marker: self.expected_id_file.clone(),
             }),
         }
     }
 
-    fn make(&self, mark: &Path) -> Result<(), FileSyncError> {
+    fn initialize(&self, marker_path: &Path) -> Result<(), FileSyncError> {
         std::fs::create_dir_all(&self.path).map_err(FileSyncError::system("create", &self.path))?;
-        close(&self.path)?;
+        restrict_to_owner(&self.path)?;
         let name = uuid::Uuid::new_v4().to_string();
         let write = |path: &Path| {
             let mut file = std::fs::File::create(path)?;
             file.write_all(name.as_bytes())?;
             file.sync_all()
         };
-        // Whatever a crash leaves between the two, the next start makes both anew.
-        write(mark).map_err(FileSyncError::system("write", mark))?;
-        write(&self.remembered).map_err(FileSyncError::system("write", &self.remembered))
+        // After a crash between the two writes, the next startup rewrites both files.
+        write(marker_path).map_err(FileSyncError::system("write", marker_path))?;
+        write(&self.expected_id_file).map_err(FileSyncError::system("write", &self.expected_id_file))
     }
 }
 
-/// Keeps the other accounts of the machine out: the files are those of all tenants.
+/// Restricts a directory to its owner. It contains the files of all tenants, so other local accounts must not have
+/// access.
 ///
 /// # Errors
-/// When the system refuses.
-pub(crate) fn close(folder: &Path) -> Result<(), FileSyncError> {
-    std::fs::set_permissions(folder, Permissions::from_mode(0o700)).map_err(FileSyncError::system("close", folder))
+/// When the permissions cannot be changed.
+pub(crate) fn restrict_to_owner(dir: &Path) -> Result<(), FileSyncError> {
+    std::fs::set_permissions(dir, Permissions::from_mode(0o700))
+        .map_err(FileSyncError::system("restrict access to", dir))
 }
 
 #[cfg(test)]
@@ -80,15 +83,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_folder_is_noticed() {
+    fn replaced_resource_dir_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let root = Root::new(dir.path().join("resources"), dir.path());
         root.check().unwrap();
         root.check().unwrap();
         std::fs::remove_dir_all(root.path()).unwrap();
-        assert!(matches!(root.check(), Err(FileSyncError::ForeignRoot { .. })));
+        assert!(matches!(root.check(), Err(FileSyncError::RootMismatch { .. })));
         std::fs::create_dir(root.path()).unwrap();
-        assert!(matches!(root.check(), Err(FileSyncError::ForeignRoot { .. })));
+        assert!(matches!(root.check(), Err(FileSyncError::RootMismatch { .. })));
         std::fs::remove_file(dir.path().join("root-mark")).unwrap();
         root.check().unwrap();
     }

@@ -1,88 +1,90 @@
-//! Large files that everybody sees while the disk does not have them for good yet.
+//! Tracks large files that are visible in the tree but not yet durable.
 //!
-//! To sync one takes as long as to write it. Nothing that was acknowledged depends on it: its chunks are on the disks of a majority, and of
-//! this node. But when the machine fails in between, the disk may have the name, the size and the time of a file, and not its bytes. So
-//! its path is noted on disk before anybody sees it, and what is noted is read through when a node starts that the machine's failure has
-//! stopped. A manager that was killed alone has lost nothing: the system still holds the bytes, and they are synced at the start.
+//! Syncing such a file takes as long as writing it. No acknowledged write depends on the sync, because the chunks are
+//! durable on a majority and on this node. However, after a machine crash the file may have the right name, size and
+//! modification time but not the right content. Its path is therefore recorded in a log before the file becomes
+//! visible, and the node verifies the recorded files when it starts after a machine crash. If only the manager process
+//! was killed, nothing is lost: the data is still in the page cache and is synced at startup.
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::PathBuf;
 
-use conclave_catalog::files::FilePath;
+use conclave_cluster_state::files::FilePath;
 
 use crate::FileSyncError;
 
-/// A new one each time that the machine starts.
+/// The file with the kernel's boot ID, which changes at every boot.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-/// Between the boot id and the path of a note. Neither has it.
-const BETWEEN: u8 = 0;
-/// Ends a note, also one that follows the half of one which a full disk refused.
-const END: [u8; 2] = [0, 0];
+/// Separator between the boot ID and the path in a record. Neither can contain this byte.
+const SEPARATOR: u8 = 0;
+/// Terminator of a record. It also works for a record that follows one that a full disk truncated.
+const TERMINATOR: [u8; 2] = [0, 0];
 
-/// What is noted, and what waits to be synced.
-pub(crate) struct Unsynced {
-    notes: File,
+/// The log of unsynced paths, and the open files that are waiting to be synced.
+pub(crate) struct UnsyncedLog {
+    log_file: File,
     path: PathBuf,
-    boot: Vec<u8>,
+    boot_id: Vec<u8>,
     files: Vec<(FilePath, File)>,
-    noted: bool,
+    has_records: bool,
 }
 
-/// What was not synced when this node stopped.
+/// The files that were not synced when this node stopped.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Left {
-    /// The machine runs since: the system has the bytes.
-    pub(crate) here: Vec<FilePath>,
-    /// It was started since: the disk has them, or has not.
+pub(crate) struct LeftoverFiles {
+    /// Files written since the last boot, whose data the kernel still has.
+    pub(crate) same_boot: Vec<FilePath>,
+    /// Files written before the last boot, whose data may not have reached the disk.
     pub(crate) doubtful: Vec<FilePath>,
 }
 
-impl Unsynced {
-    /// Opens the notes, and reads what is in them. It stays there until [`Self::forget`].
-    pub(crate) fn open(path: PathBuf) -> Result<(Self, Left), FileSyncError> {
-        let boot = std::fs::read(BOOT_ID).map_err(FileSyncError::system("read", BOOT_ID))?;
-        Self::open_after(path, boot.trim_ascii().to_vec())
+impl UnsyncedLog {
+    /// Opens the log and reads its records. They stay in the log until [`Self::clear`] is called.
+    pub(crate) fn open(path: PathBuf) -> Result<(Self, LeftoverFiles), FileSyncError> {
+        let boot_id = std::fs::read(BOOT_ID).map_err(FileSyncError::system("read", BOOT_ID))?;
+        Self::open_with_boot_id(path, boot_id.trim_ascii().to_vec())
     }
 
-    fn open_after(path: PathBuf, boot: Vec<u8>) -> Result<(Self, Left), FileSyncError> {
+    fn open_with_boot_id(path: PathBuf, boot_id: Vec<u8>) -> Result<(Self, LeftoverFiles), FileSyncError> {
         let open = || {
-            let notes = File::options().append(true).create(true).open(&path)?;
-            if let Some(folder) = path.parent() {
-                File::open(folder)?.sync_all()?;
+            let log_file = File::options().append(true).create(true).open(&path)?;
+            if let Some(dir) = path.parent() {
+                File::open(dir)?.sync_all()?;
             }
-            Ok((notes, std::fs::read(&path)?))
+            Ok((log_file, std::fs::read(&path)?))
         };
-        let (notes, text) = open().map_err(FileSyncError::system("open", &path))?;
+        let (log_file, text) = open().map_err(FileSyncError::system("open", &path))?;
         let unsynced = Self {
-            notes,
+            log_file,
             path,
             files: Vec::new(),
-            noted: !text.is_empty(),
-            boot,
+            has_records: !text.is_empty(),
+            boot_id,
         };
-        let left = read(&text, &unsynced.boot);
-        Ok((unsynced, left))
+        let leftover = parse_log(&text, &unsynced.boot_id);
+        Ok((unsynced, leftover))
     }
 
-    pub(crate) fn is_noted(&self) -> bool {
-        self.noted
+    pub(crate) fn has_records(&self) -> bool {
+        self.has_records
     }
 
-    /// Before anybody sees what is at the path.
-    pub(crate) fn note(&mut self, path: &FilePath) -> io::Result<()> {
-        let note = [&self.boot, [BETWEEN].as_slice(), path.as_bytes(), &END].concat();
-        self.noted = true;
-        self.notes.write_all(&note)?;
-        self.notes.sync_data()
+    /// Durably records a path. Call this before the file becomes visible.
+    pub(crate) fn record(&mut self, path: &FilePath) -> io::Result<()> {
+        let record = [&self.boot_id, [SEPARATOR].as_slice(), path.as_bytes(), &TERMINATOR].concat();
+        self.has_records = true;
+        self.log_file.write_all(&record)?;
+        self.log_file.sync_data()
     }
 
-    /// This has been written, and is shown or will be.
+    /// Queues a written file for syncing. The file is visible or is about to be.
     pub(crate) fn add(&mut self, path: FilePath, file: File) {
         self.files.push((path, file));
     }
 
-    /// Syncs what waits. What could not be synced is to be written again: a second try would succeed without having done it.
+    /// Syncs the queued files and returns the failures. A file that failed must be rewritten, because a second sync
+    /// would report success without writing the data.
     pub(crate) fn sync(&mut self) -> Result<Vec<(FilePath, io::Error)>, FileSyncError> {
         let mut failed = Vec::new();
         for (path, file) in std::mem::take(&mut self.files) {
@@ -90,40 +92,45 @@ impl Unsynced {
                 failed.push((path, error));
             }
         }
-        if self.noted && failed.is_empty() {
-            self.forget()?;
+        if self.has_records && failed.is_empty() {
+            self.clear()?;
         }
         Ok(failed)
     }
 
-    /// Everything that is noted is on disk, or will be written anew.
-    pub(crate) fn forget(&mut self) -> Result<(), FileSyncError> {
-        self.notes
+    /// Empties the log. Every recorded file must be durable or scheduled to be rewritten.
+    pub(crate) fn clear(&mut self) -> Result<(), FileSyncError> {
+        self.log_file
             .set_len(0)
             .map_err(FileSyncError::system("empty", &self.path))?;
-        self.noted = false;
+        self.has_records = false;
         Ok(())
     }
 }
 
-/// Of half a note nothing comes: nobody has seen what it is about. What is left of one before a whole note makes that one doubtful at the worst.
-fn read(text: &[u8], boot: &[u8]) -> Left {
-    let mut left = Left::default();
+/// Parses the log. A truncated record is ignored, because its file never became visible. At worst, it causes the
+/// complete record after it to be treated as doubtful.
+fn parse_log(text: &[u8], boot_id: &[u8]) -> LeftoverFiles {
+    let mut leftover = LeftoverFiles::default();
     let mut rest = text;
-    while let Some(end) = rest.windows(END.len()).position(|bytes| bytes == END) {
-        let (note, after) = (&rest[..end], &rest[end + END.len()..]);
+    while let Some(end) = rest.windows(TERMINATOR.len()).position(|bytes| bytes == TERMINATOR) {
+        let (record, after) = (&rest[..end], &rest[end + TERMINATOR.len()..]);
         rest = after;
-        let mut parts = note.rsplit(|byte| *byte == BETWEEN);
-        let (Some(path), Some(of)) = (parts.next(), parts.next()) else {
+        let mut parts = record.rsplit(|byte| *byte == SEPARATOR);
+        let (Some(path), Some(record_boot_id)) = (parts.next(), parts.next()) else {
             continue;
         };
         let Ok(path) = FilePath::new(path) else { continue };
-        let list = if of == boot { &mut left.here } else { &mut left.doubtful };
+        let list = if record_boot_id == boot_id {
+            &mut leftover.same_boot
+        } else {
+            &mut leftover.doubtful
+        };
         if !list.contains(&path) {
             list.push(path);
         }
     }
-    left
+    leftover
 }
 
 #[cfg(test)]
@@ -132,8 +139,8 @@ mod tests {
 
     use super::*;
 
-    fn open(path: &Path, boot: &str) -> (Unsynced, Left) {
-        Unsynced::open_after(path.to_owned(), boot.into()).unwrap()
+    fn open(path: &Path, boot_id: &str) -> (UnsyncedLog, LeftoverFiles) {
+        UnsyncedLog::open_with_boot_id(path.to_owned(), boot_id.into()).unwrap()
     }
 
     fn paths(texts: &[&str]) -> Vec<FilePath> {
@@ -141,51 +148,58 @@ mod tests {
     }
 
     #[test]
-    fn what_is_noted_is_left_until_it_is_synced() {
+    fn recorded_paths_stay_in_the_log_until_synced() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("unsynced");
         let [one, two] = [0, 1].map(|number| paths(&["plugins/one", "plugins/two\n"])[number].clone());
-        let (mut unsynced, left) = open(&path, "first");
-        assert_eq!(left, Left::default());
-        unsynced.note(&one).unwrap();
-        unsynced.note(&one).unwrap();
-        let (mut unsynced, left) = open(&path, "first");
-        assert_eq!((left.here, left.doubtful), (vec![one.clone()], vec![]));
-        unsynced.note(&two).unwrap();
-        let (_, left) = open(&path, "second");
-        assert_eq!((left.here, left.doubtful), (vec![], vec![one, two.clone()]));
+        let (mut unsynced, leftover) = open(&path, "first");
+        assert_eq!(leftover, LeftoverFiles::default());
+        unsynced.record(&one).unwrap();
+        unsynced.record(&one).unwrap();
+        let (mut unsynced, leftover) = open(&path, "first");
+        assert_eq!((leftover.same_boot, leftover.doubtful), (vec![one.clone()], vec![]));
+        unsynced.record(&two).unwrap();
+        let (_, leftover) = open(&path, "second");
+        assert_eq!(
+            (leftover.same_boot, leftover.doubtful),
+            (vec![], vec![one, two.clone()])
+        );
         unsynced.add(two, tempfile::tempfile().unwrap());
         assert!(unsynced.sync().unwrap().is_empty());
-        assert_eq!(open(&path, "first").1, Left::default());
+        assert_eq!(open(&path, "first").1, LeftoverFiles::default());
     }
 
     #[test]
-    fn half_a_note_is_none() {
+    fn truncated_record_is_ignored() {
         let (one, two) = (b"boot\0plugins/one\0\0", b"boot\0plugins/two\0\0");
         for length in 0..two.len() {
-            let cut_off = [one.as_slice(), &two[..length]].concat();
-            assert_eq!(read(&cut_off, b"boot").here, paths(&["plugins/one"]), "{length} bytes");
-            // A full disk took half of it, and more later.
-            let gone_on = read(&[&two[..length], one.as_slice()].concat(), b"boot");
-            let all = [gone_on.here, gone_on.doubtful].concat();
+            let truncated = [one.as_slice(), &two[..length]].concat();
+            assert_eq!(
+                parse_log(&truncated, b"boot").same_boot,
+                paths(&["plugins/one"]),
+                "{length} bytes"
+            );
+            // A full disk truncated one record, and another was appended later.
+            let continued = parse_log(&[&two[..length], one.as_slice()].concat(), b"boot");
+            let all = [continued.same_boot, continued.doubtful].concat();
             assert_eq!(all, paths(&["plugins/one"]), "after {length} bytes");
         }
-        let both = read(&[one.as_slice(), two].concat(), b"boot");
-        assert_eq!(both.here, paths(&["plugins/one", "plugins/two"]));
+        let both = parse_log(&[one.as_slice(), two].concat(), b"boot");
+        assert_eq!(both.same_boot, paths(&["plugins/one", "plugins/two"]));
     }
 
     #[test]
-    fn what_cannot_be_synced_is_named_and_stays_noted() {
+    fn failed_sync_is_reported_and_stays_in_the_log() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("unsynced");
         let (mut unsynced, _) = open(&path, "boot");
         let one = paths(&["plugins/one"]);
-        unsynced.note(&one[0]).unwrap();
-        // The system syncs no socket.
+        unsynced.record(&one[0]).unwrap();
+        // Syncing a socket always fails.
         let socket = std::os::unix::net::UnixDatagram::unbound().unwrap();
         unsynced.add(one[0].clone(), File::from(std::os::fd::OwnedFd::from(socket)));
         let failed = unsynced.sync().unwrap();
         assert_eq!(failed.into_iter().map(|(path, _)| path).collect::<Vec<_>>(), one);
-        assert_eq!(open(&path, "boot").1.here, one);
+        assert_eq!(open(&path, "boot").1.same_boot, one);
     }
 }

@@ -1,4 +1,4 @@
-//! What is made on disk is seen, whatever happens to the folders that it is in.
+//! Tests that the watcher reports new files, even while their directories are created, renamed or deleted.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,17 +7,17 @@ use std::time::Instant;
 
 use super::*;
 
-struct Place {
+struct TestTree {
     _dir: tempfile::TempDir,
     root: PathBuf,
 }
 
-impl Place {
+impl TestTree {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().to_owned();
-        for area in EDITABLE {
-            fs::create_dir(root.join(std::str::from_utf8(area).unwrap())).unwrap();
+        for editable_dir in EDITABLE_DIRS {
+            fs::create_dir(root.join(std::str::from_utf8(editable_dir).unwrap())).unwrap();
         }
         Self { _dir: dir, root }
     }
@@ -26,18 +26,19 @@ impl Place {
         self.root.join("tenant-resources").join(path)
     }
 
-    /// The events of all that was done so far: they come in order, so up to that of a file that is made now.
-    fn drain(&self, watch: &mut Watch) -> Vec<Event> {
-        const MARKS: &str = "global-resources";
+    /// Returns the events of all changes so far. Events arrive in order, so this creates a marker file and reads up to
+    /// its event.
+    fn drain(&self, watch: &mut Watch) -> Vec<WatchEvent> {
+        const MARKER_DIR: &str = "global-resources";
         let mut all = Vec::new();
         loop {
-            let mark = tempfile::NamedTempFile::new_in(self.root.join(MARKS)).unwrap();
-            let name = mark.path().strip_prefix(&self.root).unwrap().to_str().unwrap();
+            let marker = tempfile::NamedTempFile::new_in(self.root.join(MARKER_DIR)).unwrap();
+            let name = marker.path().strip_prefix(&self.root).unwrap().to_str().unwrap();
             loop {
-                match next(watch) {
-                    Event::Seen(path, _) if path.to_string() == name => return all,
-                    Event::Seen(path, _) if path.area() == MARKS.as_bytes() => {}
-                    Event::Lost => break all.push(Event::Lost),
+                match next_event(watch) {
+                    WatchEvent::Changed(path, _) if path.to_string() == name => return all,
+                    WatchEvent::Changed(path, _) if path.first_component() == MARKER_DIR.as_bytes() => {}
+                    WatchEvent::Lost => break all.push(WatchEvent::Lost),
                     event => all.push(event),
                 }
             }
@@ -45,46 +46,46 @@ impl Place {
     }
 }
 
-fn next(watch: &mut Watch) -> Event {
-    let end = Instant::now() + Duration::from_secs(60);
+fn next_event(watch: &mut Watch) -> WatchEvent {
+    let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         if let Ok(event) = watch.events.try_recv() {
             return event;
         }
-        assert!(Instant::now() < end, "no event comes");
+        assert!(Instant::now() < deadline, "timed out waiting for an event");
         std::thread::yield_now();
     }
 }
 
-fn seen(events: &[Event]) -> BTreeSet<String> {
+fn changed_paths(events: &[WatchEvent]) -> BTreeSet<String> {
     let paths = events.iter().filter_map(|event| match event {
-        Event::Seen(path, _) => path.to_string().strip_prefix("tenant-resources/").map(str::to_owned),
+        WatchEvent::Changed(path, _) => path.to_string().strip_prefix("tenant-resources/").map(str::to_owned),
         _ => None,
     });
     paths.collect()
 }
 
 #[test]
-fn whatever_is_made_in_new_folders_is_seen() {
-    let place = Place::new();
-    let mut watch = Watch::begin(&place.root).unwrap();
-    let mut wanted = BTreeSet::new();
+fn files_in_new_and_renamed_dirs_are_reported() {
+    let tree = TestTree::new();
+    let mut watch = Watch::start(&tree.root).unwrap();
+    let mut expected = BTreeSet::new();
     for round in 0..200 {
-        fs::create_dir_all(place.at(&format!("{round}/a/b"))).unwrap();
-        fs::write(place.at(&format!("{round}/a/b/first")), "x").unwrap();
-        fs::rename(place.at(&format!("{round}")), place.at(&format!("r{round}"))).unwrap();
-        fs::write(place.at(&format!("r{round}/a/b/second")), "x").unwrap();
-        fs::rename(place.at(&format!("r{round}/a")), place.at(&format!("r{round}/c"))).unwrap();
-        fs::write(place.at(&format!("r{round}/c/b/third")), "x").unwrap();
-        wanted.extend(["first", "second", "third"].map(|name| format!("r{round}/c/b/{name}")));
+        fs::create_dir_all(tree.at(&format!("{round}/a/b"))).unwrap();
+        fs::write(tree.at(&format!("{round}/a/b/first")), "x").unwrap();
+        fs::rename(tree.at(&format!("{round}")), tree.at(&format!("r{round}"))).unwrap();
+        fs::write(tree.at(&format!("r{round}/a/b/second")), "x").unwrap();
+        fs::rename(tree.at(&format!("r{round}/a")), tree.at(&format!("r{round}/c"))).unwrap();
+        fs::write(tree.at(&format!("r{round}/c/b/third")), "x").unwrap();
+        expected.extend(["first", "second", "third"].map(|name| format!("r{round}/c/b/{name}")));
     }
-    let found = seen(&place.drain(&mut watch));
-    let missed: Vec<_> = wanted.difference(&found).collect();
+    let found = changed_paths(&tree.drain(&mut watch));
+    let missed: Vec<_> = expected.difference(&found).collect();
     assert!(missed.is_empty(), "{missed:?}");
-    // And they are watched where they are now.
-    fs::write(place.at("r7/c/b/later"), "x").unwrap();
-    fs::remove_file(place.at("r9/c/b/third")).unwrap();
-    let found = seen(&place.drain(&mut watch));
+    // The directories are watched under their new names.
+    fs::write(tree.at("r7/c/b/later"), "x").unwrap();
+    fs::remove_file(tree.at("r9/c/b/third")).unwrap();
+    let found = changed_paths(&tree.drain(&mut watch));
     assert_eq!(
         found,
         BTreeSet::from(["r7/c/b/later".to_owned(), "r9/c/b/third".to_owned()])
@@ -92,80 +93,85 @@ fn whatever_is_made_in_new_folders_is_seen() {
 }
 
 #[test]
-fn an_area_that_comes_anew_is_watched_and_nothing_else_is() {
-    let place = Place::new();
-    let mut watch = Watch::begin(&place.root).unwrap();
-    fs::remove_dir(place.at("")).unwrap();
-    fs::create_dir(place.root.join("blueprints")).unwrap();
-    fs::write(place.root.join("blueprints/x"), "x").unwrap();
-    fs::create_dir(place.at("")).unwrap();
-    fs::write(place.at("a"), "x").unwrap();
-    let events = place.drain(&mut watch);
-    assert!(seen(&events).contains("a"), "{events:?}");
+fn recreated_editable_dir_is_watched_and_other_dirs_are_not() {
+    let tree = TestTree::new();
+    let mut watch = Watch::start(&tree.root).unwrap();
+    fs::remove_dir(tree.at("")).unwrap();
+    fs::create_dir(tree.root.join("blueprints")).unwrap();
+    fs::write(tree.root.join("blueprints/x"), "x").unwrap();
+    fs::create_dir(tree.at("")).unwrap();
+    fs::write(tree.at("a"), "x").unwrap();
+    let events = tree.drain(&mut watch);
+    assert!(changed_paths(&events).contains("a"), "{events:?}");
     assert!(!format!("{events:?}").contains("blueprints"), "{events:?}");
-    // Links are not followed: what is behind one is nobody's.
-    std::os::unix::fs::symlink("../blueprints", place.at("link")).unwrap();
-    place.drain(&mut watch);
-    fs::write(place.root.join("blueprints/y"), "y").unwrap();
-    assert_eq!(place.drain(&mut watch), []);
+    // Links are not followed, so changes behind a link are not reported.
+    std::os::unix::fs::symlink("../blueprints", tree.at("link")).unwrap();
+    tree.drain(&mut watch);
+    fs::write(tree.root.join("blueprints/y"), "y").unwrap();
+    assert_eq!(tree.drain(&mut watch), []);
 }
 
 #[test]
-fn events_that_were_lost_are_told_and_all_folders_are_watched_again() {
-    let place = Place::new();
-    let mut watch = Watch::begin(&place.root).unwrap();
-    // Nobody takes events meanwhile: first ours wait, then the queue is full, then the system's own, and each file is two.
-    for number in 0..WAITING + QUEUED {
-        fs::write(place.at(&format!("f{number}")), "").unwrap();
+fn queue_overflow_is_reported_and_all_dirs_are_watched_again() {
+    let tree = TestTree::new();
+    let mut watch = Watch::start(&tree.root).unwrap();
+    // The test reads no events meanwhile. The event queue fills first, then the message queue, then the kernel's queue.
+    // Each file causes two events.
+    for number in 0..EVENT_QUEUE_CAPACITY + MESSAGE_QUEUE_CAPACITY {
+        fs::write(tree.at(&format!("f{number}")), "").unwrap();
     }
-    fs::create_dir_all(place.at("unseen/below")).unwrap();
-    assert!(place.drain(&mut watch).contains(&Event::Lost));
-    fs::write(place.at("unseen/below/file"), "x").unwrap();
+    fs::create_dir_all(tree.at("unseen/below")).unwrap();
+    assert!(tree.drain(&mut watch).contains(&WatchEvent::Lost));
+    fs::write(tree.at("unseen/below/file"), "x").unwrap();
     let path = FilePath::new(b"tenant-resources/unseen/below/file").unwrap();
-    assert!(place.drain(&mut watch).contains(&Event::Seen(path, Seen::Made)));
+    assert!(
+        tree.drain(&mut watch)
+            .contains(&WatchEvent::Changed(path, FileEventKind::Created))
+    );
 }
 
 #[test]
-fn a_limit_is_told() {
-    let place = Place::new();
-    // In the area that is watched last, so that the areas themselves are.
+fn watch_limit_is_reported_once() {
+    let tree = TestTree::new();
+    // The directories are in the editable directory that is watched last, so that both editable directories get a
+    // watch.
     for number in 0..10 {
-        fs::create_dir_all(place.root.join(format!("global-resources/{number}"))).unwrap();
+        fs::create_dir_all(tree.root.join(format!("global-resources/{number}"))).unwrap();
     }
     let limits = Limits {
         watches: 5,
         ..Limits::default()
     };
-    let mut watch = Watch::begin_with(&place.root, limits).unwrap();
-    let events = place.drain(&mut watch);
-    let [Event::Blind(reason)] = events.as_slice() else {
+    let mut watch = Watch::start_with_limits(&tree.root, limits).unwrap();
+    let events = tree.drain(&mut watch);
+    let [WatchEvent::Degraded(reason)] = events.as_slice() else {
         panic!("{events:?}")
     };
     assert!(reason.contains("fs.inotify.max_user_watches"), "{reason}");
-    // Told once, and what is watched is still told.
-    fs::create_dir(place.at("another")).unwrap();
-    let events = place.drain(&mut watch);
-    assert_eq!(seen(&events), BTreeSet::from(["another".to_owned()]));
+    // The limit is reported only once, and watched directories still produce events.
+    fs::create_dir(tree.at("another")).unwrap();
+    let events = tree.drain(&mut watch);
+    assert_eq!(changed_paths(&events), BTreeSet::from(["another".to_owned()]));
     assert!(
-        !events.iter().any(|event| matches!(event, Event::Blind(_))),
+        !events.iter().any(|event| matches!(event, WatchEvent::Degraded(_))),
         "{events:?}"
     );
 }
 
 #[test]
-fn it_begins_anew_when_many_folders_were_deleted() {
-    let place = Place::new();
-    fs::create_dir_all(place.at("stays/below")).unwrap();
-    fs::create_dir(place.at("goes")).unwrap();
+fn watcher_restarts_after_many_dirs_are_deleted() {
+    let tree = TestTree::new();
+    fs::create_dir_all(tree.at("stays/below")).unwrap();
+    fs::create_dir(tree.at("goes")).unwrap();
     let limits = Limits {
         deleted: 0,
         ..Limits::default()
     };
-    let mut watch = Watch::begin_with(&place.root, limits).unwrap();
-    fs::remove_dir(place.at("goes")).unwrap();
-    // At once: no later event is needed for it, and none is lost to it.
-    while next(&mut watch) != Event::Lost {}
-    place.drain(&mut watch);
-    fs::write(place.at("stays/below/file"), "x").unwrap();
-    assert!(seen(&place.drain(&mut watch)).contains("stays/below/file"));
+    let mut watch = Watch::start_with_limits(&tree.root, limits).unwrap();
+    fs::remove_dir(tree.at("goes")).unwrap();
+    // The restart is immediate. It needs no further event and drops none.
+    while next_event(&mut watch) != WatchEvent::Lost {}
+    tree.drain(&mut watch);
+    fs::write(tree.at("stays/below/file"), "x").unwrap();
+    assert!(changed_paths(&tree.drain(&mut watch)).contains("stays/below/file"));
 }

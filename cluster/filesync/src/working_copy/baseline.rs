@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use conclave_catalog::files::{Entry, FilePath};
+use conclave_cluster_state::files::{Entry, FilePath};
 use serde::{Deserialize, Serialize};
 
 use super::directory::{Identity, Stamp};

@@ -8,12 +8,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use conclave_catalog::files::{FilePath, Modified};
+use conclave_cluster_state::files::{FilePath, Modified};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, Stat};
 use serde::{Deserialize, Serialize};
 
 use crate::FileSyncError;
-use crate::tree::{is_nothing, open_beneath};
+use crate::tree::{is_not_found, open_beneath};
 
 /// Distinguishes a directory from an earlier one at the same path. File systems reuse inode numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,7 +149,7 @@ impl Directory {
         let stat = |parent: OwnedFd| Ok(rustix::fs::statat(parent, path.name(), AtFlags::SYMLINK_NOFOLLOW)?);
         match self.open_parent(path).and_then(stat) {
             Ok(stat) => Ok(Some(Stamp::of(&stat))),
-            Err(error) if is_nothing(&error) => Ok(None),
+            Err(error) if is_not_found(&error) => Ok(None),
             Err(error) => Err(error),
         }
     }

@@ -1,4 +1,4 @@
-//! Commits that a replaced writer cannot make.
+//! Fencing, which prevents a replaced writer from committing.
 //!
 //! A fence is one entry of the manifest, which every commit replaces with a compare-and-set. A writer reads the fence,
 //! *then* confirms that it is still the owner, then commits. A new owner advances the fence before it reads the files.
@@ -7,15 +7,15 @@
 
 use std::sync::Arc;
 
-use conclave_catalog::files::{Entry, Expected, FilePath, FilesRefusal, LinkTarget, Manifest, Step};
+use conclave_cluster_state::files::{Entry, Expected, FilePath, FilesRejection, LinkTarget, Manifest, Step};
 use futures::future::BoxFuture;
 
 use super::SyncError;
-use crate::ingest::{commit, put};
+use crate::ingest::{commit, put_step};
 use crate::{FileSync, FileSyncError};
 
-/// How often a commit is rebuilt because another writer was faster.
-const ATTEMPTS: usize = 20;
+/// Maximum number of attempts for a commit that conflicts with concurrent writers.
+const MAX_ATTEMPTS: usize = 20;
 
 /// The party that commits, such as the owner of an execution.
 pub trait Writer: Send + Sync {
@@ -28,7 +28,7 @@ pub trait Writer: Send + Sync {
 pub struct FenceState {
     /// The manifest version of the commit.
     pub version: u64,
-    /// Whether this node made it.
+    /// Whether this node made the commit.
     pub is_own: bool,
 }
 
@@ -77,19 +77,20 @@ impl Fence {
             attempts += 1;
             match commit(self.files.consensus(), all.collect()).await {
                 Ok(version) => return Ok(self.files.wait_applied(version).await?),
-                Err(FileSyncError::Conflict(FilesRefusal::Unexpected { .. })) if attempts < ATTEMPTS => {}
+                Err(FileSyncError::Conflict(FilesRejection::Unexpected { .. })) if attempts < MAX_ATTEMPTS => {}
                 Err(error) => return Err(error.into()),
             }
         }
     }
 
-    /// The entry is a symbolic link, because a link holds a short text without needing a chunk.
+    /// Returns the step that advances the fence. The entry is a symbolic link, because a link holds a short string
+    /// without needing a chunk.
     fn step(&self, manifest: &Manifest) -> Step {
         let target = LinkTarget::new(format!("{}{}", self.prefix(), uuid::Uuid::new_v4().simple()));
         let expected = manifest
             .get(&self.path)
             .map_or(Expected::Nothing, |live| Expected::Version(live.version));
-        put(self.path.clone(), Entry::Symlink { target }, expected)
+        put_step(self.path.clone(), Entry::Symlink { target }, expected)
     }
 
     fn prefix(&self) -> String {

@@ -3,7 +3,7 @@
 //! A virtualenv needs links such as `bin/python -> /usr/bin/python3`. Such a target is stored as
 //! `.conclave-link/%2Fusr%2Fbin%2Fpython3`. No path can have that prefix, so the stored link leads nowhere.
 
-use conclave_catalog::files::LinkTarget;
+use conclave_cluster_state::files::LinkTarget;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_encode};
 
 const PREFIX: &str = ".conclave-link/";
@@ -27,7 +27,7 @@ pub(super) fn decode(target: &LinkTarget) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use conclave_catalog::files::FilePath;
+    use conclave_cluster_state::files::FilePath;
     use proptest::prelude::*;
 
     use super::*;

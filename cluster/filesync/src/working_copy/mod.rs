@@ -20,7 +20,7 @@ mod watch;
 use std::collections::HashSet;
 use std::path::PathBuf;
 
-use conclave_catalog::files::{FilePath, Manifest};
+use conclave_cluster_state::files::{FilePath, Manifest};
 
 use crate::{FileSync, FileSyncError};
 use baseline::Baseline;
@@ -28,7 +28,7 @@ use directory::Directory;
 pub use fence::{Fence, FenceState, Writer};
 pub use pull::OnConflict;
 pub use push::ChangingFiles;
-pub use scan::Quota;
+pub use scan::{Quota, has_local_changes};
 use watch::ChangeWatch;
 
 /// The settings of a [`WorkingCopy`].

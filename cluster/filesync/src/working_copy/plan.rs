@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_catalog::files::{Entry, Expected, FilePath, Manifest, Step};
+use conclave_cluster_state::files::{Entry, Expected, FilePath, Manifest, Step};
 
 use super::baseline::{Synced, SyncedPaths};
 use super::directory::Stamp;
@@ -41,7 +41,7 @@ pub(super) fn remote_changes(
     manifest: &Manifest,
     root: &FilePath,
 ) -> BTreeMap<FilePath, Option<Entry>> {
-    let (from, to) = root.below();
+    let (from, to) = root.descendant_range();
     let prefix = from.as_bytes().len();
     let mut known = baseline.iter().peekable();
     let mut changes = BTreeMap::new();
@@ -114,7 +114,7 @@ pub(super) fn push_steps(
 
 #[cfg(test)]
 mod tests {
-    use conclave_catalog::files::{FilesCommand, LinkTarget};
+    use conclave_cluster_state::files::{FilesCommand, LinkTarget};
 
     use super::*;
 

@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
-use conclave_catalog::files::{COMPONENT_BYTES_MAX, Entry, FileEntry, FilePath};
+use conclave_cluster_state::files::{Entry, FileEntry, FilePath, MAX_COMPONENT_BYTES};
 use futures::TryStreamExt;
 use tokio::runtime::Handle;
 
@@ -16,10 +16,10 @@ use super::baseline::Synced;
 use super::directory::{Directory, Stamp};
 use super::{WorkingCopy, links, plan};
 use crate::FileSyncError;
-use crate::chunk::cut;
+use crate::chunk::split_into_chunks;
 use crate::tree::{SYNC_EACH_MAX, times};
 
-/// How a pull treats a path that has changed both locally and in the store.
+/// The policy of a pull for a path that has changed both locally and in the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnConflict {
     /// Keeps the local version, which the next push commits. Use this while a process may be writing to the directory.
@@ -28,9 +28,9 @@ pub enum OnConflict {
     RenameLocal,
 }
 
-/// The state of a path after [`WorkingCopy::make_room`].
-enum Room {
-    /// The store's version can take the place.
+/// The state of a path after [`WorkingCopy::prepare_target`].
+enum TargetState {
+    /// The store's version can be moved to the path.
     Free,
     /// The local entry already equals the store's version.
     Equal(Stamp),
@@ -170,10 +170,10 @@ impl WorkingCopy {
         staged: &Path,
         on_conflict: OnConflict,
     ) -> io::Result<bool> {
-        let stamp = match self.make_room(directory, path, entry, on_conflict)? {
-            Room::Occupied => return Ok(false),
-            Room::Equal(stamp) => Some(stamp),
-            Room::Free => {
+        let stamp = match self.prepare_target(directory, path, entry, on_conflict)? {
+            TargetState::Occupied => return Ok(false),
+            TargetState::Equal(stamp) => Some(stamp),
+            TargetState::Free => {
                 let before = Stamp::of(&rustix::fs::lstat(staged)?);
                 directory.move_in(staged, path)?;
                 // A process may have changed the file since it was moved.
@@ -185,19 +185,19 @@ impl WorkingCopy {
         Ok(true)
     }
 
-    fn make_room(
+    fn prepare_target(
         &mut self,
         directory: &Directory,
         path: &FilePath,
         entry: &Entry,
         on_conflict: OnConflict,
-    ) -> io::Result<Room> {
+    ) -> io::Result<TargetState> {
         let Some(local) = directory.stamp(path)? else {
-            return Ok(Room::Free);
+            return Ok(TargetState::Free);
         };
         if let (true, Entry::Directory { mode }) = (local.is_directory(), entry) {
             let mode = mode | 0o700;
-            return Ok(Room::Equal(match self.baseline.paths.get(path) {
+            return Ok(TargetState::Equal(match self.baseline.paths.get(path) {
                 // The directory is listed only as a parent, so a local change of its mode stays.
                 Some(Synced {
                     entry: synced,
@@ -211,16 +211,16 @@ impl WorkingCopy {
         }
         if local.is_directory() {
             if remove_if_empty(directory, path, &local)? {
-                return Ok(Room::Free);
+                return Ok(TargetState::Free);
             }
         } else if self.is_unchanged(path, local) {
             // A rename replaces a file atomically, but not with a directory.
             if entry.is_directory() {
                 directory.remove(path, &local)?;
             }
-            return Ok(Room::Free);
+            return Ok(TargetState::Free);
         } else if has_content(directory, path, local, entry)? {
-            return Ok(Room::Equal(local));
+            return Ok(TargetState::Equal(local));
         }
         self.resolve_conflict(directory, path, on_conflict)
     }
@@ -235,20 +235,20 @@ impl WorkingCopy {
         directory: &Directory,
         path: &FilePath,
         on_conflict: OnConflict,
-    ) -> io::Result<Room> {
+    ) -> io::Result<TargetState> {
         if on_conflict == OnConflict::KeepLocal {
-            return Ok(Room::Occupied);
+            return Ok(TargetState::Occupied);
         }
         let id = uuid::Uuid::new_v4().simple().to_string();
         let suffix = format!(".conflict-{}-{}", self.options.node, &id[..8]);
         let stem = String::from_utf8_lossy(path.name());
-        let stem = &stem[..stem.floor_char_boundary(COMPONENT_BYTES_MAX.saturating_sub(suffix.len()))];
+        let stem = &stem[..stem.floor_char_boundary(MAX_COMPONENT_BYTES.saturating_sub(suffix.len()))];
         let name = format!("{stem}{suffix}");
         directory.rename(path, name.as_bytes())?;
         self.warnings.push(format!(
             "{path} was changed both on this node and elsewhere; this node's version was renamed to {name}"
         ));
-        Ok(Room::Free)
+        Ok(TargetState::Free)
     }
 }
 
@@ -276,7 +276,7 @@ fn has_content(directory: &Directory, path: &FilePath, local: Stamp, entry: &Ent
         (Stamp::Symlink { .. }, Entry::Symlink { target }) => directory.read_link(path)? == links::decode(target),
         (Stamp::File(local), Entry::File(stored)) if local.size == stored.size => {
             let content = io::Read::take(directory.open_file(path)?, local.size);
-            cut(content, |_| true).map_err(io::Error::other)?.content == stored.content
+            split_into_chunks(content, |_| true).map_err(io::Error::other)?.content == stored.content
         }
         _ => false,
     })

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use conclave_catalog::files::{Entry, FilePath};
+use conclave_cluster_state::files::{Entry, FilePath};
 use tokio::runtime::Handle;
 
 use super::baseline::Synced;
@@ -15,14 +15,14 @@ use super::directory::{Directory, Stamp};
 use super::scan::Scan;
 use super::{Fence, Quota, SyncError, WorkingCopy, links, plan};
 use crate::FileSyncError;
-use crate::ingest::{Feeder, file_entry, ingest, too_large};
-use crate::tree::{SYNC_EACH_MAX, is_nothing};
+use crate::ingest::{ChunkBatcher, chunking_error, file_entry, ingest};
+use crate::tree::{SYNC_EACH_MAX, is_not_found};
 
 /// The longest tick of the clock that file systems take timestamps from. A second write within one tick may leave the
 /// stamp unchanged, so files are read no sooner than this after the scan.
 const TIMESTAMP_TICK: Duration = Duration::from_millis(10);
 
-/// How a push treats a file that changes while it is read.
+/// The policy of a push for a file that changes while it is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangingFiles {
     /// Leaves the file for a later push.
@@ -73,7 +73,9 @@ impl WorkingCopy {
             spare_bytes: Cell::new(spare_bytes),
         };
         let runtime = Handle::current();
-        let capturing = ingest(self.files.spread(), move |feeder| capture.all(feeder, changes.changed));
+        let capturing = ingest(self.files.replicator(), move |batcher| {
+            capture.all(batcher, changes.changed)
+        });
         let (captured, _leases) = runtime.block_on(capturing)?;
 
         let (mut written, mut is_complete) = (Vec::new(), true);
@@ -123,7 +125,7 @@ impl WorkingCopy {
                 .is_none_or(|synced| !synced.entry.is_directory())
             {
                 match directory.remove(path, stamp) {
-                    // It holds sockets or other entries that are not replicated.
+                    // The directory contains sockets or other entries that are not replicated.
                     Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {}
                     removed => removed.map_err(directory.error("remove", path.as_bytes()))?,
                 }
@@ -141,7 +143,7 @@ impl WorkingCopy {
 impl Capture {
     fn all(
         &self,
-        feeder: &mut Feeder,
+        batcher: &mut ChunkBatcher,
         changed: Vec<(FilePath, Stamp)>,
     ) -> Result<Vec<(FilePath, Captured)>, FileSyncError> {
         if changed.iter().any(|(_, stamp)| matches!(stamp, Stamp::File(_))) {
@@ -149,7 +151,7 @@ impl Capture {
         }
         let mut all = Vec::with_capacity(changed.len());
         for (path, stamp) in changed {
-            let captured = self.one(feeder, &path, stamp)?;
+            let captured = self.one(batcher, &path, stamp)?;
             all.push((path, captured));
         }
         // After a power failure, a file that was not flushed would look like a newer change, and replace the good copy.
@@ -159,7 +161,7 @@ impl Capture {
         Ok(all)
     }
 
-    fn one(&self, feeder: &mut Feeder, path: &FilePath, stamp: Stamp) -> Result<Captured, FileSyncError> {
+    fn one(&self, batcher: &mut ChunkBatcher, path: &FilePath, stamp: Stamp) -> Result<Captured, FileSyncError> {
         let error = self.directory.error("read", path.as_bytes());
         let entry = match stamp {
             // Every node must be able to manage its copy, also if it does not run as root.
@@ -167,15 +169,15 @@ impl Capture {
             Stamp::Symlink { .. } => match self.directory.read_link(path).map(|target| links::encode(&target)) {
                 Ok(target) if target.stays_inside(path) => Entry::Symlink { target },
                 Ok(_) => return Ok(Captured::Unsupported("the link's target is too long")),
-                Err(cause) if is_nothing(&cause) || cause.kind() == ErrorKind::InvalidInput => {
+                Err(cause) if is_not_found(&cause) || cause.kind() == ErrorKind::InvalidInput => {
                     return Ok(Captured::Changing);
                 }
                 Err(cause) => return Err(error(cause)),
             },
             Stamp::File(_) => {
                 return match self.directory.open_file(path) {
-                    Ok(file) => self.file(feeder, path, &file, stamp),
-                    Err(cause) if is_nothing(&cause) => Ok(Captured::Changing),
+                    Ok(file) => self.file(batcher, path, &file, stamp),
+                    Err(cause) if is_not_found(&cause) => Ok(Captured::Changing),
                     Err(cause) if cause.kind() == ErrorKind::PermissionDenied => {
                         Ok(Captured::Unsupported("it is not readable"))
                     }
@@ -190,7 +192,7 @@ impl Capture {
 
     fn file(
         &self,
-        feeder: &mut Feeder,
+        batcher: &mut ChunkBatcher,
         path: &FilePath,
         file: &File,
         scanned: Stamp,
@@ -218,9 +220,9 @@ impl Capture {
             return Ok(Captured::Changing);
         };
         self.spare_bytes.set(spare_bytes);
-        let content = feeder
-            .cut(file.take(metadata.size))
-            .map_err(|cause| too_large(path, cause))?;
+        let content = batcher
+            .add_file(file.take(metadata.size))
+            .map_err(|cause| chunking_error(path, cause))?;
         if self.sync_each {
             file.sync_data().map_err(error("sync"))?;
         }

@@ -3,18 +3,21 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::path::Path;
 
-use conclave_catalog::files::FilePath;
+use conclave_cluster_state::files::FilePath;
 use rustix::fs::{AtFlags, RawDir};
 use rustix::io::Errno;
 
+use super::baseline::Baseline;
 use super::directory::{Directory, Stamp};
 use super::plan::LocalChanges;
 use super::watch::ChangeWatch;
 use super::{SyncError, WorkingCopy};
-use crate::tree::is_nothing;
+use crate::tree::is_not_found;
 
-/// A working copy with fewer entries is scanned every time, which takes less than a millisecond.
+/// Minimum number of entries for using inotify. A smaller working copy is scanned every time, which takes less than a
+/// millisecond.
 const WATCH_FROM_ENTRIES: usize = 256;
 
 /// The number of entries that one directory may have beyond the quota, if they are not replicated.
@@ -59,7 +62,7 @@ impl WorkingCopy {
         while let Some(parent) = pending.pop() {
             let error = directory.error("list", parent.as_ref().map_or(b"".as_slice(), FilePath::as_bytes));
             let opened = match directory.open_directory(parent.as_ref()) {
-                Err(cause) if is_nothing(&cause) => continue,
+                Err(cause) if is_not_found(&cause) => continue,
                 opened => opened,
             };
             let listed = opened.and_then(|opened| {
@@ -114,6 +117,36 @@ impl WorkingCopy {
             self.warnings.push(format!("{path:?} was not replicated: {reason}"));
         }
     }
+}
+
+/// Returns whether a working copy may differ from its last synchronized state. It needs no file store, so another process
+/// can call it. An error counts as a change.
+pub fn has_local_changes(path: &Path, state_dir: &Path, is_excluded: fn(&[u8]) -> bool) -> bool {
+    let baseline = Baseline::load(state_dir).paths;
+    let is_unchanged = || {
+        let directory = Directory::open(path).ok()?;
+        let limit = baseline.len() + UNREPLICATED_MAX;
+        let (mut local, mut pending) = (BTreeMap::new(), vec![None::<FilePath>]);
+        while let Some(parent) = pending.pop() {
+            let listed = list(&directory.open_directory(parent.as_ref()).ok()?, limit).ok()?;
+            if listed.len() == limit || local.len() > limit {
+                return None;
+            }
+            for (name, stamp) in listed {
+                let path = match &parent {
+                    None if is_excluded(&name) => continue,
+                    None => FilePath::new(&name).ok()?,
+                    Some(parent) => parent.join(&name).ok()?,
+                };
+                if stamp.is_directory() {
+                    pending.push(Some(path.clone()));
+                }
+                local.insert(path, stamp);
+            }
+        }
+        Some(LocalChanges::between(&baseline, &local).is_empty())
+    };
+    is_unchanged() != Some(true)
 }
 
 /// Returns at most `limit` entries of a directory. Entries that disappear meanwhile are left out.

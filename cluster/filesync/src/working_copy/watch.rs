@@ -1,4 +1,4 @@
-//! Tells whether a large working copy has changed, without scanning it.
+//! Detects whether a large working copy has changed, without scanning it.
 //!
 //! This uses inotify directly. The kernel queues an event before the system call that caused it returns, so an empty
 //! queue proves that nothing has changed. `notify` delivers events from another thread and cannot prove that.

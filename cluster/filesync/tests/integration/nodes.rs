@@ -1,4 +1,5 @@
-//! Three real nodes: what is put on one is on all, whatever it is, and whatever happens meanwhile.
+//! Tests with real nodes. Every kind of file that is written on one node must reach all nodes, despite crashes and
+//! concurrent changes.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -9,11 +10,11 @@ use std::path::Path;
 use conclave_filesync::{Expected, FilePath, FileSyncError, Modified};
 use futures::TryStreamExt;
 
-use crate::support::{Cluster, noise, tree, wait};
+use crate::support::{Cluster, random_bytes, tree, wait};
 
-fn make_odd_tree(folder: &Path) {
-    fs::create_dir_all(folder.join("empty")).unwrap();
-    fs::create_dir_all(folder.join("closed")).unwrap();
+fn create_edge_case_tree(dir: &Path) {
+    fs::create_dir_all(dir.join("empty")).unwrap();
+    fs::create_dir_all(dir.join("closed")).unwrap();
     for name in [
         " ",
         "new\nline",
@@ -24,51 +25,51 @@ fn make_odd_tree(folder: &Path) {
         "back\\slash",
         "a\u{308}",
     ] {
-        fs::write(folder.join(name), name).unwrap();
+        fs::write(dir.join(name), name).unwrap();
     }
     let long = "x".repeat(255);
-    fs::write(folder.join(&long), "long").unwrap();
-    fs::write(folder.join(OsStr::from_bytes(b"no\xff\xfeutf8")), "bytes").unwrap();
-    fs::write(folder.join("nothing"), "").unwrap();
-    fs::write(folder.join("exactly"), noise(64 << 10, 1)).unwrap();
-    fs::write(folder.join("one more"), noise((64 << 10) + 1, 1)).unwrap();
-    fs::write(folder.join("large"), noise(5 << 20, 2)).unwrap();
-    fs::write(folder.join("zeros"), vec![0; 3 << 20]).unwrap();
-    let deep = folder.join(vec!["d"; 200].join("/"));
+    fs::write(dir.join(&long), "long").unwrap();
+    fs::write(dir.join(OsStr::from_bytes(b"no\xff\xfeutf8")), "bytes").unwrap();
+    fs::write(dir.join("nothing"), "").unwrap();
+    fs::write(dir.join("exactly"), random_bytes(64 << 10, 1)).unwrap();
+    fs::write(dir.join("one more"), random_bytes((64 << 10) + 1, 1)).unwrap();
+    fs::write(dir.join("large"), random_bytes(5 << 20, 2)).unwrap();
+    fs::write(dir.join("zeros"), vec![0; 3 << 20]).unwrap();
+    let deep = dir.join(vec!["d"; 200].join("/"));
     fs::create_dir_all(&deep).unwrap();
     fs::write(deep.join("deep"), "deep").unwrap();
-    symlink("exactly", folder.join("link")).unwrap();
-    symlink("loop", folder.join("loop")).unwrap();
-    symlink("nowhere", folder.join("dangling")).unwrap();
-    fs::write(folder.join("run"), "#!/bin/sh").unwrap();
-    fs::write(folder.join("closed/inside"), "inside").unwrap();
+    symlink("exactly", dir.join("link")).unwrap();
+    symlink("loop", dir.join("loop")).unwrap();
+    symlink("nowhere", dir.join("dangling")).unwrap();
+    fs::write(dir.join("run"), "#!/bin/sh").unwrap();
+    fs::write(dir.join("closed/inside"), "inside").unwrap();
     for (name, mode) in [
         ("run", 0o755),
         ("nothing", 0o000),
         ("exactly", 0o777),
         ("closed", 0o500),
     ] {
-        fs::set_permissions(folder.join(name), fs::Permissions::from_mode(mode)).unwrap();
+        fs::set_permissions(dir.join(name), fs::Permissions::from_mode(mode)).unwrap();
     }
 }
 
 #[test]
-fn a_set_of_everything_odd_is_on_all_nodes() {
-    let cluster = Cluster::of(3);
+fn edge_case_files_replicate_to_all_nodes() {
+    let cluster = Cluster::with_nodes(3);
     let source = cluster.dir.path().join("source");
-    make_odd_tree(&source);
+    create_edge_case_tree(&source);
     let node = &cluster.nodes[1];
     node.block_on(node.files().put_tree("blueprints/t/odd", &source))
         .unwrap();
-    cluster.wait_equal();
-    let shown = tree(&cluster.nodes[2].at("blueprints/t/odd"));
-    crate::support::assert_same(&shown, &tree(&source));
+    cluster.wait_until_converged();
+    let replicated = tree(&cluster.nodes[2].at("blueprints/t/odd"));
+    crate::support::assert_same(&replicated, &tree(&source));
     let modified = |path: &Path| path.metadata().unwrap().modified().unwrap();
     assert_eq!(
         modified(&cluster.nodes[0].at("blueprints/t/odd/large")),
         modified(&source.join("large"))
     );
-    // Kinds change, within one set.
+    // Entries change their type within one change.
     fs::remove_dir_all(source.join("empty")).unwrap();
     fs::write(source.join("empty"), "a file now").unwrap();
     fs::remove_file(source.join("large")).unwrap();
@@ -78,32 +79,32 @@ fn a_set_of_everything_odd_is_on_all_nodes() {
     fs::write(source.join("link"), "no link").unwrap();
     node.block_on(node.files().put_tree("blueprints/t/odd", &source))
         .unwrap();
-    cluster.wait_equal();
+    cluster.wait_until_converged();
     crate::support::assert_same(&tree(&cluster.nodes[2].at("blueprints/t/odd")), &tree(&source));
     node.block_on(node.files().rename("blueprints/t/odd", "blueprints/t/even"))
         .unwrap();
-    cluster.wait_equal();
+    cluster.wait_until_converged();
     crate::support::assert_same(&tree(&cluster.nodes[0].at("blueprints/t/even")), &tree(&source));
     assert!(!cluster.nodes[0].at("blueprints/t/odd").exists());
     node.block_on(node.files().remove("blueprints/t")).unwrap();
-    cluster.wait_equal();
+    cluster.wait_until_converged();
     assert_eq!(fs::read_dir(cluster.nodes[2].at("blueprints")).unwrap().count(), 0);
-    // Links that leave the tree are refused, and nothing of their set is taken.
+    // A link that points out of the tree is rejected, together with the rest of its change.
     let bad = cluster.dir.path().join("bad");
     fs::create_dir(&bad).unwrap();
     fs::write(bad.join("good"), "good").unwrap();
     symlink("/etc/shadow", bad.join("shadow")).unwrap();
-    let refused = node.block_on(node.files().put_tree("blueprints/t/bad", &bad));
-    assert!(matches!(refused, Err(FileSyncError::Refused(..))), "{refused:?}");
+    let rejected = node.block_on(node.files().put_tree("blueprints/t/bad", &bad));
+    assert!(matches!(rejected, Err(FileSyncError::Rejected(..))), "{rejected:?}");
     assert!(node.files().entry("blueprints/t/bad").is_none());
 }
 
 #[test]
-fn what_persons_put_on_disk_is_on_all_nodes() {
-    let cluster = Cluster::of(3);
-    cluster.wait_equal();
+fn local_edits_replicate_to_all_nodes() {
+    let cluster = Cluster::with_nodes(3);
+    cluster.wait_until_converged();
     let [one, two, three] = [0, 1, 2].map(|number| &cluster.nodes[number]);
-    // Any node, whether it leads or not.
+    // Edits work on the leader and on the followers.
     for (number, node) in cluster.nodes.iter().enumerate() {
         fs::write(
             node.at(format!("tenant-resources/from{number}")),
@@ -111,24 +112,24 @@ fn what_persons_put_on_disk_is_on_all_nodes() {
         )
         .unwrap();
     }
-    wait("all on all", || {
-        let there = |node: &crate::support::Node| {
+    wait("replication of all files to all nodes", || {
+        let has_all_files = |node: &crate::support::Node| {
             (0..3).all(|number| node.at(format!("tenant-resources/from{number}")).exists())
         };
-        cluster.nodes.iter().all(there)
+        cluster.nodes.iter().all(has_all_files)
     });
-    // A folder that is made and filled at once.
-    make_odd_tree(&two.at("global-resources/odd"));
-    wait("the odd tree", || {
+    // A directory is created and filled immediately.
+    create_edge_case_tree(&two.at("global-resources/odd"));
+    wait("replication of the edge-case tree", || {
         three.at("global-resources/odd/closed/inside").exists()
     });
-    cluster.wait_equal();
-    let wanted = tree(&two.at("global-resources/odd"));
-    wait("all of the odd tree", || {
-        tree(&one.at("global-resources/odd")) == wanted
+    cluster.wait_until_converged();
+    let expected = tree(&two.at("global-resources/odd"));
+    wait("complete replication of the edge-case tree", || {
+        tree(&one.at("global-resources/odd")) == expected
     });
-    cluster.wait_equal();
-    // Changed, removed, renamed, given another mode.
+    cluster.wait_until_converged();
+    // Files are modified, removed and renamed, and one gets another mode.
     fs::write(one.at("tenant-resources/from1"), "changed").unwrap();
     fs::remove_file(two.at("tenant-resources/from0")).unwrap();
     fs::rename(three.at("tenant-resources/from2"), three.at("tenant-resources/moved")).unwrap();
@@ -144,16 +145,16 @@ fn what_persons_put_on_disk_is_on_all_nodes() {
                     .is_ok_and(|metadata| metadata.permissions().mode() & 0o777 == 0o600)
         })
     });
-    cluster.wait_equal();
+    cluster.wait_until_converged();
     let versions = two.files().versions("tenant-resources/from1").unwrap();
     assert_eq!(versions.len(), 1);
     two.block_on(two.files().restore("tenant-resources/from1", None))
         .unwrap();
-    cluster.wait_equal();
+    cluster.wait_until_converged();
     assert_eq!(fs::read(three.at("tenant-resources/from1")).unwrap(), b"hello 1");
-    // A link out of the tree stays where it is, is told, and goes nowhere.
+    // A link that points out of the tree stays in place and is reported, but is not replicated.
     symlink("/etc/shadow", one.at("tenant-resources/shadow")).unwrap();
-    wait("the refusal", || {
+    wait("the rejection of the link", || {
         one.status()
             .error
             .is_some_and(|error| error.contains("tenant-resources/shadow"))
@@ -166,34 +167,34 @@ fn what_persons_put_on_disk_is_on_all_nodes() {
 }
 
 #[test]
-fn edits_at_once_lose_nothing() {
-    let cluster = Cluster::of(3);
+fn concurrent_edits_are_not_lost() {
+    let cluster = Cluster::with_nodes(3);
     cluster.nodes[0].put("tenant-resources/t/same", "the first");
-    cluster.wait_equal();
+    cluster.wait_until_converged();
     for round in 0..5 {
         for (number, node) in cluster.nodes.iter().enumerate() {
             fs::write(node.at("tenant-resources/t/same"), format!("round {round} of {number}")).unwrap();
         }
-        cluster.wait_equal();
-        // Whatever was there long enough to be read is the present version or a previous one.
+        cluster.wait_until_converged();
+        // Every write that existed long enough to be read is either the current version or a previous one.
         let node = &cluster.nodes[0];
-        let present = fs::read(node.at("tenant-resources/t/same")).unwrap();
-        let mut kept = vec![present];
+        let current = fs::read(node.at("tenant-resources/t/same")).unwrap();
+        let mut retained = vec![current];
         for past in node.files().versions("tenant-resources/t/same").unwrap() {
             let reader = node.block_on(node.files().open_version("tenant-resources/t/same", past.version));
             let pieces: Vec<bytes::Bytes> = node.block_on(reader.unwrap().read_all().try_collect()).unwrap();
-            kept.push(pieces.concat());
+            retained.push(pieces.concat());
         }
         for number in 0..3 {
             let written = format!("round {round} of {number}").into_bytes();
-            let aside = |node: &crate::support::Node| {
+            let is_quarantined = |node: &crate::support::Node| {
                 let quarantine = fs::read_dir(node.dir.join("files/quarantine")).unwrap();
                 quarantine
                     .into_iter()
                     .any(|entry| fs::read(entry.unwrap().path()).unwrap() == written)
             };
             assert!(
-                kept.contains(&written) || cluster.nodes.iter().any(aside),
+                retained.contains(&written) || cluster.nodes.iter().any(is_quarantined),
                 "what node {number} wrote in round {round} is lost"
             );
         }
@@ -213,17 +214,18 @@ fn edits_at_once_lose_nothing() {
 }
 
 #[test]
-fn damage_is_found_and_healed() {
-    let cluster = Cluster::of(3);
-    let large = noise(3 << 20, 9);
+fn scrub_detects_and_repairs_corruption() {
+    let cluster = Cluster::with_nodes(3);
+    let large = random_bytes(3 << 20, 9);
     cluster.nodes[0].put("plugins/large", &large);
     cluster.nodes[0].put("plugins/small", "small");
-    cluster.wait_equal();
+    cluster.wait_until_converged();
     let node = &cluster.nodes[2];
     wait("all chunks", || {
         node.status().chunks == cluster.nodes[0].status().chunks
     });
-    // A bit of every stored chunk, and one of a file that is to be seen, with the time as it was.
+    // The test flips one bit in every stored chunk, and one in a file of the tree without changing its modification
+    // time.
     let mut flipped = 0;
     for shard in fs::read_dir(node.dir.join("files/chunks")).unwrap() {
         for chunk in fs::read_dir(shard.unwrap().path()).unwrap() {
@@ -235,14 +237,14 @@ fn damage_is_found_and_healed() {
             flipped += 1;
         }
     }
-    let seen = node.at("plugins/large");
-    let modified = seen.metadata().unwrap().modified().unwrap();
+    let tree_file = node.at("plugins/large");
+    let modified = tree_file.metadata().unwrap().modified().unwrap();
     let mut bytes = large.clone();
     bytes[1 << 20] ^= 1;
-    fs::write(&seen, &bytes).unwrap();
+    fs::write(&tree_file, &bytes).unwrap();
     fs::File::options()
         .write(true)
-        .open(&seen)
+        .open(&tree_file)
         .unwrap()
         .set_modified(modified)
         .unwrap();
@@ -253,10 +255,13 @@ fn damage_is_found_and_healed() {
         (flipped, 1),
         "{report:?}"
     );
-    assert_eq!(fs::read(&seen).unwrap(), large);
-    let again = node.block_on(node.files().scrub()).unwrap();
-    assert_eq!((again.damaged_chunks, again.damaged_files.len()), (0, 0));
-    // What was put where nothing may be put is kept outside, and what was there comes back.
+    assert_eq!(fs::read(&tree_file).unwrap(), large);
+    let second_report = node.block_on(node.files().scrub()).unwrap();
+    assert_eq!(
+        (second_report.damaged_chunks, second_report.damaged_files.len()),
+        (0, 0)
+    );
+    // Edits outside the editable directories are quarantined, and the original file is restored.
     fs::write(node.at("plugins/small"), "something else").unwrap();
     fs::write(node.at("plugins/foreign"), "foreign").unwrap();
     node.block_on(node.files().scrub()).unwrap();
@@ -277,8 +282,8 @@ fn damage_is_found_and_healed() {
 }
 
 #[test]
-fn a_large_file_that_a_failure_of_the_machine_left_half_written_is_made_anew() {
-    let mut cluster = Cluster::of(1);
+fn large_file_torn_by_machine_crash_is_rewritten() {
+    let mut cluster = Cluster::with_nodes(1);
     let paths = [
         "plugins/large",
         "tenant-resources/torn",
@@ -286,16 +291,17 @@ fn a_large_file_that_a_failure_of_the_machine_left_half_written_is_made_anew() {
         "plugins/whole",
     ];
     for (number, path) in (0..).zip(paths) {
-        cluster.nodes[0].put(path, noise(9 << 20, number));
+        cluster.nodes[0].put(path, random_bytes(9 << 20, number));
     }
-    cluster.wait_equal();
+    cluster.wait_until_converged();
     let version = cluster.nodes[0].version();
-    let notes = cluster.nodes[0].dir.join("files/unsynced");
+    let unsynced_log = cluster.nodes[0].dir.join("files/unsynced");
     let length = |path: &Path| path.metadata().unwrap().len();
-    wait("everything to be synced", || length(&notes) == 0);
+    wait("everything to be synced", || length(&unsynced_log) == 0);
     cluster.nodes[0].kill();
-    // What the disk has after a failure: the name, the size and the time, but not all of the bytes; or not even the size.
-    let [large, torn, short, whole] = paths.map(|path| cluster.nodes[0].at(path));
+    // After a machine crash, a file may have the right name, size and time but the wrong content. It may also have the
+    // wrong size.
+    let [large, torn, short, intact] = paths.map(|path| cluster.nodes[0].at(path));
     for path in [&large, &torn] {
         let modified = path.metadata().unwrap().modified().unwrap();
         let file = fs::File::options().write(true).open(path).unwrap();
@@ -308,32 +314,45 @@ fn a_large_file_that_a_failure_of_the_machine_left_half_written_is_made_anew() {
         .unwrap()
         .set_len(0)
         .unwrap();
-    let untouched = whole.metadata().unwrap().ino();
-    let noted: String = paths
+    let untouched = intact.metadata().unwrap().ino();
+    let records: String = paths
         .iter()
         .map(|path| format!("a boot before this one\0{path}\0\0"))
         .collect();
-    fs::write(&notes, noted + "a boot before this one\0plugins/lar").unwrap();
+    fs::write(&unsynced_log, records + "a boot before this one\0plugins/lar").unwrap();
     cluster.nodes[0].resume();
-    cluster.wait_equal();
-    for (number, path) in (0..).zip([&large, &torn, &short, &whole]) {
-        assert_eq!(fs::read(path).unwrap(), noise(9 << 20, number), "{}", path.display());
+    cluster.wait_until_converged();
+    for (number, path) in (0..).zip([&large, &torn, &short, &intact]) {
+        assert_eq!(
+            fs::read(path).unwrap(),
+            random_bytes(9 << 20, number),
+            "{}",
+            path.display()
+        );
     }
-    assert_eq!(whole.metadata().unwrap().ino(), untouched, "what is whole stays");
-    assert_eq!(cluster.nodes[0].version(), version, "nothing of it is an edit");
+    assert_eq!(
+        intact.metadata().unwrap().ino(),
+        untouched,
+        "the intact file is not rewritten"
+    );
+    assert_eq!(
+        cluster.nodes[0].version(),
+        version,
+        "no damaged file is published as an edit"
+    );
     let quarantine = cluster.nodes[0].dir.join("files/quarantine");
     assert_eq!(fs::read_dir(quarantine).unwrap().count(), 3);
-    wait("everything to be synced", || length(&notes) == 0);
+    wait("everything to be synced", || length(&unsynced_log) == 0);
 }
 
 #[test]
-fn what_is_removed_while_a_node_is_down_that_had_just_shown_it_stays_removed() {
-    let mut cluster = Cluster::of(3);
-    cluster.wait_equal();
+fn restarted_node_does_not_resurrect_a_removed_file() {
+    let mut cluster = Cluster::with_nodes(3);
+    cluster.wait_until_converged();
     for number in 0..3 {
         let path = format!("global-resources/{number}");
-        cluster.nodes[number].put(&path, noise(9 << 20, 1));
-        // Killed before it has noted what it shows.
+        cluster.nodes[number].put(&path, random_bytes(9 << 20, 1));
+        // The node is killed before it has saved its applied version.
         cluster.nodes[number].kill();
         fs::write(cluster.nodes[number].dir.join("files/last-shown"), "0").unwrap();
         let other = &cluster.nodes[(number + 1) % 3];
@@ -341,35 +360,35 @@ fn what_is_removed_while_a_node_is_down_that_had_just_shown_it_stays_removed() {
             other.block_on(other.files().remove(&path)).is_ok()
         });
         cluster.nodes[number].resume();
-        cluster.wait_equal();
+        cluster.wait_until_converged();
         for node in &cluster.nodes {
-            assert!(!node.at(&path).exists(), "what node {number} had shown is back");
+            assert!(!node.at(&path).exists(), "node {number} resurrected the removed file");
         }
     }
 }
 
 #[test]
-fn a_lost_store_is_filled_and_a_lost_tree_is_not_a_deletion() {
-    let mut cluster = Cluster::of(3);
-    let large = noise(20 << 20, 3);
+fn lost_store_is_refetched_and_lost_tree_is_not_replicated_as_deletion() {
+    let mut cluster = Cluster::with_nodes(3);
+    let large = random_bytes(20 << 20, 3);
     cluster.nodes[0].put("plugins/large", &large);
     for number in 0..50 {
         cluster.nodes[0].put(&format!("tenant-resources/t/{number}"), number.to_string());
     }
-    cluster.wait_equal();
+    cluster.wait_until_converged();
     cluster.nodes[1].kill();
     let dir = cluster.nodes[1].dir.clone();
     fs::remove_dir_all(dir.join("files/chunks")).unwrap();
     cluster.nodes[1].resume();
     let all = cluster.nodes[0].status().chunks;
     wait("the store to be filled", || cluster.nodes[1].status().chunks == all);
-    cluster.wait_equal();
-    // As a disk that is not mounted.
+    cluster.wait_until_converged();
+    // This simulates an unmounted disk.
     cluster.nodes[1].kill();
     fs::rename(dir.join("resources"), dir.join("elsewhere")).unwrap();
     fs::create_dir(dir.join("resources")).unwrap();
     cluster.nodes[1].resume();
-    wait("it to be told", || {
+    wait("the report of the unmounted disk", || {
         cluster.nodes[1]
             .status()
             .error
@@ -384,122 +403,132 @@ fn a_lost_store_is_filled_and_a_lost_tree_is_not_a_deletion() {
     );
     fs::remove_dir(dir.join("resources")).unwrap();
     fs::rename(dir.join("elsewhere"), dir.join("resources")).unwrap();
-    cluster.wait_equal();
-    // The mass-delete guard holds this back. The files leave in one step: of a slow deletion, the first ones are replicated.
+    cluster.wait_until_converged();
+    // The mass-delete guard holds this back. The files are removed in one step, because the first files of a slow
+    // deletion would be replicated.
     fs::rename(cluster.nodes[1].at("tenant-resources/t"), dir.join("deleted")).unwrap();
-    wait("the brake", || cluster.nodes[1].status().held_deletions > 0);
+    wait("activation of the mass-delete guard", || {
+        cluster.nodes[1].status().held_deletions > 0
+    });
     assert!(cluster.nodes[1].status().error.unwrap().contains("disappeared"));
     assert!(cluster.nodes[0].at("tenant-resources/t/7").exists());
     cluster.nodes[1].block_on(cluster.nodes[1].files().scrub()).unwrap();
-    cluster.wait_equal();
+    cluster.wait_until_converged();
     assert!(cluster.nodes[1].at("tenant-resources/t/7").exists());
 }
 
 #[test]
-fn a_renamed_folder_has_not_vanished() {
-    let cluster = Cluster::of(3);
+fn renaming_a_dir_does_not_trigger_the_mass_delete_guard() {
+    let cluster = Cluster::with_nodes(3);
     for number in 0..40 {
         cluster.nodes[0].put(&format!("tenant-resources/photos/{number}"), number.to_string());
     }
-    cluster.wait_equal();
+    cluster.wait_until_converged();
     let at = |node: usize, name: &str| cluster.nodes[node].at(format!("tenant-resources/{name}"));
     fs::rename(at(1, "photos"), at(1, "pictures")).unwrap();
-    wait("the other name alone", || {
+    wait("replication of the rename", || {
         at(0, "pictures/7").exists() && !at(0, "photos").exists()
     });
-    cluster.wait_equal();
+    cluster.wait_until_converged();
     assert_eq!(cluster.nodes[1].status().held_deletions, 0);
 }
 
 #[test]
-fn a_node_that_was_away_or_is_new_gets_everything() {
-    let mut cluster = Cluster::of(3);
+fn restarted_and_new_nodes_catch_up() {
+    let mut cluster = Cluster::with_nodes(3);
     cluster.nodes[0].put("tenant-resources/gone", "gone");
     cluster.nodes[0].put("tenant-resources/kind", "a file");
-    cluster.wait_equal();
+    cluster.wait_until_converged();
     cluster.nodes[2].kill();
-    let (away, large) = (&cluster.nodes[0], noise(30 << 20, 5));
-    away.block_on(away.files().remove("tenant-resources/gone")).unwrap();
-    away.block_on(away.files().remove("tenant-resources/kind")).unwrap();
-    away.put("tenant-resources/kind/inside", "a folder");
-    away.put("plugins/large", &large);
+    let (writer, large) = (&cluster.nodes[0], random_bytes(30 << 20, 5));
+    writer.block_on(writer.files().remove("tenant-resources/gone")).unwrap();
+    writer.block_on(writer.files().remove("tenant-resources/kind")).unwrap();
+    writer.put("tenant-resources/kind/inside", "a folder");
+    writer.put("plugins/large", &large);
     for content in ["one", "two", "three"] {
-        away.put("plugins/again", content);
+        writer.put("plugins/again", content);
         if content == "two" {
-            away.block_on(away.files().remove("plugins/again")).unwrap();
+            writer.block_on(writer.files().remove("plugins/again")).unwrap();
         }
     }
     let many = cluster.dir.path().join("many");
     fs::create_dir(&many).unwrap();
     for number in 0..1000 {
-        fs::write(many.join(format!("f{number}")), noise(4096, number)).unwrap();
+        fs::write(many.join(format!("f{number}")), random_bytes(4096, number)).unwrap();
     }
-    away.block_on(away.files().put_tree("blueprints/t/many", &many))
+    writer
+        .block_on(writer.files().put_tree("blueprints/t/many", &many))
         .unwrap();
-    // What was put on its disk meanwhile is taken up; what was deleted elsewhere does not come back.
+    // A file created on the stopped node's disk is replicated. Files that were deleted elsewhere do not reappear.
     fs::write(
         cluster.nodes[2].dir.join("resources/tenant-resources/by hand"),
         "by hand",
     )
     .unwrap();
     cluster.nodes[2].resume();
-    wait("what was put by hand", || {
+    wait("replication of the manually created file", || {
         cluster.nodes[0].at("tenant-resources/by hand").exists()
     });
-    cluster.wait_equal();
+    cluster.wait_until_converged();
     assert!(!cluster.nodes[2].at("tenant-resources/gone").exists());
     assert_eq!(fs::read(cluster.nodes[2].at("plugins/again")).unwrap(), b"three");
-    let given: Vec<u64> = cluster.nodes.iter().map(|node| node.status().bytes_received).collect();
-    cluster.grow();
-    cluster.wait_equal();
+    let received_by_others: Vec<u64> = cluster.nodes.iter().map(|node| node.status().bytes_received).collect();
+    cluster.add_node();
+    cluster.wait_until_converged();
     assert_eq!(fs::read(cluster.nodes[3].at("plugins/large")).unwrap(), large);
     let received = cluster.nodes[3].status().bytes_received;
-    assert!(received < 36 << 20, "{received} bytes for 34 MiB; others: {given:?}");
+    assert!(
+        received < 36 << 20,
+        "{received} bytes for 34 MiB; others: {received_by_others:?}"
+    );
 }
 
 #[test]
-fn a_node_that_is_killed_in_the_middle_goes_on_where_it_was() {
-    let mut cluster = Cluster::of(3);
-    cluster.wait_equal();
+fn killed_node_resumes_an_interrupted_transfer() {
+    let mut cluster = Cluster::with_nodes(3);
+    cluster.wait_until_converged();
     cluster.nodes[2].kill();
-    let large = noise(100 << 20, 6);
+    let large = random_bytes(100 << 20, 6);
     cluster.nodes[0].put("plugins/large", &large);
     for _ in 0..3 {
         cluster.nodes[2].resume();
         let before = cluster.nodes[2].status().chunk_bytes;
-        wait("some of it", || {
+        wait("a partial transfer", || {
             let status = cluster.nodes[2].status();
             status.chunk_bytes > before + (8 << 20) || status.chunk_bytes >= 100 << 20
         });
         cluster.nodes[2].kill();
     }
     cluster.nodes[2].resume();
-    let had = cluster.nodes[2].status().chunk_bytes;
-    assert!(had > 16 << 20, "what was there is counted: {had}");
-    cluster.wait_equal();
+    let stored_before = cluster.nodes[2].status().chunk_bytes;
+    assert!(
+        stored_before > 16 << 20,
+        "the previously stored chunks are counted: {stored_before}"
+    );
+    cluster.wait_until_converged();
     assert_eq!(fs::read(cluster.nodes[2].at("plugins/large")).unwrap(), large);
     let received = cluster.nodes[2].status().bytes_received;
     assert!(
-        received + had < 102 << 20,
-        "{received} bytes were fetched though {had} were there"
+        received + stored_before < 102 << 20,
+        "fetched {received} bytes although {stored_before} were already stored"
     );
     let incoming = fs::read_dir(cluster.nodes[2].dir.join("files/incoming")).unwrap();
     assert_eq!(incoming.count(), 0, "nothing is left over");
-    // An acknowledged write survives whoever took it.
+    // An acknowledged write survives the failure of the node that accepted it.
     let version = cluster.nodes[0].put("plugins/last", "last");
     cluster.nodes[0].kill();
-    wait("it on another node", || {
+    wait("replication to another node", || {
         let node = &cluster.nodes[1];
         node.version() >= version && fs::read(node.at("plugins/last")).is_ok_and(|bytes| bytes == b"last")
     });
 }
 
 #[test]
-fn a_reader_sees_one_version_and_ranges_are_cut() {
-    let cluster = Cluster::of(3);
-    let bytes = noise(3 << 20, 7);
+fn reader_keeps_its_version_and_clamps_ranges() {
+    let cluster = Cluster::with_nodes(3);
+    let bytes = random_bytes(3 << 20, 7);
     cluster.nodes[0].put("plugins/wheel", &bytes);
-    cluster.wait_equal();
+    cluster.wait_until_converged();
     let node = &cluster.nodes[1];
     let reader = node.block_on(node.files().open("plugins/wheel")).unwrap();
     node.put("plugins/wheel", "short");
@@ -536,7 +565,7 @@ fn a_reader_sees_one_version_and_ranges_are_cut() {
 }
 
 #[test]
-fn a_file_that_cannot_be_read_to_its_end_is_not_put() {
+fn upload_with_read_error_stores_nothing() {
     struct Broken(u32);
     impl std::io::Read for Broken {
         fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
@@ -548,8 +577,8 @@ fn a_file_that_cannot_be_read_to_its_end_is_not_put() {
             Ok(buffer.len())
         }
     }
-    let cluster = Cluster::of(1);
-    cluster.wait_equal();
+    let cluster = Cluster::with_nodes(1);
+    cluster.wait_until_converged();
     let node = &cluster.nodes[0];
     for pieces in [0, 1, 40] {
         let path = FilePath::new("plugins/broken").unwrap();
@@ -562,101 +591,114 @@ fn a_file_that_cannot_be_read_to_its_end_is_not_put() {
             Modified::default(),
             Expected::Anything,
         );
-        let refused = node.block_on(put).unwrap_err().to_string();
-        assert!(refused.contains("the medium is broken"), "{refused}");
+        let rejected = node.block_on(put).unwrap_err().to_string();
+        assert!(rejected.contains("the medium is broken"), "{rejected}");
     }
     node.put("plugins/later", "later");
     assert!(
         node.files().entry("plugins/broken").is_none(),
-        "a part of it is no file"
+        "a partial upload must not be stored"
     );
 }
 
 #[test]
-fn folders_that_are_renamed_as_soon_as_they_appear_are_taken_up() {
-    let cluster = Cluster::of(3);
-    cluster.wait_equal();
-    let area = |number: usize| cluster.nodes[number].at("tenant-resources");
+fn dirs_renamed_right_after_creation_are_replicated() {
+    let cluster = Cluster::with_nodes(3);
+    cluster.wait_until_converged();
+    let editable_dir = |number: usize| cluster.nodes[number].at("tenant-resources");
     for round in 0..12u64 {
         let (at, name) = (round as usize % 3, format!("set{round}"));
-        let (made, renamed) = (area(at).join(&name), area(at).join(format!("{name}-renamed")));
-        fs::create_dir_all(made.join("in/side")).unwrap();
-        fs::write(made.join("in/side/file"), &name).unwrap();
-        fs::write(made.join("top"), &name).unwrap();
-        // At any moment of being noticed, published, shown elsewhere.
+        let (created, renamed) = (
+            editable_dir(at).join(&name),
+            editable_dir(at).join(format!("{name}-renamed")),
+        );
+        fs::create_dir_all(created.join("in/side")).unwrap();
+        fs::write(created.join("in/side/file"), &name).unwrap();
+        fs::write(created.join("top"), &name).unwrap();
+        // The delay varies, so that the rename can happen while the directory is being detected, published or applied
+        // on other nodes.
         std::thread::sleep(std::time::Duration::from_millis(round * 11));
-        fs::rename(&made, &renamed).unwrap();
+        fs::rename(&created, &renamed).unwrap();
         fs::write(renamed.join("in/side/more"), "more").unwrap();
         if round % 2 == 0 {
-            let other = area((at + 1) % 3).join(format!("{name}-renamed"));
-            // All of it: what is still on its way to the old name would rightly come under the old name.
+            let other = editable_dir((at + 1) % 3).join(format!("{name}-renamed"));
+            // The test waits for all files, because a file still in transit would correctly appear under the old name.
             let files = ["top", "in/side/file", "in/side/more"];
-            wait("it elsewhere", || files.iter().all(|file| other.join(file).exists()));
-            fs::rename(&other, area((at + 1) % 3).join(format!("{name}-again"))).unwrap();
+            wait("replication to another node", || {
+                files.iter().all(|file| other.join(file).exists())
+            });
+            fs::rename(&other, editable_dir((at + 1) % 3).join(format!("{name}-again"))).unwrap();
         }
     }
-    let wanted: Vec<String> = (0..12)
+    let expected: Vec<String> = (0..12)
         .map(|round| format!("set{round}-{}", if round % 2 == 0 { "again" } else { "renamed" }))
         .collect();
-    let whole = |number: usize| {
-        let names = fs::read_dir(area(number)).unwrap().count();
-        let files = wanted.iter().all(|name| {
-            let folder = area(number).join(name);
-            folder.join("in/side/file").exists() && folder.join("in/side/more").exists() && folder.join("top").exists()
+    let is_complete = |number: usize| {
+        let names = fs::read_dir(editable_dir(number)).unwrap().count();
+        let files = expected.iter().all(|name| {
+            let dir = editable_dir(number).join(name);
+            dir.join("in/side/file").exists() && dir.join("in/side/more").exists() && dir.join("top").exists()
         });
-        files && names == wanted.len()
+        files && names == expected.len()
     };
-    wait("all of them under their last names", || (0..3).all(whole));
-    cluster.wait_equal();
+    wait("replication of all directories under their final names", || {
+        (0..3).all(is_complete)
+    });
+    cluster.wait_until_converged();
 }
 
 #[test]
-fn what_a_person_puts_in_stays_where_it_is_while_it_is_taken_up() {
-    let cluster = Cluster::of(3);
-    cluster.wait_equal();
+fn local_edit_stays_in_place_while_it_is_published() {
+    let cluster = Cluster::with_nodes(3);
+    cluster.wait_until_converged();
     for round in 0..12 {
-        // Two of the three hear of their own change from the leader, after it was committed.
+        // The two followers learn of their own change from the leader, after it was committed.
         let node = &cluster.nodes[round % 3];
-        let (outside, place) = (cluster.dir.path().join("outside"), node.at("tenant-resources/edited"));
+        let (outside, target) = (cluster.dir.path().join("outside"), node.at("tenant-resources/edited"));
         fs::write(&outside, format!("round {round}")).unwrap();
-        let (own, before) = (fs::metadata(&outside).unwrap().ino(), node.version());
-        fs::rename(&outside, &place).unwrap();
-        wait("it to be taken up", || {
-            let there = fs::metadata(&place).ok().map(|about| about.ino());
-            assert_eq!(there, Some(own), "round {round}: it was taken out of its place");
-            node.version() > before && node.is_quiet(node.version())
+        let (original_inode, before) = (fs::metadata(&outside).unwrap().ino(), node.version());
+        fs::rename(&outside, &target).unwrap();
+        wait("publication of the edit", || {
+            let inode = fs::metadata(&target).ok().map(|metadata| metadata.ino());
+            assert_eq!(
+                inode,
+                Some(original_inode),
+                "round {round}: the edited file was replaced or removed"
+            );
+            node.version() > before && node.is_idle(node.version())
         });
-        cluster.wait_equal();
+        cluster.wait_until_converged();
     }
 }
 
 #[test]
-fn an_area_that_is_removed_is_there_again_and_is_watched() {
-    let cluster = Cluster::of(1);
-    cluster.wait_equal();
+fn removed_editable_dir_is_recreated_and_watched() {
+    let cluster = Cluster::with_nodes(1);
+    cluster.wait_until_converged();
     let node = &cluster.nodes[0];
-    let area = node.at("global-resources");
-    fs::write(area.join("a"), "a").unwrap();
+    let editable_dir = node.at("global-resources");
+    fs::write(editable_dir.join("a"), "a").unwrap();
     wait("a", || node.files().entry("global-resources/a").is_some());
-    fs::remove_dir_all(&area).unwrap();
-    wait("the area", || area.is_dir());
-    wait("the file", || fs::write(area.join("b"), "b").is_ok());
+    fs::remove_dir_all(&editable_dir).unwrap();
+    wait("recreation of the editable directory", || editable_dir.is_dir());
+    wait("the file", || fs::write(editable_dir.join("b"), "b").is_ok());
     wait("b", || node.files().entry("global-resources/b").is_some());
 }
 
 #[test]
-fn a_file_that_is_written_slowly_is_published_once_and_one_that_grows_is_whole_at_the_end() {
+fn slowly_written_file_is_published_once_and_growing_file_ends_complete() {
     use std::io::Write;
-    let cluster = Cluster::of(3);
-    cluster.wait_equal();
+    let cluster = Cluster::with_nodes(3);
+    cluster.wait_until_converged();
     let node = &cluster.nodes[0];
     let slow = node.at("tenant-resources/new/slow");
     fs::create_dir(slow.parent().unwrap()).unwrap();
     let mut writer = fs::File::create(&slow).unwrap();
-    let (bytes, grown) = (noise(2 << 20, 11), noise(4 << 20, 12));
+    let (bytes, grown) = (random_bytes(2 << 20, 11), random_bytes(4 << 20, 12));
     for (piece, grows) in bytes.chunks(64 << 10).zip(grown.chunks(128 << 10)) {
         writer.write_all(piece).unwrap();
-        // Closed each time: what is read of it while it grows is not taken for all of it.
+        // The file is closed after every append. A partial version that is read while it grows must not become the
+        // final one.
         let growing = node.at("tenant-resources/growing");
         let mut growing = fs::File::options().append(true).create(true).open(growing).unwrap();
         growing.write_all(grows).unwrap();
@@ -665,10 +707,10 @@ fn a_file_that_is_written_slowly_is_published_once_and_one_that_grows_is_whole_a
     let early = node.files().entry("tenant-resources/new/slow").is_some();
     drop(writer);
     assert!(!early, "it was not closed yet");
-    wait("both of them", || {
+    wait("replication of both files", || {
         let same = |path: &str, bytes: &[u8]| fs::read(cluster.nodes[2].at(path)).is_ok_and(|found| found == bytes);
         same("tenant-resources/new/slow", &bytes) && same("tenant-resources/growing", &grown)
     });
-    cluster.wait_equal();
+    cluster.wait_until_converged();
     assert!(node.files().versions("tenant-resources/new/slow").unwrap().is_empty());
 }

@@ -1,18 +1,18 @@
-//! Uploads while they come in: what is taken, and what ends those that cost too much. Who sees what has come.
+//! Tests of the size, time and disk space limits for uploads, and of the permissions of stored files.
 
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_filesync::{Budget, FileSyncError, ReceiveError};
+use conclave_filesync::{FileSyncError, ReceiveError, UploadLimits};
 use futures::{Stream, StreamExt, stream};
 
-use crate::support::{Cluster, DEADLINE, may_mount, noise, wait};
+use crate::support::{Cluster, DEADLINE, may_mount, random_bytes, wait};
 
 const MIB: u64 = 1 << 20;
-const AMPLE: Budget = Budget {
-    bytes: u64::MAX,
-    time: DEADLINE,
+const GENEROUS_LIMITS: UploadLimits = UploadLimits {
+    max_bytes: u64::MAX,
+    timeout: DEADLINE,
 };
 
 type Piece = Result<Bytes, String>;
@@ -26,69 +26,69 @@ fn pieces(bytes: &[u8]) -> impl Stream<Item = Piece> + Unpin {
 }
 
 #[test]
-fn an_upload_is_kept_whole_or_ended_by_its_budget() {
-    let cluster = Cluster::of(1);
+fn upload_is_stored_completely_or_aborted_at_its_limits() {
+    let cluster = Cluster::with_nodes(1);
     let node = &cluster.nodes[0];
-    let into = cluster.dir.path().join("received");
-    let sent = noise(3 << 20, 1);
-    let receive = |body: Box<dyn Stream<Item = Piece> + Unpin>, budget| {
-        node.block_on(async { node.files().receive(body, &into, budget).await })
+    let destination = cluster.dir.path().join("received");
+    let sent = random_bytes(3 << 20, 1);
+    let receive = |body: Box<dyn Stream<Item = Piece> + Unpin>, limits| {
+        node.block_on(async { node.files().receive(body, &destination, limits).await })
     };
 
-    let exact = Budget {
-        bytes: sent.len() as u64,
-        ..AMPLE
+    let exact = UploadLimits {
+        max_bytes: sent.len() as u64,
+        ..GENEROUS_LIMITS
     };
     receive(Box::new(pieces(&sent)), exact).unwrap();
-    assert!(std::fs::read(&into).unwrap() == sent);
+    assert!(std::fs::read(&destination).unwrap() == sent);
 
-    let less = Budget {
-        bytes: exact.bytes - 1,
-        ..AMPLE
+    let less = UploadLimits {
+        max_bytes: exact.max_bytes - 1,
+        ..GENEROUS_LIMITS
     };
-    let refused = receive(Box::new(pieces(&sent)), less).unwrap_err();
-    assert!(matches!(refused, ReceiveError::TooLarge(most) if most == less.bytes));
-    assert!(std::fs::metadata(&into).unwrap().len() <= less.bytes);
+    let rejected = receive(Box::new(pieces(&sent)), less).unwrap_err();
+    assert!(matches!(rejected, ReceiveError::TooLarge(max_bytes) if max_bytes == less.max_bytes));
+    assert!(std::fs::metadata(&destination).unwrap().len() <= less.max_bytes);
 
     let broken = pieces(&sent).chain(stream::iter([Err("gone".to_owned())]));
-    let refused = receive(Box::new(broken), AMPLE).unwrap_err();
-    assert!(matches!(refused, ReceiveError::BrokenOff(why) if why == "gone"));
+    let rejected = receive(Box::new(broken), GENEROUS_LIMITS).unwrap_err();
+    assert!(matches!(rejected, ReceiveError::Interrupted(reason) if reason == "gone"));
 
-    // A sender who says nothing more.
-    let silent = pieces(&sent).chain(stream::pending());
-    let short = Budget {
-        time: Duration::from_millis(100),
-        ..AMPLE
+    // The sender stalls without closing the stream.
+    let stalled = pieces(&sent).chain(stream::pending());
+    let short = UploadLimits {
+        timeout: Duration::from_millis(100),
+        ..GENEROUS_LIMITS
     };
-    let refused = receive(Box::new(silent), short).unwrap_err();
-    assert!(matches!(refused, ReceiveError::TooSlow(_)));
+    let rejected = receive(Box::new(stalled), short).unwrap_err();
+    assert!(matches!(rejected, ReceiveError::TimedOut(_)));
 }
 
 #[test]
-fn other_accounts_of_the_machine_see_no_files() {
-    let cluster = Cluster::of(1);
+fn other_local_accounts_cannot_access_files() {
+    let cluster = Cluster::with_nodes(1);
     let node = &cluster.nodes[0];
     node.put("plugins/one", "one");
     wait("the file", || node.at("plugins/one").exists());
-    for folder in [node.root(), node.dir.join("files")] {
-        let mode = folder.metadata().unwrap().permissions().mode();
-        assert_eq!(mode & 0o077, 0, "{}", folder.display());
+    for dir in [node.root(), node.dir.join("files")] {
+        let mode = dir.metadata().unwrap().permissions().mode();
+        assert_eq!(mode & 0o077, 0, "{}", dir.display());
     }
 }
 
 #[test]
-fn an_upload_without_end_leaves_the_disk_to_others() {
+fn endless_upload_does_not_fill_the_disk() {
     if !may_mount() {
         return;
     }
-    let cluster = Cluster::on(1, &[("node1", "size=420m")]);
+    let cluster = Cluster::with_small_disks(1, &[("node1", "size=420m")]);
     let node = &cluster.nodes[0];
-    let into = node.dir.join("received");
+    let destination = node.dir.join("received");
     let endless = stream::repeat_with(|| Piece::Ok(Bytes::from_static(&[0; 1 << 16])));
-    let refused = node.block_on(async { node.files().receive(endless, &into, AMPLE).await });
+    let rejected = node.block_on(async { node.files().receive(endless, &destination, GENEROUS_LIMITS).await });
     assert!(matches!(
-        refused,
+        rejected,
         Err(ReceiveError::Disk(FileSyncError::DiskFull { .. }))
     ));
-    assert!(cluster.disk().free() > 200 * MIB, "what others need is there still");
+    assert!(cluster.disk().free() > 200 * MIB, "the reserved space is still free");
 }

@@ -1,4 +1,4 @@
-//! The system's limit of watches, reached: the limit is that of a user namespace of the test's own.
+//! Tests the behaviour at the inotify watch limit. The test lowers the limit in a private user namespace.
 
 use std::fs;
 use std::process::Command;
@@ -6,21 +6,21 @@ use std::process::Command;
 use crate::support::{Cluster, wait};
 
 const LIMIT: &str = "/proc/sys/user/max_inotify_watches";
-const INSIDE: &str = "CONCLAVE_TEST_INSIDE";
-const FOLDERS: usize = 20;
+const IN_NAMESPACE_VAR: &str = "CONCLAVE_TEST_INSIDE";
+const DIRS: usize = 20;
 
 #[test]
 fn at_the_limit_of_watches_scans_find_what_changes_until_it_is_raised() {
-    if std::env::var_os(INSIDE).is_some() {
-        return inside();
+    if std::env::var_os(IN_NAMESPACE_VAR).is_some() {
+        return run_in_namespace();
     }
-    let mut again = Command::new("unshare");
-    again.args(["--user", "--map-root-user", "--"]);
-    if again.arg("true").status().is_ok_and(|status| !status.success()) {
+    let mut probe = Command::new("unshare");
+    probe.args(["--user", "--map-root-user", "--"]);
+    if probe.arg("true").status().is_ok_and(|status| !status.success()) {
         eprintln!("skipped: this account may make no user namespace");
         return;
     }
-    let done = Command::new("unshare")
+    let exit_status = Command::new("unshare")
         .args(["--user", "--map-root-user", "--"])
         .arg(std::env::current_exe().unwrap())
         .args([
@@ -28,56 +28,61 @@ fn at_the_limit_of_watches_scans_find_what_changes_until_it_is_raised() {
             "watch_limit::at_the_limit_of_watches_scans_find_what_changes_until_it_is_raised",
         ])
         .arg("--nocapture")
-        .env(INSIDE, "1")
+        .env(IN_NAMESPACE_VAR, "1")
         .status()
         .unwrap();
-    assert!(done.success());
+    assert!(exit_status.success());
 }
 
-fn inside() {
-    let cluster = Cluster::of(3);
-    cluster.wait_equal();
+fn run_in_namespace() {
+    let cluster = Cluster::with_nodes(3);
+    cluster.wait_until_converged();
     let [one, two, three] = [0, 1, 2].map(|number| &cluster.nodes[number]);
     assert_eq!(one.status().watching, "events");
-    // Three nodes watch the root and two areas each; some of the folders that come can be watched, and most cannot.
+    // Each of the three nodes watches the root and two editable directories. The limit allows watches for only some of
+    // the new directories.
     fs::write(LIMIT, (3 * 3 + 10).to_string()).unwrap();
-    let folder = |number: usize| format!("tenant-resources/folder{number}");
-    for number in 0..FOLDERS {
-        fs::create_dir(one.at(folder(number))).unwrap();
+    let dir = |number: usize| format!("tenant-resources/folder{number}");
+    for number in 0..DIRS {
+        fs::create_dir(one.at(dir(number))).unwrap();
     }
-    wait("the limit to be told", || {
+    wait("the report of the watch limit", || {
         cluster.nodes.iter().all(|node| {
             let status = node.status();
-            let named = |reason: String| reason.contains("fs.inotify.max_user_watches");
-            status.watching == "scan" && status.watch_failure.is_some_and(named)
+            let mentions_setting = |reason: String| reason.contains("fs.inotify.max_user_watches");
+            status.watching == "scan" && status.watch_failure.is_some_and(mentions_setting)
         })
     });
-    // Whatever is changed where nothing is watched is found.
-    for number in 0..FOLDERS {
-        fs::write(one.at(folder(number)).join("file"), "new").unwrap();
-        fs::create_dir(one.at(folder(number)).join("below")).unwrap();
-        fs::write(one.at(folder(number)).join("below/file"), "new").unwrap();
+    // Scans find the changes in unwatched directories.
+    for number in 0..DIRS {
+        fs::write(one.at(dir(number)).join("file"), "new").unwrap();
+        fs::create_dir(one.at(dir(number)).join("below")).unwrap();
+        fs::write(one.at(dir(number)).join("below/file"), "new").unwrap();
     }
     let everywhere = |path: &str, content: &str| {
-        (0..FOLDERS).all(|number| {
-            let file = three.at(folder(number)).join(path);
+        (0..DIRS).all(|number| {
+            let file = three.at(dir(number)).join(path);
             fs::read(file).is_ok_and(|found| found == content.as_bytes())
         })
     };
     wait("new files", || {
         everywhere("file", "new") && everywhere("below/file", "new")
     });
-    cluster.wait_equal();
-    for number in 0..FOLDERS {
-        fs::write(two.at(folder(number)).join("below/file"), "changed").unwrap();
-        fs::remove_file(two.at(folder(number)).join("file")).unwrap();
+    cluster.wait_until_converged();
+    for number in 0..DIRS {
+        fs::write(two.at(dir(number)).join("below/file"), "changed").unwrap();
+        fs::remove_file(two.at(dir(number)).join("file")).unwrap();
     }
     wait("changes", || {
-        let gone = (0..FOLDERS).all(|number| !three.at(folder(number)).join("file").exists());
+        let gone = (0..DIRS).all(|number| !three.at(dir(number)).join("file").exists());
         gone && everywhere("below/file", "changed")
     });
-    cluster.wait_equal();
-    assert_eq!(two.status().watching, "scan", "it does not pretend to see everything");
+    cluster.wait_until_converged();
+    assert_eq!(
+        two.status().watching,
+        "scan",
+        "the node still reports that it relies on scans"
+    );
 
     fs::write(LIMIT, "10000").unwrap();
     wait("everything to be watched again", || {
@@ -86,10 +91,12 @@ fn inside() {
             status.watching == "events" && status.watch_failure.is_none()
         })
     });
-    // The next scan is minutes away: this is seen.
-    for number in 0..FOLDERS {
-        fs::write(two.at(folder(number)).join("below/file"), "seen").unwrap();
+    // The next scan is minutes away, so only inotify can detect these changes.
+    for number in 0..DIRS {
+        fs::write(two.at(dir(number)).join("below/file"), "seen").unwrap();
     }
-    wait("what is seen", || everywhere("below/file", "seen"));
-    cluster.wait_equal();
+    wait("replication of the watched changes", || {
+        everywhere("below/file", "seen")
+    });
+    cluster.wait_until_converged();
 }

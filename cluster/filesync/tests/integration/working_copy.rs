@@ -13,7 +13,7 @@ use conclave_filesync::{
 };
 use futures::future::BoxFuture;
 
-use crate::support::{Cluster, Node, assert_same, noise, tree};
+use crate::support::{Cluster, Node, assert_same, random_bytes, tree};
 
 const ROOT: &str = "workdirs/files";
 const FENCE: &str = "workdirs/fence";
@@ -109,9 +109,9 @@ impl<'a> Copy<'a> {
 
 #[test]
 fn modes_links_times_and_deletions_reach_another_node() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_nodes(3);
     let (mut a, mut b) = (Copy::new(&cluster.nodes[0], "a"), Copy::new(&cluster.nodes[2], "b"));
-    a.write("bin/provider", noise(3 << 20, 1));
+    a.write("bin/provider", random_bytes(3 << 20, 1));
     a.write("key", "private");
     a.write("becomes-directory", "");
     a.write("becomes-file/inner", "x");
@@ -153,7 +153,7 @@ fn modes_links_times_and_deletions_reach_another_node() {
 
 #[test]
 fn concurrent_changes_merge_and_a_conflict_keeps_both_versions() {
-    let cluster = Cluster::of(1);
+    let cluster = Cluster::with_nodes(1);
     let (mut a, mut b) = (Copy::new(&cluster.nodes[0], "a"), Copy::new(&cluster.nodes[0], "b"));
     for (copy, name) in [(&a, "a"), (&b, "b")] {
         copy.write(&format!("only-{name}"), name);
@@ -202,7 +202,7 @@ impl Writer for ReplacedAfterCheck {
 
 #[test]
 fn a_replaced_writer_commits_nothing_and_its_changes_can_be_undone() {
-    let cluster = Cluster::of(1);
+    let cluster = Cluster::with_nodes(1);
     let node = &cluster.nodes[0];
     let mut copy = Copy::new(node, "a");
     copy.write("state", "committed");
@@ -227,7 +227,7 @@ fn a_replaced_writer_commits_nothing_and_its_changes_can_be_undone() {
 
 #[test]
 fn a_copy_cannot_grow_beyond_its_quota_but_can_shrink() {
-    let cluster = Cluster::of(1);
+    let cluster = Cluster::with_nodes(1);
     let mut copy = Copy::new(&cluster.nodes[0], "a");
     let (fence, quota) = (fence(copy.node, Constant(true)), Quota { bytes: 10, entries: 2 });
     copy.write("a", "eleven byte");
@@ -247,7 +247,7 @@ fn a_copy_cannot_grow_beyond_its_quota_but_can_shrink() {
 
 #[test]
 fn a_lost_directory_is_restored_instead_of_deleted() {
-    let cluster = Cluster::of(1);
+    let cluster = Cluster::with_nodes(1);
     let mut copy = Copy::new(&cluster.nodes[0], "a");
     copy.write("state", "precious");
     copy.push();
@@ -260,7 +260,7 @@ fn a_lost_directory_is_restored_instead_of_deleted() {
 
 #[test]
 fn a_store_that_lost_its_history_does_not_delete_local_files() {
-    let (before, after) = (Cluster::of(1), Cluster::of(1));
+    let (before, after) = (Cluster::with_nodes(1), Cluster::with_nodes(1));
     let mut copy = Copy::new(&before.nodes[0], "a");
     copy.write("state", "precious");
     copy.push();
@@ -274,7 +274,7 @@ fn a_store_that_lost_its_history_does_not_delete_local_files() {
 
 #[test]
 fn links_are_never_followed_and_unsupported_entries_are_reported() {
-    let cluster = Cluster::of(1);
+    let cluster = Cluster::with_nodes(1);
     let (mut a, mut b) = (Copy::new(&cluster.nodes[0], "a"), Copy::new(&cluster.nodes[0], "b"));
     let outside = cluster.dir.path().join("outside");
     fs::create_dir(&outside).unwrap();
@@ -307,7 +307,7 @@ fn links_are_never_followed_and_unsupported_entries_are_reported() {
 
 #[test]
 fn a_large_copy_that_is_watched_misses_no_change() {
-    let cluster = Cluster::of(1);
+    let cluster = Cluster::with_nodes(1);
     let (mut a, mut b) = (Copy::new(&cluster.nodes[0], "a"), Copy::new(&cluster.nodes[0], "b"));
     for number in 0..300 {
         a.write(&format!("lib/{}/{number}.py", number % 7), "old");
@@ -332,9 +332,9 @@ fn a_large_copy_that_is_watched_misses_no_change() {
 
 #[test]
 fn random_concurrent_changes_converge() {
-    let cluster = Cluster::of(1);
+    let cluster = Cluster::with_nodes(1);
     let mut copies = [Copy::new(&cluster.nodes[0], "a"), Copy::new(&cluster.nodes[0], "b")];
-    for (step, choices) in noise(4 * 300, 7).chunks(4).enumerate() {
+    for (step, choices) in random_bytes(4 * 300, 7).chunks(4).enumerate() {
         let copy = &mut copies[usize::from(choices[0] % 2)];
         let path = copy.path(["x", "y", "x/x", "x/y", "y/x", "x/x/x"][usize::from(choices[1] % 6)]);
         // A change that does not fit the directory's present state fails, and is simply left out.

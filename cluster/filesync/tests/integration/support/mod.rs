@@ -1,4 +1,5 @@
-//! Real nodes in one process: consensus and files, on free loopback ports, each on a runtime of its own.
+//! A test cluster in one process. Each node runs consensus and file replication on free loopback ports, in a separate
+//! Tokio runtime.
 
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
@@ -6,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use conclave_catalog::NodePorts;
+use conclave_cluster_state::NodePorts;
 use conclave_consensus::{
-    AdminClient, Consensus, FoundOptions, JoinOptions, Profile, StartOptions, found, identity_dir, join, start,
+    AdminClient, BootstrapOptions, Consensus, JoinOptions, Profile, StartOptions, bootstrap_cluster, identity_dir,
+    join, start,
 };
 use conclave_filesync::{FileSync, FileSyncOptions, FilesClient, FilesStatus};
 use conclave_net::{NodeIdentity, ServerTls, bind, serve};
@@ -42,7 +44,7 @@ impl Node {
         node
     }
 
-    /// Starts it, after it was made or killed.
+    /// Starts a node that was just created or was killed.
     pub fn resume(&mut self) {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
@@ -81,7 +83,7 @@ impl Node {
         });
     }
 
-    /// Ends it as a killed process would end.
+    /// Stops the node abruptly, as if its process had been killed.
     pub fn kill(&mut self) {
         let running = self.running.take().unwrap();
         running.runtime.shutdown_timeout(Duration::from_secs(5));
@@ -95,7 +97,7 @@ impl Node {
         &self.running().files
     }
 
-    /// What `conclave files` uses.
+    /// Returns the client that `conclave files` uses.
     pub fn client(&self) -> FilesClient {
         let identity = NodeIdentity::load(&identity_dir(&self.dir)).unwrap();
         self.block_on(async { FilesClient::new(&identity, "127.0.0.1", self.files_port).unwrap() })
@@ -129,17 +131,17 @@ impl Node {
         self.files().status()
     }
 
-    /// Puts a file through the API.
+    /// Writes a file through the API.
     pub fn put(&self, path: &str, bytes: impl AsRef<[u8]>) -> u64 {
         let source = std::io::Cursor::new(bytes.as_ref().to_vec());
-        let putting = self
+        let upload = self
             .files()
             .put_file(path, source, 0o644, None, conclave_filesync::Expected::Anything);
-        self.block_on(putting).unwrap()
+        self.block_on(upload).unwrap()
     }
 
-    /// Whether it shows all there is, and nothing is under way.
-    pub fn is_quiet(&self, version: u64) -> bool {
+    /// Returns whether the node has applied `version` and has no pending work.
+    pub fn is_idle(&self, version: u64) -> bool {
         let status = self.status();
         let is_open = !status.watching.is_empty();
         is_open && status.applied >= version && status.missing == 0 && status.edits == 0 && status.missing_chunks == 0
@@ -160,37 +162,37 @@ pub struct Cluster {
     pub dir: tempfile::TempDir,
 }
 
-/// A disk of limited size, in memory, that goes with its guard.
+/// A tmpfs of limited size that is unmounted on drop.
 pub struct SmallDisk {
-    folder: PathBuf,
+    subdir: PathBuf,
 }
 
 impl SmallDisk {
-    /// At a folder, which is made. `options` are those of tmpfs: `size`, `nr_inodes`.
-    pub fn mount(folder: &Path, options: &str) -> Self {
-        std::fs::create_dir_all(folder).unwrap();
-        let nothing = MsFlags::empty();
-        mount(Some("conclave-test"), folder, Some("tmpfs"), nothing, Some(options)).unwrap();
+    /// Creates a directory and mounts a tmpfs on it. `options` are tmpfs options such as `size` and `nr_inodes`.
+    pub fn mount(subdir: &Path, options: &str) -> Self {
+        std::fs::create_dir_all(subdir).unwrap();
+        let no_flags = MsFlags::empty();
+        mount(Some("conclave-test"), subdir, Some("tmpfs"), no_flags, Some(options)).unwrap();
         Self {
-            folder: folder.to_owned(),
+            subdir: subdir.to_owned(),
         }
     }
 
-    /// Another size, with all that is on it.
+    /// Changes the limits of the disk and keeps its contents.
     pub fn resize(&self, options: &str) {
         let none = None::<&str>;
-        mount(none, &self.folder, none, MsFlags::MS_REMOUNT, Some(options)).unwrap();
+        mount(none, &self.subdir, none, MsFlags::MS_REMOUNT, Some(options)).unwrap();
     }
 
     pub fn free(&self) -> u64 {
-        let disk = nix::sys::statvfs::statvfs(&self.folder).unwrap();
+        let disk = nix::sys::statvfs::statvfs(&self.subdir).unwrap();
         disk.blocks_available() * disk.fragment_size()
     }
 
-    /// A file that leaves so many bytes free. Removing it gives them back.
-    pub fn fill_up_to(&self, left: u64) -> PathBuf {
-        let ballast = self.folder.join("ballast");
-        let length = i64::try_from(self.free().checked_sub(left).unwrap()).unwrap();
+    /// Creates a file that leaves only `free_bytes` free. Removing the file releases the space.
+    pub fn fill_up_to(&self, free_bytes: u64) -> PathBuf {
+        let ballast = self.subdir.join("ballast");
+        let length = i64::try_from(self.free().checked_sub(free_bytes).unwrap()).unwrap();
         let file = std::fs::File::create(&ballast).unwrap();
         nix::fcntl::posix_fallocate(&file, 0, length).unwrap();
         ballast
@@ -199,29 +201,29 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        if let Err(error) = umount2(&self.folder, MntFlags::MNT_DETACH) {
-            eprintln!("{} is still mounted: {error}", self.folder.display());
+        if let Err(error) = umount2(&self.subdir, MntFlags::MNT_DETACH) {
+            eprintln!("{} is still mounted: {error}", self.subdir.display());
         }
     }
 }
 
-/// Whether this account may mount; it is said when not.
+/// Returns whether this account may mount file systems. Prints a message if it may not.
 pub fn may_mount() -> bool {
-    let may = nix::unistd::Uid::effective().is_root();
-    if !may {
+    let is_root = nix::unistd::Uid::effective().is_root();
+    if !is_root {
         eprintln!("skipped: to mount a small disk takes root");
     }
-    may
+    is_root
 }
 
-pub fn wait(what: &str, condition: impl Fn() -> bool) {
-    wait_within(DEADLINE, what, condition);
+pub fn wait(description: &str, condition: impl Fn() -> bool) {
+    wait_within(DEADLINE, description, condition);
 }
 
-pub fn wait_within(limit: Duration, what: &str, condition: impl Fn() -> bool) {
-    let end = Instant::now() + limit;
+pub fn wait_within(timeout: Duration, description: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + timeout;
     while !condition() {
-        assert!(Instant::now() < end, "{what} did not happen in time");
+        assert!(Instant::now() < deadline, "{description} did not happen in time");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -233,36 +235,37 @@ fn free_ports() -> (u16, u16) {
 }
 
 impl Cluster {
-    pub fn of(count: usize) -> Self {
-        Self::on(count, &[])
+    pub fn with_nodes(count: usize) -> Self {
+        Self::with_small_disks(count, &[])
     }
 
-    /// The same with small disks, each at a folder of the cluster's, with tmpfs's options.
-    pub fn on(count: usize, disks: &[(&str, &str)]) -> Self {
+    /// Starts a cluster with small disks. Each disk is a directory relative to the cluster's directory, with its tmpfs
+    /// options.
+    pub fn with_small_disks(count: usize, disks: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let disks = disks
             .iter()
-            .map(|(folder, options)| SmallDisk::mount(&dir.path().join(folder), options));
+            .map(|(subdir, options)| SmallDisk::mount(&dir.path().join(subdir), options));
         let mut cluster = Self {
             disks: disks.collect(),
             nodes: Vec::new(),
             dir,
         };
         let (peer, files) = free_ports();
-        let options = FoundOptions {
+        let options = BootstrapOptions {
             data_dir: cluster.dir.path().join("node1"),
             node_name: "node1".into(),
             address: "127.0.0.1".into(),
             ports: ports(peer, files),
             settings: BTreeMap::new(),
         };
-        found(&options).unwrap();
+        bootstrap_cluster(&options).unwrap();
         cluster.nodes.push(Node::start(options.data_dir, peer, files));
-        wait("the founding", || {
+        wait("the cluster bootstrap", || {
             cluster.nodes[0].consensus().state().borrow().facts().is_some()
         });
         for _ in 1..count {
-            cluster.grow();
+            cluster.add_node();
         }
         let voters = if count.is_multiple_of(2) { count - 1 } else { count };
         wait("the voters", || {
@@ -276,8 +279,8 @@ impl Cluster {
         &self.disks[0]
     }
 
-    /// Lets a new node join.
-    pub fn grow(&mut self) {
+    /// Adds a new node to the cluster.
+    pub fn add_node(&mut self) {
         let (peer, files) = free_ports();
         let name = format!("node{}", self.nodes.len() + 1);
         let first = &self.nodes[0];
@@ -298,18 +301,18 @@ impl Cluster {
         self.nodes.push(Node::start(options.data_dir, peer, files));
     }
 
-    /// Waits until every node shows the same, and the same is what the manifest says.
-    pub fn wait_equal(&self) {
-        let end = Instant::now() + DEADLINE;
+    /// Waits until every node has applied the latest manifest and all trees are identical.
+    pub fn wait_until_converged(&self) {
+        let deadline = Instant::now() + DEADLINE;
         loop {
             let version = self.nodes.iter().map(Node::version).max().unwrap();
-            let quiet = |node: &Node| node.version() == version && node.is_quiet(version);
-            if self.nodes.iter().all(quiet) {
+            let is_caught_up = |node: &Node| node.version() == version && node.is_idle(version);
+            if self.nodes.iter().all(is_caught_up) {
                 let trees: Vec<_> = self.nodes.iter().map(|node| tree(&node.root())).collect();
                 if trees.iter().all(|tree| *tree == trees[0]) {
                     return;
                 }
-                if Instant::now() > end {
+                if Instant::now() > deadline {
                     trees.iter().for_each(|tree| assert_same(tree, &trees[0]));
                 }
             }
@@ -319,15 +322,20 @@ impl Cluster {
                     .map(|node| (node.version(), node.status()))
                     .collect::<Vec<_>>()
             };
-            assert!(Instant::now() < end, "the nodes do not come together: {:#?}", states());
+            assert!(Instant::now() < deadline, "the nodes did not converge: {:#?}", states());
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 }
 
 pub fn assert_same(one: &BTreeMap<Vec<u8>, String>, other: &BTreeMap<Vec<u8>, String>) {
-    for (path, what) in one {
-        assert_eq!(Some(what), other.get(path), "{:?}", String::from_utf8_lossy(path));
+    for (path, description) in one {
+        assert_eq!(
+            Some(description),
+            other.get(path),
+            "{:?}",
+            String::from_utf8_lossy(path)
+        );
     }
     for path in other.keys() {
         assert!(one.contains_key(path), "{:?} is missing", String::from_utf8_lossy(path));
@@ -342,12 +350,12 @@ fn ports(peer: u16, files: u16) -> NodePorts {
     }
 }
 
-/// Every path with its kind, mode and content.
+/// Returns every path below `root` with its type, mode and content hash.
 pub fn tree(root: &Path) -> BTreeMap<Vec<u8>, String> {
     use std::os::unix::fs::PermissionsExt;
-    let (mut all, mut open) = (BTreeMap::new(), vec![root.to_owned()]);
-    while let Some(folder) = open.pop() {
-        let Ok(entries) = std::fs::read_dir(&folder) else {
+    let (mut all, mut pending) = (BTreeMap::new(), vec![root.to_owned()]);
+    while let Some(subdir) = pending.pop() {
+        let Ok(entries) = std::fs::read_dir(&subdir) else {
             continue;
         };
         for entry in entries {
@@ -360,10 +368,10 @@ pub fn tree(root: &Path) -> BTreeMap<Vec<u8>, String> {
             if name.starts_with(b".conclave-") {
                 continue;
             }
-            let what = if metadata.is_symlink() {
+            let description = if metadata.is_symlink() {
                 format!("link {:?}", std::fs::read_link(&path).unwrap())
             } else if metadata.is_dir() {
-                open.push(path.clone());
+                pending.push(path.clone());
                 format!("folder {mode:o}")
             } else {
                 format!(
@@ -371,16 +379,16 @@ pub fn tree(root: &Path) -> BTreeMap<Vec<u8>, String> {
                     blake3::hash(&std::fs::read(&path).unwrap_or_default())
                 )
             };
-            all.insert(name, what);
+            all.insert(name, description);
         }
     }
     all
 }
 
-/// Bytes without pattern, the same for the same seed.
-pub fn noise(bytes: usize, seed: u64) -> Vec<u8> {
+/// Returns pseudo-random bytes that depend only on the seed.
+pub fn random_bytes(bytes: usize, seed: u64) -> Vec<u8> {
     let mut reader = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
-    let mut noise = vec![0; bytes];
-    reader.fill(&mut noise);
-    noise
+    let mut random_bytes = vec![0; bytes];
+    reader.fill(&mut random_bytes);
+    random_bytes
 }

@@ -1,0 +1,257 @@
+//! Background maintenance: fetches missing chunks, garbage-collects unreferenced chunks, and scrubs for corruption.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use conclave_cluster_state::files::{ContentHash, Entry, FileEntry, FilePath, Layout, Manifest};
+use conclave_consensus::Consensus;
+use conclave_runtime::Shutdown;
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
+
+use crate::FileSyncError;
+use crate::error::run_blocking;
+use crate::reconciler::ReconcilerCommand;
+use crate::status::{FilesStatus, ScrubReport};
+use crate::store::{ChunkStore, FileChunks};
+use crate::transfer::BackgroundFetcher;
+use crate::tree::{Disk, has_content};
+
+/// Interval between comparisons of the store with the manifest.
+const ROUND_INTERVAL: Duration = Duration::from_secs(3600);
+/// Delay before the first round. It is short, so that chunks lost while the node was down are noticed early.
+const FIRST_ROUND_DELAY: Duration = Duration::from_secs(2);
+/// Number of maintenance rounds between two scrubs.
+const ROUNDS_PER_SCRUB: u64 = 7 * 24;
+/// Time for which an unreferenced chunk is kept, because an upload may be about to reference it.
+const GC_GRACE_PERIOD: Duration = Duration::from_secs(24 * 3600);
+/// Number of chunks or files that a scrub reads before it pauses for other work.
+const SCRUB_BATCH_SIZE: usize = 64;
+const SCRUB_PAUSE: Duration = Duration::from_millis(20);
+/// Maximum time that a scrub waits for the damage that it found to be repaired.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The maintenance task of the chunk store. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Maintenance {
+    pub(crate) consensus: Consensus,
+    pub(crate) store: ChunkStore,
+    pub(crate) fetcher: BackgroundFetcher,
+    pub(crate) disk: watch::Receiver<Option<Arc<Disk>>>,
+    pub(crate) status: watch::Receiver<FilesStatus>,
+    pub(crate) commands: mpsc::Sender<ReconcilerCommand>,
+    /// A lock that allows only one scrub at a time.
+    pub(crate) scrub_lock: Arc<Mutex<()>>,
+}
+
+/// The chunks that the manifest references, and which of them are missing locally.
+#[derive(Default)]
+struct ReferencedChunks {
+    live: HashSet<ContentHash>,
+    missing: Vec<(ContentHash, u64)>,
+    /// The number of missing chunk lists. The chunks that they reference are unknown.
+    missing_lists: usize,
+}
+
+fn files(manifest: &Manifest) -> impl Iterator<Item = &FileEntry> {
+    let live = manifest.live().values().map(|live| &live.entry);
+    let past = manifest.all_previous_versions().map(|(_, past)| &past.entry);
+    live.chain(past).chain(manifest.staged()).filter_map(Entry::file)
+}
+
+/// Collects the chunks that any retained version references. This function blocks.
+fn referenced(store: &ChunkStore, manifest: &Manifest) -> ReferencedChunks {
+    let (mut referenced, mut seen) = (ReferencedChunks::default(), HashSet::new());
+    let add_reference = |referenced: &mut ReferencedChunks, hash: ContentHash, bytes: u64| {
+        if referenced.live.insert(hash) && !store.has(hash) {
+            referenced.missing.push((hash, bytes));
+        }
+    };
+    for file in files(manifest) {
+        if !seen.insert(file.content) {
+            continue;
+        }
+        match file.layout {
+            Layout::Whole => add_reference(&mut referenced, file.content, file.size),
+            Layout::Listed => {
+                add_reference(&mut referenced, file.content, file.size / 4096);
+                match FileChunks::load(store, file.content) {
+                    Some(contents) => {
+                        referenced.missing_lists += contents.missing_lists.len();
+                        for chunk_ref in contents.lists.iter().chain(&contents.chunks) {
+                            add_reference(&mut referenced, chunk_ref.hash, chunk_ref.bytes.into());
+                        }
+                    }
+                    None => referenced.missing_lists += 1,
+                }
+            }
+        }
+    }
+    referenced
+}
+
+impl Maintenance {
+    /// Runs maintenance rounds until the node stops.
+    pub(crate) async fn run(self, shutdown: Shutdown) {
+        let mut pause = FIRST_ROUND_DELAY;
+        for round in 1u64.. {
+            if !shutdown.sleep(pause).await {
+                return;
+            }
+            pause = ROUND_INTERVAL;
+            let done = async {
+                if round % ROUNDS_PER_SCRUB == 0 {
+                    return self.scrub(SCRUB_PAUSE).await.map(drop);
+                }
+                self.fetch_missing_and_sweep().await.map(drop)
+            };
+            match shutdown.run_until(done).await {
+                None => return,
+                Some(Err(error)) => tracing::warn!(%error, "chunk store maintenance failed"),
+                Some(Ok(())) => {}
+            }
+        }
+    }
+
+    /// Fetches missing chunks, and repeats this while newly fetched lists reference more. Garbage-collects the store
+    /// once all references are known. Returns the numbers of missing and of removed chunks.
+    async fn fetch_missing_and_sweep(&self) -> Result<(usize, usize), FileSyncError> {
+        let mut missing_count = 0;
+        let mut arrived = self.fetcher.arrived();
+        loop {
+            arrived.mark_unchanged();
+            let (store, state) = (self.store.clone(), self.consensus.state().borrow().clone());
+            let (referenced, swept) = run_blocking(move || {
+                let referenced = referenced(&store, state.files());
+                // Garbage collection is unsafe while a list is missing, because its references are unknown.
+                let swept = if referenced.missing_lists == 0 {
+                    store.sweep(&referenced.live, GC_GRACE_PERIOD)
+                } else {
+                    (0, 0)
+                };
+                Ok((referenced, swept))
+            })
+            .await?;
+            if swept.0 > 0 {
+                tracing::info!(chunks = swept.0, bytes = swept.1, "removed unreferenced chunks");
+            }
+            if referenced.missing.is_empty() {
+                return Ok((missing_count, swept.0));
+            }
+            missing_count = referenced.missing.len().max(missing_count);
+            let missing_lists = referenced.missing_lists;
+            let bytes = referenced.missing.iter().map(|(_, bytes)| *bytes).sum();
+            let store = self.store.clone();
+            if let Err(error) = run_blocking(move || store.check_store_space(bytes)).await {
+                // The remaining disk space is left for updating the tree, which has priority.
+                tracing::warn!(%error, chunks = missing_count, "failed to fetch missing chunks");
+                return Ok((missing_count, swept.0));
+            }
+            self.fetcher.enqueue(referenced.missing).await;
+            if missing_lists == 0 {
+                return Ok((missing_count, swept.0));
+            }
+            let more = tokio::time::timeout(REPAIR_TIMEOUT, arrived.changed()).await;
+            if !matches!(more, Ok(Ok(()))) {
+                return Ok((missing_count, swept.0));
+            }
+        }
+    }
+
+    /// Verifies all chunks and files, starts repairing any damage, and waits up to `REPAIR_TIMEOUT` for the repair.
+    pub(crate) async fn scrub(&self, pause: Duration) -> Result<ScrubReport, FileSyncError> {
+        let _exclusive = self.scrub_lock.lock().await;
+        let mut report = ScrubReport::default();
+        let (done, scanned) = oneshot::channel();
+        self.command(ReconcilerCommand::FullScan(done), scanned).await?;
+        let all = self.store.all();
+        let damaged_before = self.store.damaged_count();
+        report.chunks = all.len();
+        for batch in all.chunks(SCRUB_BATCH_SIZE) {
+            let (store, batch) = (self.store.clone(), batch.to_vec());
+            run_blocking(move || {
+                for hash in batch {
+                    // Reading a damaged chunk quarantines it.
+                    let _read = store.get(hash);
+                }
+                Ok(())
+            })
+            .await?;
+            tokio::time::sleep(pause).await;
+        }
+        let found = self.store.damaged_count() - damaged_before;
+        let (missing_count, swept) = self.fetch_missing_and_sweep().await?;
+        report.damaged_chunks = missing_count.max(usize::try_from(found).unwrap_or(usize::MAX));
+        report.swept_chunks = swept;
+        self.scrub_files(&mut report, pause).await?;
+        report.healed = self.wait_until_repaired().await;
+        Ok(report)
+    }
+
+    async fn scrub_files(&self, report: &mut ScrubReport, pause: Duration) -> Result<(), FileSyncError> {
+        let Some(disk) = self.disk.borrow().clone() else {
+            return Err(FileSyncError::Remote(
+                "the resource directory is not open; the status shows the cause".into(),
+            ));
+        };
+        let manifest = self.consensus.state().borrow().files().clone();
+        let file_entries = manifest.live().iter().filter(|(_, live)| live.entry.file().is_some());
+        let paths: Vec<FilePath> = file_entries.map(|(path, _)| path.clone()).collect();
+        let mut damaged = Vec::new();
+        for batch in paths.chunks(SCRUB_BATCH_SIZE) {
+            let (disk, manifest, batch) = (Arc::clone(&disk), manifest.clone(), batch.to_vec());
+            report.files += batch.len();
+            let bad = run_blocking(move || {
+                let is_bad = |path: &FilePath| {
+                    manifest
+                        .get(path)
+                        .is_some_and(|live| !has_content(&disk, path, &live.entry))
+                };
+                Ok(batch.into_iter().filter(is_bad).collect::<Vec<_>>())
+            });
+            damaged.extend(bad.await?);
+            tokio::time::sleep(pause).await;
+        }
+        // A file whose manifest entry has changed in the meantime is not damaged, even if the tree has not applied the
+        // change yet.
+        let now = self.consensus.state().borrow().files().clone();
+        damaged.retain(|path| now.get(path) == manifest.get(path));
+        if damaged.is_empty() {
+            return Ok(());
+        }
+        tracing::warn!(count = damaged.len(), first = %damaged[0], "some resource files are damaged; restoring them");
+        report.damaged_files = damaged.iter().map(ToString::to_string).collect();
+        let (done, repaired) = oneshot::channel();
+        self.command(ReconcilerCommand::Repair(damaged, done), repaired).await
+    }
+
+    async fn command(&self, command: ReconcilerCommand, done: oneshot::Receiver<()>) -> Result<(), FileSyncError> {
+        self.commands
+            .send(command)
+            .await
+            .map_err(|_| FileSyncError::Interrupted)?;
+        done.await.map_err(|_| FileSyncError::Interrupted)
+    }
+
+    /// Returns whether all chunks are fetched and the tree is up to date within `REPAIR_TIMEOUT`.
+    async fn wait_until_repaired(&self) -> bool {
+        let (mut status, mut arrived) = (self.status.clone(), self.fetcher.arrived());
+        let repaired = async {
+            loop {
+                let version = self.consensus.state().borrow().files().version();
+                let is_up_to_date = {
+                    let status = status.borrow_and_update();
+                    status.missing == 0 && status.error.is_none() && status.seen >= version
+                };
+                if is_up_to_date && self.fetcher.backlog().0 == 0 {
+                    return;
+                }
+                tokio::select! {
+                    changed = status.changed() => if changed.is_err() { return std::future::pending().await },
+                    changed = arrived.changed() => if changed.is_err() { return std::future::pending().await },
+                }
+            }
+        };
+        tokio::time::timeout(REPAIR_TIMEOUT, repaired).await.is_ok()
+    }
+}
