@@ -1,236 +1,236 @@
-//! Decides who is heard: a state machine without socket, clock or randomness.
+//! The failure detector: a state machine without sockets, clock or randomness.
 //!
-//! Time is what the shell says it is, as the span since its start; it may stand still and jump ahead, but not go back.
+//! The caller passes in the time as the duration since its start. The time may stand still or jump ahead, but must not
+//! go backwards.
 //!
-//! **Replays.** A beat counts only if it cannot be an old one: within an incarnation the sequence must grow, and an incarnation is
-//! believed once a beat of it has echoed one of *our* recent beats. A stranger with a recording of the network keeps nobody alive.
+//! **Replay protection.** A heartbeat is accepted only if it cannot be an old one. Within an incarnation the sequence
+//! number must increase, and a new incarnation is trusted only after one of its heartbeats has echoed one of *this
+//! node's* recent heartbeats. An attacker who replays recorded traffic therefore cannot make a node appear alive.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use conclave_catalog::NodeId;
+use conclave_cluster_state::NodeId;
 use serde::Serialize;
 
-/// Our last beats to a peer whose echo proves that it is up to date.
-const ECHOES_KEPT: usize = 32;
+/// Number of recent heartbeats per peer that are remembered. An echo of one of them proves that the peer's heartbeat is
+/// fresh.
+const SENT_HISTORY_LEN: usize = 32;
 
-/// The spans that decide.
+/// The detector's intervals and timeout.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
-    /// Between two beats.
-    pub beat: Duration,
-    /// Silence after which a peer is no longer heard. Several beats, so that one lost datagram means nothing.
-    pub patience: Duration,
-    /// Between two questions over TCP to a peer that is not heard.
-    pub probe: Duration,
+    /// Interval between heartbeats.
+    pub heartbeat_interval: Duration,
+    /// Time without a heartbeat after which a peer is suspected. It spans several intervals, so that one lost datagram
+    /// has no effect.
+    pub timeout: Duration,
+    /// Interval between TCP probes of a peer whose heartbeats do not arrive.
+    pub probe_interval: Duration,
 }
 
 impl Default for Timing {
     fn default() -> Self {
         Self {
-            beat: Duration::from_millis(250),
-            patience: Duration::from_millis(1000),
-            probe: Duration::from_millis(1000),
+            heartbeat_interval: Duration::from_millis(250),
+            timeout: Duration::from_millis(1000),
+            probe_interval: Duration::from_millis(1000),
         }
     }
 }
 
-/// What a node tells of itself.
+/// Health summary that a node includes in its heartbeats.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
-pub struct Facts {
-    /// Load average of the last minute, in hundredths.
+pub struct HealthSummary {
+    /// One-minute load average, multiplied by 100.
     pub load: u64,
-    /// How many of its parts are not healthy.
+    /// Number of unhealthy components on the node.
     pub faults: u64,
 }
 
-/// One message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Beat {
-    /// Who sends it.
+pub struct Heartbeat {
     pub from: NodeId,
-    /// Whom it is for.
     pub to: NodeId,
-    /// Random, new with every start of the sender.
+    /// Random ID that changes each time the sender starts.
     pub incarnation: u64,
-    /// Grows with every beat of an incarnation.
+    /// Number that increases with every heartbeat of an incarnation.
     pub sequence: u64,
-    /// The last beat that the sender has of the receiver.
+    /// The last heartbeat that the sender received from the recipient.
     pub echo: Option<Echo>,
-    /// Whom the sender hears.
+    /// The peers from which the sender receives heartbeats.
     pub hears: BTreeSet<NodeId>,
-    /// The sender's facts.
-    pub facts: Facts,
+    /// The sender's health summary.
+    pub facts: HealthSummary,
 }
 
-/// Which beat was received last.
+/// Identifies the last heartbeat received from a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Echo {
-    /// The incarnation of whoever sent it.
+    /// Incarnation of that heartbeat's sender.
     pub incarnation: u64,
-    /// Its number.
+    /// Sequence number of that heartbeat.
     pub sequence: u64,
-    /// From its arrival until the echo left.
+    /// Time from that heartbeat's arrival until the echo was sent.
     pub held_for: Duration,
 }
 
-/// What is known of a peer.
+/// The detected state of a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Verdict {
-    /// Not heard yet; the patience has not passed.
+pub enum Liveness {
+    /// No heartbeat has arrived yet, and the timeout has not expired.
     Unknown,
-    /// Its beats arrive.
+    /// The peer's heartbeats arrive.
     Alive,
-    /// Its beats do not arrive, but it answers over TCP: datagrams are lost on the way.
+    /// The peer's heartbeats do not arrive, but it responds over TCP, so datagrams are being lost.
     Lossy,
-    /// Neither its beats nor answers arrive: it is frozen, its machine is down, or the network is cut.
+    /// Neither heartbeats nor probe responses arrive. The peer is frozen, its machine is down, or the network is
+    /// partitioned.
     Suspected,
-    /// Its machine says that nobody listens: the process is gone.
+    /// The peer's machine refuses the connection, so the process has exited.
     Gone,
 }
 
-/// How a question over TCP ended.
+/// Result of a TCP probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
-    /// It answered with a beat.
-    Beat(Beat),
+pub enum ProbeResult {
+    /// The peer responded with a heartbeat.
+    Heartbeat(Heartbeat),
     /// The connection was refused.
-    Refused,
-    /// Nothing came in time.
-    Nothing,
+    ConnectionRejected,
+    /// The probe timed out or failed for another reason.
+    NoResponse,
 }
 
-/// What happens to the detector.
+/// An event for the detector.
 #[derive(Debug, Clone)]
 pub enum Input {
     /// Time has passed.
     Tick,
-    /// These are the other nodes now.
+    /// The current set of nodes.
     Peers(BTreeSet<NodeId>),
-    /// This node's own facts.
-    Facts(Facts),
-    /// A datagram came.
-    Heard(Beat),
-    /// A question over TCP has ended.
-    Answered {
-        /// Who was asked.
-        peer: NodeId,
-        /// What it said.
-        answer: Answer,
-    },
+    /// This node's current health summary.
+    Health(HealthSummary),
+    /// A heartbeat datagram arrived.
+    Received(Heartbeat),
+    /// A TCP probe finished.
+    ProbeFinished { peer: NodeId, result: ProbeResult },
 }
 
-/// What the shell is to do.
+/// An action that the caller must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// Send this as a datagram.
-    Send(Beat),
-    /// Ask `to` over TCP by this beat; the answer comes as [`Input::Answered`].
-    Ask(Beat),
+    /// Send this heartbeat as a datagram.
+    Send(Heartbeat),
+    /// Probe the heartbeat's recipient over TCP, and report the result as [`Input::ProbeFinished`].
+    Probe(Heartbeat),
 }
 
-/// What one node knows of another.
+/// One node's view of a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PeerView {
-    /// What is known of it.
-    pub verdict: Verdict,
-    /// How long the verdict has stood, in whole milliseconds.
-    #[serde(rename = "for_ms", serialize_with = "whole_millis")]
-    pub stood_for: Duration,
-    /// Whether it says that it hears this node; absent when it is not heard itself.
+    /// The detected state of the peer.
+    pub verdict: Liveness,
+    /// How long the peer has been in this state. It is serialized in milliseconds.
+    #[serde(rename = "for_ms", serialize_with = "serialize_millis")]
+    pub state_duration: Duration,
+    /// Whether the peer reports that it receives this node's heartbeats, or `None` if the peer is neither alive nor
+    /// lossy.
     pub hears_us: Option<bool>,
-    /// Whom it hears.
+    /// The nodes from which the peer receives heartbeats.
     pub hears: BTreeSet<NodeId>,
-    /// The last time from a beat to its echo, in microseconds.
-    #[serde(rename = "round_trip_us", serialize_with = "whole_micros")]
+    /// The latest round-trip time from a heartbeat to its echo. It is serialized in microseconds.
+    #[serde(rename = "round_trip_us", serialize_with = "serialize_micros")]
     pub round_trip: Option<Duration>,
-    /// What it told of itself last.
-    pub facts: Facts,
+    /// The peer's latest health summary.
+    pub facts: HealthSummary,
 }
 
-fn whole_millis<S: serde::Serializer>(span: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_u64(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
+fn serialize_millis<S: serde::Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_u64(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }
 
-fn whole_micros<S: serde::Serializer>(span: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
-    let micros = span.map(|span| u64::try_from(span.as_micros()).unwrap_or(u64::MAX));
+fn serialize_micros<S: serde::Serializer>(duration: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
+    let micros = duration.map(|duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
     micros.serialize(serializer)
 }
 
 #[derive(Debug)]
 struct Peer {
-    /// Since when this node knows of it.
+    /// When this node learned of the peer.
     known_since: Duration,
-    verdict: Verdict,
-    verdict_since: Duration,
-    /// The incarnation that is believed, with its last sequence.
-    believed: Option<(u64, u64)>,
-    /// The last beat that came, believed or not: what is echoed.
-    last: Option<(u64, u64, Duration)>,
-    heard_at: Option<Duration>,
-    asked_at: Option<Duration>,
-    is_being_asked: bool,
-    /// Our last beats to it, and when they left.
+    liveness: Liveness,
+    liveness_since: Duration,
+    /// The trusted incarnation and its last sequence number.
+    trusted: Option<(u64, u64)>,
+    /// Incarnation, sequence number and arrival time of the last heartbeat, whether trusted or not. This is the
+    /// heartbeat that is echoed.
+    last_received: Option<(u64, u64, Duration)>,
+    received_at: Option<Duration>,
+    probed_at: Option<Duration>,
+    is_probing: bool,
+    /// Sequence numbers and send times of the recent heartbeats to this peer.
     sent: VecDeque<(u64, Duration)>,
     hears: BTreeSet<NodeId>,
     round_trip: Option<Duration>,
-    facts: Facts,
+    facts: HealthSummary,
 }
 
 impl Peer {
     fn new(now: Duration) -> Self {
         Self {
             known_since: now,
-            verdict: Verdict::Unknown,
-            verdict_since: now,
-            believed: None,
-            last: None,
-            heard_at: None,
-            asked_at: None,
-            is_being_asked: false,
+            liveness: Liveness::Unknown,
+            liveness_since: now,
+            trusted: None,
+            last_received: None,
+            received_at: None,
+            probed_at: None,
+            is_probing: false,
             sent: VecDeque::new(),
             hears: BTreeSet::new(),
             round_trip: None,
-            facts: Facts::default(),
+            facts: HealthSummary::default(),
         }
     }
 
-    fn judge(&mut self, verdict: Verdict, now: Duration) {
-        if self.verdict != verdict {
-            self.verdict = verdict;
-            self.verdict_since = now;
+    fn set_liveness(&mut self, liveness: Liveness, now: Duration) {
+        if self.liveness != liveness {
+            self.liveness = liveness;
+            self.liveness_since = now;
         }
     }
 }
 
-/// One node's detector.
+/// The failure detector of one node.
 #[derive(Debug)]
 pub struct Detector {
     me: NodeId,
     incarnation: u64,
     timing: Timing,
     sequence: u64,
-    last_beat: Option<Duration>,
-    facts: Facts,
+    last_heartbeat: Option<Duration>,
+    facts: HealthSummary,
     peers: BTreeMap<NodeId, Peer>,
 }
 
 impl Detector {
-    /// A detector that knows nobody yet. `incarnation` must be random: see the module's text.
+    /// Creates a detector without peers. `incarnation` must be random, for the replay protection described in the
+    /// module documentation.
     pub fn new(me: NodeId, incarnation: u64, timing: Timing) -> Self {
         Self {
             me,
             incarnation,
             timing,
             sequence: 0,
-            last_beat: None,
-            facts: Facts::default(),
+            last_heartbeat: None,
+            facts: HealthSummary::default(),
             peers: BTreeMap::new(),
         }
     }
 
-    /// Takes what happened, and says what is to be done.
+    /// Processes an event and returns the actions to perform.
     pub fn step(&mut self, now: Duration, input: Input) -> Vec<Output> {
         match input {
             Input::Tick => self.tick(now),
@@ -241,42 +241,42 @@ impl Detector {
                 }
                 Vec::new()
             }
-            Input::Facts(facts) => {
+            Input::Health(facts) => {
                 self.facts = facts;
                 Vec::new()
             }
-            Input::Heard(beat) => {
-                if self.take(now, &beat)
-                    && let Some(peer) = self.peers.get_mut(&beat.from)
+            Input::Received(heartbeat) => {
+                if self.accept(now, &heartbeat)
+                    && let Some(peer) = self.peers.get_mut(&heartbeat.from)
                 {
-                    peer.heard_at = Some(now);
-                    peer.judge(Verdict::Alive, now);
+                    peer.received_at = Some(now);
+                    peer.set_liveness(Liveness::Alive, now);
                 }
                 Vec::new()
             }
-            Input::Answered { peer, answer } => {
-                self.answered(now, peer, &answer);
+            Input::ProbeFinished { peer, result } => {
+                self.handle_probe_result(now, peer, &result);
                 Vec::new()
             }
         }
     }
 
-    /// The answer to a question that a peer asks over TCP by its beat; none when it is no peer, or not for this node.
-    pub fn answer(&mut self, now: Duration, question: &Beat) -> Option<Beat> {
-        self.take(now, question);
+    /// Handles a peer's TCP probe and returns the response, or `None` if the sender is not a known peer.
+    pub fn handle_probe(&mut self, now: Duration, request: &Heartbeat) -> Option<Heartbeat> {
+        self.accept(now, request);
         self.peers
-            .contains_key(&question.from)
-            .then(|| self.beat(now, question.from))
+            .contains_key(&request.from)
+            .then(|| self.heartbeat(now, request.from))
     }
 
-    /// What is known of every peer.
+    /// Returns this node's view of every peer.
     pub fn view(&self, now: Duration) -> BTreeMap<NodeId, PeerView> {
         let view = |peer: &Peer| {
-            let is_heard = matches!(peer.verdict, Verdict::Alive | Verdict::Lossy);
+            let is_reachable = matches!(peer.liveness, Liveness::Alive | Liveness::Lossy);
             PeerView {
-                verdict: peer.verdict,
-                stood_for: now.saturating_sub(peer.verdict_since),
-                hears_us: is_heard.then(|| peer.hears.contains(&self.me)),
+                verdict: peer.liveness,
+                state_duration: now.saturating_sub(peer.liveness_since),
+                hears_us: is_reachable.then(|| peer.hears.contains(&self.me)),
                 hears: peer.hears.clone(),
                 round_trip: peer.round_trip,
                 facts: peer.facts,
@@ -289,46 +289,46 @@ impl Detector {
         let mut outputs = Vec::new();
         let ids: Vec<NodeId> = self.peers.keys().copied().collect();
         if self
-            .last_beat
-            .is_none_or(|last| now.saturating_sub(last) >= self.timing.beat)
+            .last_heartbeat
+            .is_none_or(|last| now.saturating_sub(last) >= self.timing.heartbeat_interval)
         {
-            self.last_beat = Some(now);
-            outputs.extend(ids.iter().map(|id| Output::Send(self.beat(now, *id))));
+            self.last_heartbeat = Some(now);
+            outputs.extend(ids.iter().map(|id| Output::Send(self.heartbeat(now, *id))));
         }
         let due: Vec<NodeId> = ids
             .into_iter()
             .filter(|id| {
                 self.peers
                     .get_mut(id)
-                    .is_some_and(|peer| is_to_be_asked(peer, now, self.timing))
+                    .is_some_and(|peer| start_probe_if_due(peer, now, self.timing))
             })
             .collect();
-        outputs.extend(due.into_iter().map(|id| Output::Ask(self.beat(now, id))));
+        outputs.extend(due.into_iter().map(|id| Output::Probe(self.heartbeat(now, id))));
         outputs
     }
 
-    fn beat(&mut self, now: Duration, to: NodeId) -> Beat {
+    fn heartbeat(&mut self, now: Duration, to: NodeId) -> Heartbeat {
         self.sequence += 1;
         let sequence = self.sequence;
         let hears = self
             .peers
             .iter()
-            .filter(|(_, peer)| peer.verdict == Verdict::Alive)
+            .filter(|(_, peer)| peer.liveness == Liveness::Alive)
             .map(|(id, _)| *id)
             .collect();
         let mut echo = None;
         if let Some(peer) = self.peers.get_mut(&to) {
             peer.sent.push_back((sequence, now));
-            if peer.sent.len() > ECHOES_KEPT {
+            if peer.sent.len() > SENT_HISTORY_LEN {
                 peer.sent.pop_front();
             }
-            echo = peer.last.map(|(incarnation, sequence, at)| Echo {
+            echo = peer.last_received.map(|(incarnation, sequence, at)| Echo {
                 incarnation,
                 sequence,
                 held_for: now.saturating_sub(at),
             });
         }
-        Beat {
+        Heartbeat {
             from: self.me,
             to,
             incarnation: self.incarnation,
@@ -339,80 +339,82 @@ impl Detector {
         }
     }
 
-    /// Takes a beat's content, if it is one of now; true if so.
-    fn take(&mut self, now: Duration, beat: &Beat) -> bool {
-        if beat.to != self.me {
+    /// Records a heartbeat's contents if it is addressed to this node and is not a replay. Returns whether it was
+    /// accepted.
+    fn accept(&mut self, now: Duration, heartbeat: &Heartbeat) -> bool {
+        if heartbeat.to != self.me {
             return false;
         }
-        let Some(peer) = self.peers.get_mut(&beat.from) else {
+        let Some(peer) = self.peers.get_mut(&heartbeat.from) else {
             return false;
         };
-        let echoed = beat
+        let echoed = heartbeat
             .echo
             .filter(|echo| echo.incarnation == self.incarnation)
             .and_then(|echo| {
                 let sent = peer.sent.iter().find(|(sequence, _)| *sequence == echo.sequence)?;
                 Some((sent.1, echo.held_for))
             });
-        let is_new = peer
-            .last
-            .is_none_or(|(incarnation, sequence, _)| incarnation != beat.incarnation || sequence < beat.sequence);
+        let is_new = peer.last_received.is_none_or(|(incarnation, sequence, _)| {
+            incarnation != heartbeat.incarnation || sequence < heartbeat.sequence
+        });
         if is_new {
-            // Echoed even when it is not believed: the echo is how the other side comes to believe us.
-            peer.last = Some((beat.incarnation, beat.sequence, now));
+            // Even an untrusted heartbeat is echoed, because the peer needs that echo to trust this node.
+            peer.last_received = Some((heartbeat.incarnation, heartbeat.sequence, now));
         }
-        let is_believed = match peer.believed {
-            Some((incarnation, sequence)) if incarnation == beat.incarnation => sequence < beat.sequence,
+        let is_trusted = match peer.trusted {
+            Some((incarnation, sequence)) if incarnation == heartbeat.incarnation => sequence < heartbeat.sequence,
             _ => echoed.is_some(),
         };
-        if !is_believed {
+        if !is_trusted {
             return false;
         }
-        peer.believed = Some((beat.incarnation, beat.sequence));
-        peer.hears.clone_from(&beat.hears);
-        peer.facts = beat.facts;
+        peer.trusted = Some((heartbeat.incarnation, heartbeat.sequence));
+        peer.hears.clone_from(&heartbeat.hears);
+        peer.facts = heartbeat.facts;
         if let Some((sent_at, held_for)) = echoed {
             peer.round_trip = Some(now.saturating_sub(sent_at).saturating_sub(held_for));
         }
         true
     }
 
-    fn answered(&mut self, now: Duration, id: NodeId, answer: &Answer) {
-        let is_taken = match answer {
-            Answer::Beat(beat) => beat.from == id && self.take(now, beat),
+    fn handle_probe_result(&mut self, now: Duration, id: NodeId, result: &ProbeResult) {
+        let is_accepted = match result {
+            ProbeResult::Heartbeat(heartbeat) => heartbeat.from == id && self.accept(now, heartbeat),
             _ => false,
         };
         let Some(peer) = self.peers.get_mut(&id) else { return };
-        peer.is_being_asked = false;
-        if peer.verdict == Verdict::Alive {
-            // Its beats came back while it was asked.
+        peer.is_probing = false;
+        if peer.liveness == Liveness::Alive {
+            // The peer's heartbeats resumed during the probe.
             return;
         }
-        let verdict = match answer {
-            Answer::Beat(_) if is_taken => Verdict::Lossy,
-            Answer::Refused => Verdict::Gone,
-            Answer::Beat(_) | Answer::Nothing => Verdict::Suspected,
+        let liveness = match result {
+            ProbeResult::Heartbeat(_) if is_accepted => Liveness::Lossy,
+            ProbeResult::ConnectionRejected => Liveness::Gone,
+            ProbeResult::Heartbeat(_) | ProbeResult::NoResponse => Liveness::Suspected,
         };
-        peer.judge(verdict, now);
+        peer.set_liveness(liveness, now);
     }
 }
 
-/// Marks a peer whose beats stay out, and says whether it is time to ask it.
-fn is_to_be_asked(peer: &mut Peer, now: Duration, timing: Timing) -> bool {
-    let silent_since = peer.heard_at.unwrap_or(peer.known_since);
-    if now.saturating_sub(silent_since) < timing.patience {
+/// Marks a peer as suspected if its heartbeats have timed out. If a probe is due, records it as started and returns
+/// `true`.
+fn start_probe_if_due(peer: &mut Peer, now: Duration, timing: Timing) -> bool {
+    let silent_since = peer.received_at.unwrap_or(peer.known_since);
+    if now.saturating_sub(silent_since) < timing.timeout {
         return false;
     }
-    if matches!(peer.verdict, Verdict::Alive | Verdict::Unknown) {
-        peer.judge(Verdict::Suspected, now);
+    if matches!(peer.liveness, Liveness::Alive | Liveness::Unknown) {
+        peer.set_liveness(Liveness::Suspected, now);
     }
     let is_due = peer
-        .asked_at
-        .is_none_or(|asked| now.saturating_sub(asked) >= timing.probe);
-    if peer.is_being_asked || !is_due {
+        .probed_at
+        .is_none_or(|probed_at| now.saturating_sub(probed_at) >= timing.probe_interval);
+    if peer.is_probing || !is_due {
         return false;
     }
-    peer.asked_at = Some(now);
-    peer.is_being_asked = true;
+    peer.probed_at = Some(now);
+    peer.is_probing = true;
     true
 }

@@ -1,28 +1,26 @@
-//! What can go wrong.
+//! The error type of this crate.
 
 use std::net::SocketAddr;
 
-/// Why gossip cannot start, or a message cannot be taken.
+/// Error from starting gossip or processing a message.
 #[derive(Debug, thiserror::Error)]
 pub enum GossipError {
     /// The UDP port cannot be bound.
     #[error("listen on {address} (UDP): {source}")]
     Listen {
-        /// Where.
         address: SocketAddr,
-        /// The system's answer.
         source: std::io::Error,
     },
     /// The key or the certificates cannot be used.
     #[error(transparent)]
     Net(#[from] conclave_net::NetError),
-    /// The text is no beat.
+    /// The message is not a valid heartbeat.
     #[error("invalid heartbeat: {0}")]
     Malformed(#[from] prost::DecodeError),
-    /// A connection of a peer broke.
+    /// A TCP connection to a peer failed.
     #[error("heartbeat exchange over TCP: {0}")]
     Exchange(#[from] std::io::Error),
-    /// A peer says that it is about to send more than a beat can be.
+    /// A message's length exceeds the maximum heartbeat size.
     #[error("a heartbeat of {0} bytes exceeds the limit of {1}")]
     TooLong(usize, usize),
 }

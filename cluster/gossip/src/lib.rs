@@ -1,15 +1,15 @@
-//! Failure detection on port 8301: who hears whom, since when not, and why.
+//! Failure detection on port 8301: which nodes can reach each other, since when a link has been down, and why.
 //!
-//! Every node sends every other one a beat (UDP, sealed with a key that derives from the cluster's) a few times a second. Whoever
-//! has been silent for too long is asked over TCP with mutual TLS, so that lost datagrams, a process that is gone and a machine
-//! that is cut off look different. Each beat says whom its sender hears: a link that works in one direction alone is noticed
-//! at both ends.
+//! Every node sends a UDP heartbeat to every other node a few times a second, encrypted with a key derived from the
+//! cluster's keys. A peer that has been silent for too long is probed over TCP with mutual TLS, which distinguishes
+//! between lost datagrams, an exited process and an unreachable machine. Each heartbeat lists the peers from which its
+//! sender receives heartbeats, so both ends detect a one-way partition.
 //!
-//! What is found out is suspicion, for people, dashboards and hints. Nothing's correctness rests on it: leaders are elected and
-//! primaries promoted by consensus alone.
+//! The results are advisory and are meant for operators, dashboards and hints. Correctness never depends on them: only
+//! consensus elects leaders and promotes primaries.
 //!
-//! [`detector`] decides and is pure; [`Gossip`] is its shell. Neither knows what the suspicion is used for. Why this is not a
-//! library's gossip: docs/decisions/0013.
+//! [`detector`] is the pure decision logic, and [`Gossip`] performs the I/O around it. Neither knows how the results
+//! are used. docs/decisions/0013 explains why no gossip library is used.
 
 pub mod detector;
 mod error;

@@ -1,11 +1,11 @@
-//! The shell: sockets, clock and randomness around a [`Detector`].
+//! The gossip service, which provides the sockets, clock and randomness for a [`Detector`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use conclave_catalog::{ClusterState, NodeId};
+use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_consensus::Consensus;
 use conclave_net::{AcceptedStream, NetError, NodeIdentity, PeerConnector, PeerIdentity, ServerTls, accept_peers};
 use conclave_runtime::{Shutdown, Tasks};
@@ -15,27 +15,26 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::GossipError;
-use crate::detector::{Answer, Beat, Detector, Facts, Input, Output, PeerView, Timing};
+use crate::detector::{Detector, HealthSummary, Heartbeat, Input, Output, PeerView, ProbeResult, Timing};
 use crate::wire::{Codec, MESSAGE_BYTES_MAX};
 
-/// Consul's port for the same purpose.
+/// The default port, which is the same as Consul's gossip port.
 pub const PORT_DEFAULT: u16 = 8301;
-/// For a question and its answer over TCP, connecting included.
-const ASK_TIMEOUT: Duration = Duration::from_millis(900);
+/// Timeout for a TCP probe, including connecting and the response.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(900);
 
-/// What gossip needs.
+/// Options for [`Gossip::start`].
 pub struct GossipOptions {
-    /// Who this node is.
     pub identity: NodeIdentity,
-    /// Where datagrams arrive.
+    /// Socket for heartbeat datagrams.
     pub socket: UdpSocket,
-    /// Where questions arrive; the same port.
+    /// Listener for TCP probes, on the same port.
     pub listener: TcpListener,
-    /// What this node tells of itself: load and faults. Called a few times a second; it must not wait.
-    pub facts: Arc<dyn Fn() -> Facts + Send + Sync>,
+    /// Callback that returns this node's health summary. It is called a few times a second and must not block.
+    pub facts: Arc<dyn Fn() -> HealthSummary + Send + Sync>,
 }
 
-/// Who is heard. Cheap to clone.
+/// Handle to the running failure detector. Cheap to clone.
 #[derive(Clone)]
 pub struct Gossip {
     shared: Arc<Shared>,
@@ -52,20 +51,20 @@ struct Shared {
 }
 
 impl Gossip {
-    /// Binds the port for datagrams.
+    /// Binds the UDP port.
     ///
     /// # Errors
-    /// When it is in use.
+    /// Fails if the port is in use.
     pub async fn bind(address: SocketAddr) -> Result<UdpSocket, GossipError> {
         UdpSocket::bind(address)
             .await
             .map_err(|source| GossipError::Listen { address, source })
     }
 
-    /// Starts to send beats and to listen for them, until `tasks` is told to stop.
+    /// Starts sending and receiving heartbeats until `tasks` is stopped.
     ///
     /// # Errors
-    /// When key or certificates cannot be used.
+    /// Fails if the key or the certificates are unusable.
     pub fn start(options: GossipOptions, consensus: &Consensus, tasks: &Tasks) -> Result<Self, GossipError> {
         let shared = Arc::new(Shared {
             detector: Mutex::new(Detector::new(consensus.me(), rand::random(), Timing::default())),
@@ -77,20 +76,23 @@ impl Gossip {
             tasks: tasks.child("gossip"),
         });
         let tls = ServerTls::for_peers(&options.identity)?;
-        let answering = Arc::clone(&shared);
+        let probe_handler = Arc::clone(&shared);
         accept_peers(tasks, "gossip", options.listener, tls, move |stream, peer| {
-            let shared = Arc::clone(&answering);
-            async move { shared.answer(stream, &peer).await }
+            let shared = Arc::clone(&probe_handler);
+            async move { shared.reply(stream, &peer).await }
         });
         tasks.spawn(
             "gossip heartbeats",
-            beats(Arc::clone(&shared), options.facts, tasks.shutdown()),
+            send_heartbeats(Arc::clone(&shared), options.facts, tasks.shutdown()),
         );
-        tasks.spawn("gossip datagrams", datagrams(Arc::clone(&shared), tasks.shutdown()));
+        tasks.spawn(
+            "gossip datagrams",
+            receive_datagrams(Arc::clone(&shared), tasks.shutdown()),
+        );
         Ok(Self { shared })
     }
 
-    /// What this node knows of every other one.
+    /// Returns this node's view of every other node.
     pub fn view(&self) -> BTreeMap<NodeId, PeerView> {
         let now = self.shared.now();
         self.shared.detector().view(now)
@@ -103,7 +105,7 @@ impl Shared {
     }
 
     fn detector(&self) -> MutexGuard<'_, Detector> {
-        // The detector does not panic; if it did, what it knows would still be true.
+        // The detector does not panic. Even if it did, its state would still be valid.
         self.detector.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -119,61 +121,64 @@ impl Shared {
         Some(SocketAddr::new(ip, node.ports.gossip))
     }
 
-    async fn send(&self, beat: &Beat) {
-        let Some(address) = self.address(beat.to) else { return };
-        let sent = match self.codec.encode(beat) {
-            Ok(sealed) => self
+    async fn send(&self, heartbeat: &Heartbeat) {
+        let Some(address) = self.address(heartbeat.to) else {
+            return;
+        };
+        let sent = match self.codec.encode(heartbeat) {
+            Ok(encrypted) => self
                 .socket
-                .send_to(&sealed, address)
+                .send_to(&encrypted, address)
                 .await
                 .map(drop)
                 .map_err(GossipError::from),
             Err(error) => Err(error),
         };
         if let Err(error) = sent {
-            // As good as lost on the way, and told in the same manner: the other side does not hear us.
-            tracing::debug!(to = %beat.to, %error, "failed to send a heartbeat");
+            // A send error is equivalent to a lost datagram and is reported the same way: the peer stops receiving this
+            // node's heartbeats.
+            tracing::debug!(to = %heartbeat.to, %error, "failed to send a heartbeat");
         }
     }
 
-    /// Asks a peer over TCP whether it is there.
-    async fn ask(&self, beat: &Beat) -> Answer {
-        let Some(address) = self.address(beat.to) else {
-            return Answer::Nothing;
+    /// Probes a peer over TCP.
+    async fn probe(&self, heartbeat: &Heartbeat) -> ProbeResult {
+        let Some(address) = self.address(heartbeat.to) else {
+            return ProbeResult::NoResponse;
         };
         let exchange = async {
             let mut stream = self
                 .connector
-                .connect(beat.to.0, &address.ip().to_string(), address.port())
+                .connect(heartbeat.to.0, &address.ip().to_string(), address.port())
                 .await?;
-            write_message(&mut stream, &self.codec.encode(beat)?).await?;
+            write_message(&mut stream, &self.codec.encode(heartbeat)?).await?;
             self.codec.decode(&read_message(&mut stream).await?)
         };
-        match tokio::time::timeout(ASK_TIMEOUT, exchange).await {
-            Ok(Ok(answer)) => Answer::Beat(answer),
-            Ok(Err(GossipError::Net(NetError::Refused { .. }))) => Answer::Refused,
+        match tokio::time::timeout(PROBE_TIMEOUT, exchange).await {
+            Ok(Ok(response)) => ProbeResult::Heartbeat(response),
+            Ok(Err(GossipError::Net(NetError::ConnectionRejected { .. }))) => ProbeResult::ConnectionRejected,
             Ok(Err(error)) => {
-                tracing::debug!(peer = %beat.to, %error, "a silent peer does not respond over TCP");
-                Answer::Nothing
+                tracing::debug!(peer = %heartbeat.to, %error, "a silent peer does not respond over TCP");
+                ProbeResult::NoResponse
             }
-            Err(_) => Answer::Nothing,
+            Err(_) => ProbeResult::NoResponse,
         }
     }
 
-    async fn answer(&self, mut stream: AcceptedStream, peer: &PeerIdentity) {
+    async fn reply(&self, mut stream: AcceptedStream, peer: &PeerIdentity) {
         let exchange = async {
-            let question = self.codec.decode(&read_message(&mut stream).await?)?;
+            let request = self.codec.decode(&read_message(&mut stream).await?)?;
             let now = self.now();
-            let answer = (question.from.0 == peer.node_id)
-                .then(|| self.detector().answer(now, &question))
+            let reply = (request.from.0 == peer.node_id)
+                .then(|| self.detector().handle_probe(now, &request))
                 .flatten();
-            if let Some(answer) = answer {
-                write_message(&mut stream, &self.codec.encode(&answer)?).await?;
+            if let Some(reply) = reply {
+                write_message(&mut stream, &self.codec.encode(&reply)?).await?;
                 stream.shutdown().await?;
             }
             Ok::<_, GossipError>(())
         };
-        match tokio::time::timeout(ASK_TIMEOUT, exchange).await {
+        match tokio::time::timeout(PROBE_TIMEOUT, exchange).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::debug!(peer = peer.node_id, %error, "failed to respond to a TCP probe"),
             Err(_) => tracing::debug!(peer = peer.node_id, "a TCP probe timed out"),
@@ -181,9 +186,9 @@ impl Shared {
     }
 }
 
-async fn beats(shared: Arc<Shared>, facts: Arc<dyn Fn() -> Facts + Send + Sync>, shutdown: Shutdown) {
+async fn send_heartbeats(shared: Arc<Shared>, facts: Arc<dyn Fn() -> HealthSummary + Send + Sync>, shutdown: Shutdown) {
     let mut state = shared.state.clone();
-    let mut tick = tokio::time::interval(Timing::default().beat);
+    let mut tick = tokio::time::interval(Timing::default().heartbeat_interval);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut is_first = true;
     loop {
@@ -196,16 +201,16 @@ async fn beats(shared: Arc<Shared>, facts: Arc<dyn Fn() -> Facts + Send + Sync>,
             let peers: BTreeSet<NodeId> = state.borrow_and_update().nodes().keys().copied().collect();
             shared.step(Input::Peers(peers));
         }
-        shared.step(Input::Facts(facts()));
+        shared.step(Input::Health(facts()));
         for output in shared.step(Input::Tick) {
             match output {
-                Output::Send(beat) => shared.send(&beat).await,
-                Output::Ask(beat) => {
-                    let asking = Arc::clone(&shared);
+                Output::Send(heartbeat) => shared.send(&heartbeat).await,
+                Output::Probe(heartbeat) => {
+                    let prober = Arc::clone(&shared);
                     shared.tasks.spawn("gossip TCP probe", async move {
-                        let peer = beat.to;
-                        let answer = asking.ask(&beat).await;
-                        asking.step(Input::Answered { peer, answer });
+                        let peer = heartbeat.to;
+                        let result = prober.probe(&heartbeat).await;
+                        prober.step(Input::ProbeFinished { peer, result });
                     });
                 }
             }
@@ -214,9 +219,9 @@ async fn beats(shared: Arc<Shared>, facts: Arc<dyn Fn() -> Facts + Send + Sync>,
     shared.tasks.stop(Duration::ZERO).await;
 }
 
-async fn datagrams(shared: Arc<Shared>, shutdown: Shutdown) {
-    /// After an error of the socket: Linux tells of ICMP answers in this way, one by one.
-    const PAUSE: Duration = Duration::from_millis(10);
+async fn receive_datagrams(shared: Arc<Shared>, shutdown: Shutdown) {
+    /// Delay after a socket error. Linux reports ICMP errors this way, one at a time.
+    const ERROR_DELAY: Duration = Duration::from_millis(10);
     let mut buffer = [0; MESSAGE_BYTES_MAX];
     loop {
         let received = tokio::select! {
@@ -225,15 +230,16 @@ async fn datagrams(shared: Arc<Shared>, shutdown: Shutdown) {
         };
         match received {
             Ok((length, from)) => match shared.codec.decode(&buffer[..length]) {
-                Ok(beat) => {
-                    shared.step(Input::Heard(beat));
+                Ok(heartbeat) => {
+                    shared.step(Input::Received(heartbeat));
                 }
-                // Anybody can send anything here; what is not sealed by us costs nothing but this line.
+                // Any host can send to this port. A datagram that was not encrypted with the members' key only causes
+                // this trace message.
                 Err(error) => tracing::trace!(%from, %error, "datagram ignored"),
             },
             Err(error) => {
                 tracing::debug!(%error, "the gossip socket reports an error");
-                shutdown.sleep(PAUSE).await;
+                shutdown.sleep(ERROR_DELAY).await;
             }
         }
     }

@@ -1,22 +1,22 @@
-//! Beats as bytes: protobuf, sealed.
+//! The wire format of heartbeats: encrypted protobuf.
 
 use std::time::Duration;
 
-use conclave_catalog::NodeId;
+use conclave_cluster_state::NodeId;
 use conclave_net::{ClusterKey, MemberKeys, NetError};
 use conclave_proto::gossip as proto;
 use prost::Message;
 
 use crate::GossipError;
-use crate::detector::{Beat, Echo, Facts};
+use crate::detector::{Echo, HealthSummary, Heartbeat};
 
-/// A beat of the largest cluster is a small part of this; longer messages are not looked at.
+/// Maximum message size. A heartbeat of the largest cluster is much smaller, and longer messages are discarded.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 1400;
 
-/// What purpose the key of beats is derived for.
-const PURPOSE: &str = "gossip/v1";
+/// Key derivation context for the heartbeat key.
+const KEY_PURPOSE: &str = "gossip/v1";
 
-/// Seals and opens beats.
+/// Encodes and encrypts heartbeats, and decrypts and decodes them.
 #[derive(Clone)]
 pub(crate) struct Codec {
     keys: MemberKeys,
@@ -27,53 +27,53 @@ impl Codec {
         Self { keys: keys.clone() }
     }
 
-    /// The keys that hold. While members change them, the last is the one that all have.
+    /// Returns the currently valid keys. During a key rotation, the last one is the key that all members have.
     fn keys(&self) -> Result<Vec<ClusterKey>, NetError> {
-        let derived = self.keys.passwords(PURPOSE).into_iter();
+        let derived = self.keys.passwords(KEY_PURPOSE).into_iter();
         derived
             .map(|key| ClusterKey::from_bytes(&hex::decode(key).unwrap_or_default()))
             .collect()
     }
 
-    pub(crate) fn encode(&self, beat: &Beat) -> Result<Vec<u8>, GossipError> {
+    pub(crate) fn encode(&self, heartbeat: &Heartbeat) -> Result<Vec<u8>, GossipError> {
         let message = proto::Beat {
-            from: beat.from.0,
-            to: beat.to.0,
-            incarnation: beat.incarnation,
-            sequence: beat.sequence,
-            echo: beat.echo.map(|echo| proto::Echo {
+            from: heartbeat.from.0,
+            to: heartbeat.to.0,
+            incarnation: heartbeat.incarnation,
+            sequence: heartbeat.sequence,
+            echo: heartbeat.echo.map(|echo| proto::Echo {
                 incarnation: echo.incarnation,
                 sequence: echo.sequence,
                 held_for: u64::try_from(echo.held_for.as_micros()).unwrap_or(u64::MAX),
             }),
-            hears: beat.hears.iter().map(|id| id.0).collect(),
+            hears: heartbeat.hears.iter().map(|id| id.0).collect(),
             facts: Some(proto::Facts {
-                load: beat.facts.load,
-                faults: beat.facts.faults,
+                load: heartbeat.facts.load,
+                faults: heartbeat.facts.faults,
             }),
         };
         let keys = self.keys()?;
-        let key = keys.last().ok_or(NetError::Seal)?;
+        let key = keys.last().ok_or(NetError::Decryption)?;
         Ok(key.seal(&message.encode_to_vec())?)
     }
 
-    pub(crate) fn decode(&self, sealed: &[u8]) -> Result<Beat, GossipError> {
+    pub(crate) fn decode(&self, encrypted: &[u8]) -> Result<Heartbeat, GossipError> {
         let keys = self.keys()?;
-        let opened = keys.iter().find_map(|key| key.open(sealed).ok());
-        let beat = proto::Beat::decode(opened.ok_or(NetError::Seal)?.as_slice())?;
-        let facts = beat.facts.unwrap_or_default();
-        Ok(Beat {
-            from: NodeId(beat.from),
-            to: NodeId(beat.to),
-            incarnation: beat.incarnation,
-            sequence: beat.sequence,
-            echo: beat.echo.map(|echo| Echo {
+        let decrypted = keys.iter().find_map(|key| key.open(encrypted).ok());
+        let heartbeat = proto::Beat::decode(decrypted.ok_or(NetError::Decryption)?.as_slice())?;
+        let facts = heartbeat.facts.unwrap_or_default();
+        Ok(Heartbeat {
+            from: NodeId(heartbeat.from),
+            to: NodeId(heartbeat.to),
+            incarnation: heartbeat.incarnation,
+            sequence: heartbeat.sequence,
+            echo: heartbeat.echo.map(|echo| Echo {
                 incarnation: echo.incarnation,
                 sequence: echo.sequence,
                 held_for: Duration::from_micros(echo.held_for),
             }),
-            hears: beat.hears.into_iter().map(NodeId).collect(),
-            facts: Facts {
+            hears: heartbeat.hears.into_iter().map(NodeId).collect(),
+            facts: HealthSummary {
                 load: facts.load,
                 faults: facts.faults,
             },
@@ -96,9 +96,9 @@ mod tests {
     }
 
     #[test]
-    fn a_beat_opens_with_the_members_keys_alone() {
+    fn heartbeat_decrypts_only_with_member_keys() {
         let (ours, theirs) = (keys(), keys());
-        let beat = Beat {
+        let heartbeat = Heartbeat {
             from: NodeId(1),
             to: NodeId(2),
             incarnation: u64::MAX,
@@ -109,17 +109,17 @@ mod tests {
                 held_for: Duration::from_micros(250),
             }),
             hears: [NodeId(2), NodeId(3)].into(),
-            facts: Facts { load: 130, faults: 1 },
+            facts: HealthSummary { load: 130, faults: 1 },
         };
         let codec = Codec::new(&ours);
-        let sealed = codec.encode(&beat).unwrap();
-        assert!(sealed.len() < MESSAGE_BYTES_MAX / 4);
-        assert_eq!(codec.decode(&sealed).unwrap(), beat);
-        assert!(Codec::new(&theirs).decode(&sealed).is_err());
-        assert!(codec.decode(&sealed[..20]).is_err());
+        let encrypted = codec.encode(&heartbeat).unwrap();
+        assert!(encrypted.len() < MESSAGE_BYTES_MAX / 4);
+        assert_eq!(codec.decode(&encrypted).unwrap(), heartbeat);
+        assert!(Codec::new(&theirs).decode(&encrypted).is_err());
+        assert!(codec.decode(&encrypted[..20]).is_err());
         assert!(codec.decode(&[]).is_err());
-        // The key of beats opens nothing else.
+        // The heartbeat key is derived, so the generation's secret itself does not decrypt a heartbeat.
         let secret = ClusterKey::from_bytes(&ours.generations().current.secret).unwrap();
-        assert!(secret.open(&sealed).is_err());
+        assert!(secret.open(&encrypted).is_err());
     }
 }

@@ -1,18 +1,18 @@
-//! Detectors on a simulated network: every link in each direction up or down, datagrams lost, delayed, repeated and replayed,
-//! processes killed, frozen and started again.
+//! Tests detectors on a simulated network. Links fail in either direction; datagrams are lost, delayed, duplicated and
+//! replayed; and processes are killed, frozen and restarted.
 
-#![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use conclave_catalog::NodeId;
-use conclave_gossip::detector::{Answer, Beat, Detector, Input, Output, Timing, Verdict};
+use conclave_cluster_state::NodeId;
+use conclave_gossip::detector::{Detector, Heartbeat, Input, Liveness, Output, ProbeResult, Timing};
 use proptest::prelude::*;
 
 const TICK: Duration = Duration::from_millis(50);
 
-/// A generator that is replayed by its seed.
+/// A seeded, reproducible random number generator.
 struct Random(u64);
 
 impl Random {
@@ -39,13 +39,13 @@ struct World {
     random: Random,
     now: Duration,
     nodes: BTreeMap<NodeId, (Detector, State)>,
-    /// Directions in which nothing gets through.
+    /// Directed links that drop all traffic.
     cut: BTreeSet<(NodeId, NodeId)>,
-    /// Directions in which datagrams get lost and connections do not.
+    /// Directed links that drop datagrams but allow TCP connections.
     cut_datagrams: BTreeSet<(NodeId, NodeId)>,
     loss: u64,
-    flying: Vec<(Duration, Beat)>,
-    recorded: Vec<Beat>,
+    in_flight: Vec<(Duration, Heartbeat)>,
+    recorded: Vec<Heartbeat>,
 }
 
 impl World {
@@ -57,7 +57,7 @@ impl World {
             cut: BTreeSet::new(),
             cut_datagrams: BTreeSet::new(),
             loss: 0,
-            flying: Vec::new(),
+            in_flight: Vec::new(),
             recorded: Vec::new(),
         };
         (1..=count).for_each(|id| world.start(NodeId(id), count));
@@ -74,8 +74,8 @@ impl World {
         self.nodes.get_mut(&id).unwrap().1 = state;
     }
 
-    fn run(&mut self, span: Duration) {
-        let end = self.now + span;
+    fn run(&mut self, duration: Duration) {
+        let end = self.now + duration;
         while self.now < end {
             self.now += TICK;
             self.deliver();
@@ -87,109 +87,113 @@ impl World {
                 .collect();
             for id in running {
                 let outputs = self.nodes.get_mut(&id).unwrap().0.step(self.now, Input::Tick);
-                outputs.into_iter().for_each(|output| self.carry(output));
+                outputs.into_iter().for_each(|output| self.perform(output));
             }
         }
     }
 
-    fn carry(&mut self, output: Output) {
+    fn perform(&mut self, output: Output) {
         match output {
-            Output::Send(beat) => {
-                self.recorded.push(beat.clone());
-                let way = (beat.from, beat.to);
-                if self.cut.contains(&way) || self.cut_datagrams.contains(&way) || self.random.percent(self.loss) {
+            Output::Send(heartbeat) => {
+                self.recorded.push(heartbeat.clone());
+                let link = (heartbeat.from, heartbeat.to);
+                if self.cut.contains(&link) || self.cut_datagrams.contains(&link) || self.random.percent(self.loss) {
                     return;
                 }
                 let delay = Duration::from_millis(self.random.next() % 80);
                 if self.random.percent(self.loss / 2) {
-                    self.flying.push((self.now + delay * 2, beat.clone()));
+                    self.in_flight.push((self.now + delay * 2, heartbeat.clone()));
                 }
-                self.flying.push((self.now + delay, beat));
+                self.in_flight.push((self.now + delay, heartbeat));
             }
-            Output::Ask(beat) => {
-                let peer = beat.to;
-                let is_cut = self.cut.contains(&(beat.from, peer)) || self.cut.contains(&(peer, beat.from));
+            Output::Probe(heartbeat) => {
+                let peer = heartbeat.to;
+                let is_cut = self.cut.contains(&(heartbeat.from, peer)) || self.cut.contains(&(peer, heartbeat.from));
                 let node = self.nodes.get_mut(&peer).unwrap();
-                let answer = match node.1 {
-                    _ if is_cut => Answer::Nothing,
-                    State::Running => node.0.answer(self.now, &beat).map_or(Answer::Nothing, Answer::Beat),
-                    State::Frozen => Answer::Nothing,
-                    State::Dead => Answer::Refused,
+                let result = match node.1 {
+                    _ if is_cut => ProbeResult::NoResponse,
+                    State::Running => node
+                        .0
+                        .handle_probe(self.now, &heartbeat)
+                        .map_or(ProbeResult::NoResponse, ProbeResult::Heartbeat),
+                    State::Frozen => ProbeResult::NoResponse,
+                    State::Dead => ProbeResult::ConnectionRejected,
                 };
-                let asker = self.nodes.get_mut(&beat.from).unwrap();
-                asker.0.step(self.now, Input::Answered { peer, answer });
+                let prober = self.nodes.get_mut(&heartbeat.from).unwrap();
+                prober.0.step(self.now, Input::ProbeFinished { peer, result });
             }
         }
     }
 
     fn deliver(&mut self) {
         let now = self.now;
-        let (due, later): (Vec<_>, Vec<_>) = std::mem::take(&mut self.flying)
+        let (due, later): (Vec<_>, Vec<_>) = std::mem::take(&mut self.in_flight)
             .into_iter()
             .partition(|(at, _)| *at <= now);
-        self.flying = later;
-        for (_, beat) in due {
-            let node = self.nodes.get_mut(&beat.to).unwrap();
+        self.in_flight = later;
+        for (_, heartbeat) in due {
+            let node = self.nodes.get_mut(&heartbeat.to).unwrap();
             match node.1 {
                 State::Running => {
-                    node.0.step(now, Input::Heard(beat));
+                    node.0.step(now, Input::Received(heartbeat));
                 }
-                // Its socket keeps them.
-                State::Frozen => self.flying.push((now + TICK, beat)),
+                // A frozen node's socket buffers the datagrams.
+                State::Frozen => self.in_flight.push((now + TICK, heartbeat)),
                 State::Dead => {}
             }
         }
     }
 
-    fn verdict(&self, of: u64, about: u64) -> Verdict {
-        self.view(of, about).verdict
+    fn liveness(&self, observer: u64, subject: u64) -> Liveness {
+        self.view(observer, subject).verdict
     }
 
-    fn view(&self, of: u64, about: u64) -> conclave_gossip::detector::PeerView {
-        self.nodes[&NodeId(of)].0.view(self.now)[&NodeId(about)].clone()
+    fn view(&self, observer: u64, subject: u64) -> conclave_gossip::detector::PeerView {
+        self.nodes[&NodeId(observer)].0.view(self.now)[&NodeId(subject)].clone()
     }
 
     fn all_alive(&self) -> bool {
         self.nodes.values().all(|(detector, _)| {
             let view = detector.view(self.now);
             view.values()
-                .all(|peer| peer.verdict == Verdict::Alive && peer.hears_us == Some(true))
+                .all(|peer| peer.verdict == Liveness::Alive && peer.hears_us == Some(true))
         })
     }
 }
 
-const SETTLED: Duration = Duration::from_secs(3);
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 proptest! {
     #[test]
-    fn whole_networks_suspect_nobody(seed: u64, count in 2..6_u64, loss in 0..11_u64) {
+    fn connected_network_suspects_no_peer(seed: u64, count in 2..6_u64, loss in 0..11_u64) {
         let mut world = World::new(seed, count);
         world.loss = loss;
-        world.run(SETTLED);
+        world.run(SETTLE_TIME);
         for _ in 0..100 {
             world.run(TICK * 4);
             prop_assert!(loss > 0 || world.all_alive());
-            // Four beats in a row are lost once in ten thousand times; the question over TCP then finds the peer.
+            // Four consecutive heartbeats are lost once in ten thousand times. The TCP probe then still reaches the
+            // peer.
             for (detector, _) in world.nodes.values() {
                 let view = detector.view(world.now);
-                prop_assert!(view.values().all(|peer| matches!(peer.verdict, Verdict::Alive | Verdict::Lossy)));
+                prop_assert!(view.values().all(|peer| matches!(peer.verdict, Liveness::Alive | Liveness::Lossy)));
             }
         }
         prop_assert!(world.view(1, 2).round_trip.unwrap() < Duration::from_millis(300));
     }
 
     #[test]
-    fn a_dead_process_is_gone_and_a_frozen_one_suspected_until_they_are_back(seed: u64, loss in 0..11_u64, is_dead: bool) {
+    fn dead_peer_is_gone_and_frozen_peer_is_suspected_until_recovery(seed: u64, loss in 0..11_u64, is_dead: bool) {
         let mut world = World::new(seed, 3);
         world.loss = loss;
-        world.run(SETTLED);
+        world.run(SETTLE_TIME);
         world.set(NodeId(3), if is_dead { State::Dead } else { State::Frozen });
         world.run(Duration::from_millis(1_600));
-        let expected = if is_dead { Verdict::Gone } else { Verdict::Suspected };
+        let expected = if is_dead { Liveness::Gone } else { Liveness::Suspected };
         for of in [1, 2] {
-            prop_assert_eq!(world.verdict(of, 3), expected);
+            prop_assert_eq!(world.liveness(of, 3), expected);
             prop_assert_eq!(world.view(of, 3).hears_us, None);
-            prop_assert!(matches!(world.verdict(of, 3 - of), Verdict::Alive | Verdict::Lossy));
+            prop_assert!(matches!(world.liveness(of, 3 - of), Liveness::Alive | Liveness::Lossy));
         }
         if is_dead {
             world.start(NodeId(3), 3);
@@ -197,56 +201,56 @@ proptest! {
             world.set(NodeId(3), State::Running);
         }
         world.loss = 0;
-        world.run(SETTLED);
+        world.run(SETTLE_TIME);
         prop_assert!(world.all_alive());
     }
 
     #[test]
-    fn a_link_that_works_one_way_is_noticed_at_both_ends(seed: u64, only_datagrams: bool) {
+    fn one_way_partition_is_detected_at_both_ends(seed: u64, only_datagrams: bool) {
         let mut world = World::new(seed, 3);
-        world.run(SETTLED);
+        world.run(SETTLE_TIME);
         let way = (NodeId(1), NodeId(2));
         if only_datagrams { world.cut_datagrams.insert(way) } else { world.cut.insert(way) };
-        world.run(SETTLED);
-        let expected = if only_datagrams { Verdict::Lossy } else { Verdict::Suspected };
-        prop_assert_eq!(world.verdict(2, 1), expected);
-        prop_assert_eq!(world.verdict(1, 2), Verdict::Alive);
+        world.run(SETTLE_TIME);
+        let expected = if only_datagrams { Liveness::Lossy } else { Liveness::Suspected };
+        prop_assert_eq!(world.liveness(2, 1), expected);
+        prop_assert_eq!(world.liveness(1, 2), Liveness::Alive);
         prop_assert_eq!(world.view(1, 2).hears_us, Some(false));
-        // The third one hears both, and hears from both whom they hear.
-        prop_assert_eq!(world.verdict(3, 1), Verdict::Alive);
+        // The third node receives heartbeats from both, and learns from them which peers each can reach.
+        prop_assert_eq!(world.liveness(3, 1), Liveness::Alive);
         prop_assert!(!world.view(3, 2).hears.contains(&NodeId(1)));
         prop_assert!(world.view(3, 1).hears.contains(&NodeId(2)));
         world.cut.clear();
         world.cut_datagrams.clear();
-        world.run(SETTLED);
+        world.run(SETTLE_TIME);
         prop_assert!(world.all_alive());
     }
 
     #[test]
-    fn recordings_keep_nobody_alive(seed: u64) {
+    fn replayed_heartbeats_do_not_keep_a_peer_alive(seed: u64) {
         let mut world = World::new(seed, 3);
-        world.run(SETTLED);
+        world.run(SETTLE_TIME);
         world.set(NodeId(3), State::Dead);
-        let recorded: Vec<Beat> = world.recorded.iter().filter(|beat| beat.from == NodeId(3)).cloned().collect();
+        let recorded: Vec<Heartbeat> = world.recorded.iter().filter(|beat| beat.from == NodeId(3)).cloned().collect();
         for _ in 0..40 {
             world.run(TICK);
             let at = usize::try_from(world.random.next()).unwrap() % recorded.len();
-            world.flying.push((world.now, recorded[at].clone()));
-            world.flying.push((world.now, recorded[recorded.len() - 1].clone()));
+            world.in_flight.push((world.now, recorded[at].clone()));
+            world.in_flight.push((world.now, recorded[recorded.len() - 1].clone()));
         }
-        prop_assert_eq!(world.verdict(1, 3), Verdict::Gone);
-        // Nor do they disturb it once it is back.
+        prop_assert_eq!(world.liveness(1, 3), Liveness::Gone);
+        // Replayed heartbeats also have no effect after the node has restarted.
         world.start(NodeId(3), 3);
         for _ in 0..60 {
             world.run(TICK);
             let at = usize::try_from(world.random.next()).unwrap() % recorded.len();
-            world.flying.push((world.now, recorded[at].clone()));
+            world.in_flight.push((world.now, recorded[at].clone()));
         }
         prop_assert!(world.all_alive());
     }
 
     #[test]
-    fn anything_that_happens_is_forgotten_once_it_is_over(seed: u64, events in prop::collection::vec((0..6_u8, 1..4_u64, 1..4_u64), 0..30)) {
+    fn all_peers_are_alive_after_any_faults_end(seed: u64, events in prop::collection::vec((0..6_u8, 1..4_u64, 1..4_u64), 0..30)) {
         let mut world = World::new(seed, 3);
         for (event, a, b) in events {
             let way = (NodeId(a), NodeId(b));
@@ -265,7 +269,7 @@ proptest! {
         for id in 1..4 {
             if world.nodes[&NodeId(id)].1 == State::Dead { world.start(NodeId(id), 3) } else { world.set(NodeId(id), State::Running) }
         }
-        world.run(SETTLED);
+        world.run(SETTLE_TIME);
         prop_assert!(world.all_alive());
     }
 }
