@@ -1,199 +1,200 @@
-//! Decides who is primary: the pure core, run by whoever leads the Raft group.
+//! Pure decision logic of the coordinator, which runs on the Raft leader and chooses the primary.
 //!
-//! [`decide`] looks at the replicated facts and at what each node's driver says, and answers with the next actions. It
-//! keeps nothing between calls: whatever a coordinator that died had begun stands in the replicated change and in the
-//! drivers' pledges, and the next leader goes on from there. Actions are idempotent and carry the epoch.
+//! [`decide`] takes the replicated state and the observation from each node's driver, and returns the next actions. It
+//! keeps no state between calls. The progress of a change is stored in Raft and in the drivers' epoch promises, so if a
+//! coordinator dies, the next leader continues from there. Actions are idempotent and carry the epoch.
 //!
-//! Safety rests on arithmetic alone. A commit is acknowledged when the primary and `acks` standbys have flushed it, which
-//! is a majority of the cohort. A driver that has pledged to an epoch takes no more WAL from, and serves no client of, an
-//! earlier one. So once a majority has pledged, the old primary gets no commit acknowledged any more, and the most
-//! advanced of the pledged holds every commit that ever was.
+//! Safety depends only on quorum intersection. A commit is acknowledged when the primary and `acks` standbys have
+//! flushed it, which is a majority of the quorum members. A driver that has promised an epoch accepts no WAL and serves
+//! no clients from an earlier epoch. Once a majority has promised, the old primary can therefore no longer get a commit
+//! acknowledged, and the most advanced node in that majority has every acknowledged commit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_catalog::NodeId;
-use conclave_catalog::database::{Candidate, ChangeKind, DatabaseCommand, DatabaseState, Lsn, Rule, RuleChange};
+use conclave_cluster_state::NodeId;
+use conclave_cluster_state::database::{
+    Candidate, ChangeKind, DatabaseCommand, DatabaseState, Lsn, ReplicationChange, ReplicationConfig,
+};
 use serde::{Deserialize, Serialize};
 
-/// Silence of a driver that is taken for the loss of its node, from the question on that it did not answer. Without news it
-/// may take its time for a part of this.
-const SILENCE_MS: u64 = 800;
-/// How long a reachable primary may be without a running database before another takes over. Zero would turn the gap
-/// between the start of a process and its first connection into a failover.
-const DOWN_MS: u64 = 300;
-/// How long a chosen candidate may take before the next attempt with another epoch.
-const PROMOTION_MS: u64 = 10_000;
-/// The same for one that upgrades the database: an hour for its copy, and one for a standby's.
-const UPGRADE_MS: u64 = 2 * 3_600_000;
-/// How long a majority is waited for before the one node that holds every commit by itself is taken.
-const HOLDER_MS: u64 = 1_000;
-/// How long the managers' own users may take to finish before a planned change cuts them off.
-const HOLD_MS: u64 = 1_000;
-/// How long a primary's clients may take to finish, and its successor to receive, before a planned change is given up.
-const DRAIN_MS: u64 = 5_000;
-/// A standby this close to the primary may enter the cohort.
-const COHORT_LAG_BYTES: u64 = 16 << 20;
+/// Time without a response from a driver after which its node counts as lost. It is measured from the start of the
+/// first unanswered request. That request is a long poll, so a healthy driver may use part of this time.
+const UNRESPONSIVE_TIMEOUT_MS: u64 = 800;
+/// How long the server of a reachable primary may be down before a failover starts. With zero, the gap between the
+/// start of a process and its first connection would trigger a failover.
+const SERVER_DOWN_TIMEOUT_MS: u64 = 300;
+/// Timeout for the promotion of a candidate, after which the failover restarts in a new epoch.
+const PROMOTION_TIMEOUT_MS: u64 = 10_000;
+/// Promotion timeout for a candidate that also upgrades the database: one hour for its own copy and one hour for a
+/// standby to clone it.
+const UPGRADE_TIMEOUT_MS: u64 = 2 * 3_600_000;
+/// How long to wait for a majority before choosing the one node that is known to have every commit.
+const MAJORITY_TIMEOUT_MS: u64 = 1_000;
+/// Time that the managers' own database users get to finish before a switchover disconnects them.
+const WRITE_PAUSE_TIMEOUT_MS: u64 = 1_000;
+/// Time for the primary's clients to finish and for the successor to catch up, after which a switchover is abandoned.
+const DRAIN_TIMEOUT_MS: u64 = 5_000;
+/// Maximum replication lag at which a standby may become a quorum member.
+const MAX_QUORUM_JOIN_LAG_BYTES: u64 = 16 << 20;
 
-/// What a node's PostgreSQL is.
+/// State of a node's PostgreSQL server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// No data directory.
+    /// There is no data directory.
     Empty,
-    /// A data directory, and no running postmaster, or one that does not answer yet.
+    /// The data directory exists, but the postmaster is not running or does not respond yet.
     Down,
-    /// In recovery.
+    /// The server is in recovery.
     Standby,
-    /// Takes writes.
+    /// The server accepts writes.
     Primary,
 }
 
-/// What a driver says of its node.
+/// A driver's report on the state of its node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Observation {
-    /// What its PostgreSQL is.
     pub role: Role,
-    /// The highest epoch that it has pledged to.
-    pub pledge: u64,
-    /// Whether its WAL position stands still because nothing feeds it: a pledge counts from then on.
+    /// The highest epoch that the node has promised.
+    #[serde(rename = "pledge")]
+    pub promised_epoch: u64,
+    /// Whether the WAL position is final because the node no longer receives WAL. An epoch promise only counts once
+    /// this is true.
     pub settled: bool,
-    /// Its timeline.
     pub timeline: u32,
-    /// The end of its WAL.
+    /// The end of the node's WAL.
     pub lsn: Lsn,
-    /// Standby: whether it receives WAL.
+    /// On a standby, whether it is receiving WAL.
     pub streaming: bool,
-    /// Primary: the epoch that it serves in, proven by a marker that the quorum of that epoch has acknowledged.
+    /// On a primary, the epoch in which it serves clients. It is set once that epoch's quorum has acknowledged a probe
+    /// commit.
     pub serving: Option<u64>,
-    /// Primary: the epoch in which it was told to let its clients finish, and where its log ends since they have.
+    /// On a drained primary, the epoch of the drain command and the end of the WAL after the last client finished.
     pub drained: Option<(u64, Lsn)>,
-    /// The epoch of the planned change for which this node's own users hold back, once none of them is in the middle of
-    /// something.
+    /// The epoch of the switchover for which this node's own database users have paused. It is set once their in-flight
+    /// work has finished.
     pub quiet: Option<u64>,
-    /// Where its current timeline left its parent, once promoted.
+    /// After a promotion, the position at which the current timeline branched from its parent.
     pub switch_lsn: Option<Lsn>,
     /// PostgreSQL's system identifier.
     pub system_id: Option<String>,
 }
 
-/// What the coordinator knows of a node.
+/// The coordinator's information about one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Seen {
-    /// The last that its driver said.
+pub struct NodeObservation {
+    /// The latest observation from the node's driver.
     pub last: Option<Observation>,
-    /// For how long it has not answered, in milliseconds; zero when it answers.
-    pub silent_ms: u64,
-    /// Whether the silence is certain to be an end: the connection was reset or refused.
-    pub gone: bool,
-    /// For how long its database has been down although it answers, in milliseconds.
+    /// Time for which the node has not responded, in milliseconds. Zero while it responds.
+    pub unresponsive_ms: u64,
+    /// Whether the manager is known not to be running, because the connection was refused.
+    pub not_running: bool,
+    /// Time for which the node's database has been down while its driver responds, in milliseconds.
     pub down_ms: u64,
 }
 
-impl Seen {
-    fn answers(&self) -> Option<&Observation> {
-        if self.silent_ms == 0 { self.last.as_ref() } else { None }
+impl NodeObservation {
+    fn if_responsive(&self) -> Option<&Observation> {
+        if self.unresponsive_ms == 0 {
+            self.last.as_ref()
+        } else {
+            None
+        }
     }
 }
 
-/// All that a decision depends on.
+/// All inputs to a decision.
 #[derive(Debug, Clone)]
-pub struct View<'a> {
-    /// The node that decides.
+pub struct CoordinatorView<'a> {
+    /// The node that runs the coordinator.
     pub me: NodeId,
-    /// The replicated facts.
-    pub facts: &'a DatabaseState,
-    /// The Raft group's voters; `None` while they change.
+    /// The replicated database state.
+    pub database: &'a DatabaseState,
+    /// The Raft voters, or `None` during a membership change.
     pub voters: Option<&'a BTreeSet<NodeId>>,
-    /// What is known of the nodes.
-    pub nodes: &'a BTreeMap<NodeId, Seen>,
-    /// For how long the change under way has been as it is, in milliseconds.
+    pub nodes: &'a BTreeMap<NodeId, NodeObservation>,
+    /// Time since the pending change last advanced, in milliseconds.
     pub change_age_ms: u64,
 }
 
-/// What a driver is told to do.
+/// A command from the coordinator to a driver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Order {
-    /// Make a new database cluster, unless there is one.
+pub enum DriverCommand {
+    /// Create a database cluster if there is none.
     Initialize,
-    /// Take nothing from, and serve nobody in, any epoch before this one.
-    Pledge {
-        /// The claimed epoch.
-        epoch: u64,
-    },
-    /// Let this node's own users finish what they are at, and begin nothing new, until a rule of this epoch or a later one is in
-    /// force. Known from the replicated change as well, a heartbeat later; it binds to nothing.
-    Hold {
-        /// The claimed epoch.
-        epoch: u64,
-    },
-    /// As primary: let clients finish, take no more, and go on feeding the standbys.
-    Drain {
-        /// The claimed epoch.
-        epoch: u64,
-    },
-    /// Receive WAL from that node.
+    /// Accept no WAL and serve no clients from any earlier epoch.
+    #[serde(rename = "Pledge")]
+    PromiseEpoch { epoch: u64 },
+    /// Let this node's own database users finish their in-flight work and start nothing new, until a configuration with
+    /// this epoch or a later one is committed. The node also learns this from the replicated change, one heartbeat
+    /// later. This command is not an epoch promise.
+    Hold { epoch: u64 },
+    /// On the primary, let clients finish and accept no new ones, but keep streaming WAL to the standbys.
+    Drain { epoch: u64 },
+    /// Stream WAL from `upstream`.
     Follow {
-        /// The claimed epoch.
         epoch: u64,
         /// The candidate.
         upstream: NodeId,
     },
-    /// Become primary on a new timeline, and prove the quorum with a marker.
+    /// Become primary on a new timeline, and verify the quorum with a probe commit.
     Promote {
-        /// The claimed epoch.
         epoch: u64,
         /// The timeline to start.
         timeline: u32,
-        /// The cohort, this node among them.
-        cohort: BTreeSet<NodeId>,
+        /// The quorum members, including this node.
+        #[serde(rename = "cohort")]
+        quorum_members: BTreeSet<NodeId>,
     },
-    /// As primary: let another cohort acknowledge, and prove it with a marker.
-    Regroup {
-        /// The claimed epoch.
+    /// On the primary, switch to new quorum members and verify them with a probe commit.
+    #[serde(rename = "Regroup")]
+    ChangeQuorum {
         epoch: u64,
-        /// The new cohort.
-        cohort: BTreeSet<NodeId>,
-        /// The one that it takes the place of: that of the rule in which the epoch was claimed, which the primary may not know
-        /// yet.
-        leaving: BTreeSet<NodeId>,
+        /// The new quorum members.
+        #[serde(rename = "cohort")]
+        quorum_members: BTreeSet<NodeId>,
+        /// The quorum members being replaced. They come from the configuration in which the epoch was claimed, which
+        /// the primary may not have applied yet.
+        #[serde(rename = "leaving")]
+        old_members: BTreeSet<NodeId>,
     },
 }
 
-/// Something to carry out.
+/// An action for the coordinator task to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Commit a step in Raft.
+    /// Commit a step of a replication change through Raft.
     Propose(DatabaseCommand),
-    /// Send an order to a node's driver.
-    Order(NodeId, Order),
+    /// Send a command to a node's driver.
+    SendCommand(NodeId, DriverCommand),
 }
 
-/// The next actions, none when everything is as it should be.
-pub fn decide(view: &View<'_>) -> Vec<Action> {
-    let Some(rule) = &view.facts.rule else {
+/// Returns the next actions, or none if the cluster is already in the desired state.
+pub fn decide(view: &CoordinatorView<'_>) -> Vec<Action> {
+    let Some(config) = &view.database.replication_config else {
         return bootstrap(view);
     };
-    match &view.facts.change {
-        None => watch(view, rule),
+    match &view.database.change {
+        None => check_for_change(view, config),
         Some(change) => match &change.kind {
-            ChangeKind::Failover => failover(view, rule, change),
-            ChangeKind::Switchover(to) => switchover(view, rule, change, *to),
-            ChangeKind::Cohort(cohort) => regroup(view, rule, change, cohort),
+            ChangeKind::Failover => failover(view, config, change),
+            ChangeKind::Switchover(to) => switchover(view, config, change, *to),
+            ChangeKind::QuorumMembers(quorum_members) => change_quorum(view, config, change, quorum_members),
         },
     }
 }
 
-fn observation<'a>(view: &View<'a>, node: NodeId) -> Option<&'a Observation> {
-    view.nodes.get(&node).and_then(Seen::answers)
+fn observation<'a>(view: &CoordinatorView<'a>, node: NodeId) -> Option<&'a Observation> {
+    view.nodes.get(&node).and_then(NodeObservation::if_responsive)
 }
 
-/// The founding node initializes; its system identifier makes the first rule.
-fn bootstrap(view: &View<'_>) -> Vec<Action> {
+/// Initializes the database on the bootstrap node, then proposes the first configuration with its system identifier.
+fn bootstrap(view: &CoordinatorView<'_>) -> Vec<Action> {
     let Some(own) = observation(view, view.me) else {
         return Vec::new();
     };
     match &own.system_id {
-        None => vec![Action::Order(view.me, Order::Initialize)],
+        None => vec![Action::SendCommand(view.me, DriverCommand::Initialize)],
         Some(system_id) => vec![Action::Propose(DatabaseCommand::Bootstrap {
             primary: view.me,
             system_id: system_id.clone(),
@@ -201,248 +202,309 @@ fn bootstrap(view: &View<'_>) -> Vec<Action> {
     }
 }
 
-/// No change is under way: is one needed?
-fn watch(view: &View<'_>, rule: &Rule) -> Vec<Action> {
-    if is_lost(view, rule.primary) {
-        return claim_failover(view, rule);
+/// Checks whether a change is needed while none is in progress.
+fn check_for_change(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> Vec<Action> {
+    if is_lost(view, config.primary) {
+        return claim_failover(view, config);
     }
-    let cohort = wanted_cohort(view, rule);
-    if cohort == rule.cohort {
+    let quorum_members = desired_quorum_members(view, config);
+    if quorum_members == config.quorum_members {
         return Vec::new();
     }
-    claim(view, ChangeKind::Cohort(cohort))
+    claim(view, ChangeKind::QuorumMembers(quorum_members))
 }
 
-fn claim(view: &View<'_>, kind: ChangeKind) -> Vec<Action> {
+fn claim(view: &CoordinatorView<'_>, kind: ChangeKind) -> Vec<Action> {
     vec![Action::Propose(DatabaseCommand::Claim {
-        epoch: view.facts.last_epoch + 1,
+        epoch: view.database.last_epoch + 1,
         kind,
     })]
 }
 
-/// A primary alone has nobody to fail over to: its driver restarts it in place. Otherwise a majority has to be able to pledge, or
-/// the claim would only stop a primary that may still serve. (A cohort of one without the primary is what recovering from a
-/// lost majority leaves: the standby that goes on alone.)
-fn claim_failover(view: &View<'_>, rule: &Rule) -> Vec<Action> {
-    let able = rule.cohort.iter().filter(|id| can_be_recruited(view, **id)).count();
-    let is_alone = rule.cohort.iter().all(|id| *id == rule.primary);
-    if is_alone || able < rule.majority() {
+/// Claims an epoch for a failover, if a failover can succeed.
+///
+/// A primary that is the only quorum member has no failover target, and its driver restarts it in place. Otherwise a
+/// majority must be able to promise the epoch, or the claim would only stop a primary that may still be serving.
+/// Recovery from a lost majority can leave a single quorum member that is not the primary; that standby continues
+/// alone.
+fn claim_failover(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> Vec<Action> {
+    let available = config
+        .quorum_members
+        .iter()
+        .filter(|id| is_available_standby(view, **id))
+        .count();
+    let is_alone = config.quorum_members.iter().all(|id| *id == config.primary);
+    if is_alone || available < config.majority() {
         return Vec::new();
     }
     claim(view, ChangeKind::Failover)
 }
 
-fn can_be_recruited(view: &View<'_>, node: NodeId) -> bool {
-    observation(view, node).is_some_and(|seen| seen.role == Role::Standby)
+fn is_available_standby(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+    observation(view, node).is_some_and(|observed| observed.role == Role::Standby)
 }
 
-fn is_lost(view: &View<'_>, node: NodeId) -> bool {
-    let down = view.nodes.get(&node).is_some_and(|seen| seen.down_ms >= DOWN_MS);
-    is_out_of_reach(view, node) || down
+fn is_lost(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+    let down = view
+        .nodes
+        .get(&node)
+        .is_some_and(|observed| observed.down_ms >= SERVER_DOWN_TIMEOUT_MS);
+    is_unreachable(view, node) || down
 }
 
-/// Whether a node is gone or silent, or was removed: of every member something is known, if only its silence.
-fn is_out_of_reach(view: &View<'_>, node: NodeId) -> bool {
+/// Returns whether a node is not running, has timed out or was removed. Every member has an entry in the view, even if
+/// it has never responded.
+fn is_unreachable(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     view.nodes
         .get(&node)
-        .is_none_or(|seen| seen.gone || seen.silent_ms >= SILENCE_MS)
+        .is_none_or(|observed| observed.not_running || observed.unresponsive_ms >= UNRESPONSIVE_TIMEOUT_MS)
 }
 
-/// The Raft group's voters, as far as their standbys stream and are close. Nobody leaves the cohort for being away: a
-/// majority of it stays enough, and shrinking it would only make the next loss fatal.
-fn wanted_cohort(view: &View<'_>, rule: &Rule) -> BTreeSet<NodeId> {
-    let (Some(voters), Some(primary)) = (view.voters, observation(view, rule.primary)) else {
-        return rule.cohort.clone();
+/// Returns the Raft voters if all new standbys among them are streaming and nearly caught up, and otherwise the current
+/// quorum members. A node is never removed for being unreachable: a majority is still enough to commit, and a smaller
+/// quorum would only make the next failure fatal.
+fn desired_quorum_members(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> BTreeSet<NodeId> {
+    let (Some(voters), Some(primary)) = (view.voters, observation(view, config.primary)) else {
+        return config.quorum_members.clone();
     };
     let ready = |id: &NodeId| {
-        rule.cohort.contains(id)
-            || observation(view, *id).is_some_and(|seen| {
-                seen.role == Role::Standby
-                    && seen.streaming
-                    && primary.lsn.0.saturating_sub(seen.lsn.0) <= COHORT_LAG_BYTES
+        config.quorum_members.contains(id)
+            || observation(view, *id).is_some_and(|observed| {
+                observed.role == Role::Standby
+                    && observed.streaming
+                    && primary.lsn.0.saturating_sub(observed.lsn.0) <= MAX_QUORUM_JOIN_LAG_BYTES
             })
     };
-    let wanted_by_raft = voters.contains(&rule.primary) && voters.iter().all(ready);
-    let settled = primary.serving == Some(rule.epoch);
-    if wanted_by_raft && settled {
+    let voters_ready = voters.contains(&config.primary) && voters.iter().all(ready);
+    let settled = primary.serving == Some(config.epoch);
+    if voters_ready && settled {
         voters.clone()
     } else {
-        rule.cohort.clone()
+        config.quorum_members.clone()
     }
 }
 
-fn failover(view: &View<'_>, rule: &Rule, change: &RuleChange) -> Vec<Action> {
+fn failover(view: &CoordinatorView<'_>, config: &ReplicationConfig, change: &ReplicationChange) -> Vec<Action> {
     match &change.candidate {
-        None => recruit(view, rule, change.epoch, view.me),
-        Some(candidate) => promote(view, rule, change.epoch, candidate),
+        None => choose_candidate(view, config, change.epoch, view.me),
+        Some(candidate) => promote(view, config, change.epoch, candidate),
     }
 }
 
-/// A planned failover: the primary lets its clients finish first, and the successor receives all that it wrote. From then on
-/// it goes like any failover, with that node as the first among equals. Whoever is lost on the way makes it an unplanned one;
-/// what cannot go on is given up, and the primary serves again.
-fn switchover(view: &View<'_>, rule: &Rule, change: &RuleChange, to: NodeId) -> Vec<Action> {
+/// Returns the next actions of a switchover. The primary first drains its clients, and the successor receives all of
+/// its WAL. The rest is a normal failover in which the successor wins ties.
+///
+/// If the primary or the chosen candidate is lost, the switchover becomes a failover. If it cannot make progress, it is
+/// abandoned and the primary serves clients again.
+fn switchover(
+    view: &CoordinatorView<'_>,
+    config: &ReplicationConfig,
+    change: &ReplicationChange,
+    to: NodeId,
+) -> Vec<Action> {
     let epoch = change.epoch;
     if let Some(candidate) = &change.candidate {
-        return promote(view, rule, epoch, candidate);
+        return promote(view, config, epoch, candidate);
     }
-    if is_lost(view, rule.primary) {
-        return claim_failover(view, rule);
+    if is_lost(view, config.primary) {
+        return claim_failover(view, config);
     }
-    let Some(successor) = observation(view, to).filter(|seen| seen.role == Role::Standby) else {
-        return claim(view, ChangeKind::Cohort(rule.cohort.clone()));
+    let Some(successor) = observation(view, to).filter(|observed| observed.role == Role::Standby) else {
+        return claim(view, ChangeKind::QuorumMembers(config.quorum_members.clone()));
     };
-    let drained = observation(view, rule.primary).and_then(|seen| seen.drained);
+    let drained = observation(view, config.primary).and_then(|observed| observed.drained);
     let received = drained.is_some_and(|(drained, end)| drained == epoch && successor.lsn >= end);
-    // The successor's pledge says that an earlier look saw it received: the primary may have been told to step down since.
-    if received || successor.pledge >= epoch {
-        return recruit(view, rule, epoch, to);
+    // If the successor has promised the epoch, an earlier decision already saw it catch up. The primary may have been
+    // ordered to step down since then.
+    if received || successor.promised_epoch >= epoch {
+        return choose_candidate(view, config, epoch, to);
     }
-    if view.change_age_ms > DRAIN_MS {
-        return claim(view, ChangeKind::Cohort(rule.cohort.clone()));
+    if view.change_age_ms > DRAIN_TIMEOUT_MS {
+        return claim(view, ChangeKind::QuorumMembers(config.quorum_members.clone()));
     }
-    let noisy = |(_, seen): &(&NodeId, &Seen)| seen.answers().is_some_and(|seen| seen.quiet != Some(epoch));
-    let noisy: Vec<NodeId> = view.nodes.iter().filter(noisy).map(|(id, _)| *id).collect();
-    if !noisy.is_empty() && view.change_age_ms < HOLD_MS {
-        return noisy
+    let busy = |(_, observed): &(&NodeId, &NodeObservation)| {
+        observed
+            .if_responsive()
+            .is_some_and(|observed| observed.quiet != Some(epoch))
+    };
+    let busy: Vec<NodeId> = view.nodes.iter().filter(busy).map(|(id, _)| *id).collect();
+    if !busy.is_empty() && view.change_age_ms < WRITE_PAUSE_TIMEOUT_MS {
+        return busy
             .into_iter()
-            .map(|id| Action::Order(id, Order::Hold { epoch }))
+            .map(|id| Action::SendCommand(id, DriverCommand::Hold { epoch }))
             .collect();
     }
-    vec![Action::Order(rule.primary, Order::Drain { epoch })]
+    vec![Action::SendCommand(config.primary, DriverCommand::Drain { epoch })]
 }
 
-/// Has the chosen one promoted and the others follow it, until it serves.
-fn promote(view: &View<'_>, rule: &Rule, epoch: u64, candidate: &Candidate) -> Vec<Action> {
+/// Orders the candidate to promote itself and the other nodes to follow it, until the candidate serves clients.
+fn promote(view: &CoordinatorView<'_>, config: &ReplicationConfig, epoch: u64, candidate: &Candidate) -> Vec<Action> {
     let chosen = observation(view, candidate.node);
-    if let Some(seen) = chosen
-        && seen.serving == Some(epoch)
+    if let Some(observed) = chosen
+        && observed.serving == Some(epoch)
     {
-        // Also in a failover: it may have interrupted an upgrade.
-        let step = match seen.system_id.clone() {
-            Some(system_id) if seen.system_id != view.facts.system_id => DatabaseCommand::Identify { epoch, system_id },
+        // The system identifier can also change in a failover, because the failover may have interrupted an upgrade.
+        let step = match observed.system_id.clone() {
+            Some(system_id) if observed.system_id != view.database.system_id => {
+                DatabaseCommand::Identify { epoch, system_id }
+            }
             _ => DatabaseCommand::Commit {
                 epoch,
-                switch_lsn: seen.switch_lsn,
+                switch_lsn: observed.switch_lsn,
             },
         };
         return vec![Action::Propose(step)];
     }
-    // Its promotion died after it had begun the timeline, or began another one: a number is never used twice.
-    let spent = |seen: &Observation| match seen.role {
-        Role::Standby => seen.timeline >= candidate.timeline,
-        Role::Primary => seen.pledge == epoch && seen.timeline != candidate.timeline,
+    // The promotion crashed after it started the timeline, or it started a different one. Timeline numbers are never
+    // reused.
+    let timeline_unusable = |observed: &Observation| match observed.role {
+        Role::Standby => observed.timeline >= candidate.timeline,
+        Role::Primary => observed.promised_epoch == epoch && observed.timeline != candidate.timeline,
         Role::Empty => true,
         Role::Down => false,
     };
-    let unable = chosen.is_some_and(|seen| seen.pledge > epoch || spent(seen));
-    // A candidate that is promoted waits for its quorum. Another attempt helps only if it could do without this one; else it would
-    // cut off, time after time, those who are being brought back in order to acknowledge.
-    let promoted = chosen.is_some_and(|seen| seen.role == Role::Primary && seen.timeline == candidate.timeline);
-    let others = rule.cohort.iter().filter(|id| **id != candidate.node);
-    let replaceable = others.filter(|id| can_be_recruited(view, **id)).count() >= rule.majority();
-    let upgrades = promoted && view.facts.upgrade(epoch).is_some();
-    let patience = if upgrades { UPGRADE_MS } else { PROMOTION_MS };
-    let late = view.change_age_ms > patience && (!promoted || replaceable);
-    // The candidate may be the primary of the rule in force, which is in recovery now because it was told to.
-    if is_out_of_reach(view, candidate.node) || unable || late {
+    let unable = chosen.is_some_and(|observed| observed.promised_epoch > epoch || timeline_unusable(observed));
+    // A promoted candidate is waiting for its quorum. A retry only helps if there is a majority without this candidate.
+    // Otherwise each retry would interrupt the standbys that are being repaired so that they can acknowledge.
+    let promoted =
+        chosen.is_some_and(|observed| observed.role == Role::Primary && observed.timeline == candidate.timeline);
+    let others = config.quorum_members.iter().filter(|id| **id != candidate.node);
+    let replaceable = others.filter(|id| is_available_standby(view, **id)).count() >= config.majority();
+    let upgrades = promoted && view.database.upgrade_version(epoch).is_some();
+    let timeout = if upgrades {
+        UPGRADE_TIMEOUT_MS
+    } else {
+        PROMOTION_TIMEOUT_MS
+    };
+    let timed_out = view.change_age_ms > timeout && (!promoted || replaceable);
+    // The candidate may be the currently configured primary, whose server is in recovery only because it was ordered to
+    // step down.
+    if is_unreachable(view, candidate.node) || unable || timed_out {
         return claim(view, ChangeKind::Failover);
     }
-    let promote = Order::Promote {
+    let promote = DriverCommand::Promote {
         epoch,
         timeline: candidate.timeline,
-        cohort: rule.cohort.clone(),
+        quorum_members: config.quorum_members.clone(),
     };
-    let follow = Order::Follow {
+    let follow = DriverCommand::Follow {
         epoch,
         upstream: candidate.node,
     };
-    let followers = rule
-        .cohort
+    let followers = config
+        .quorum_members
         .iter()
         .filter(|id| **id != candidate.node && observation(view, **id).is_some());
-    std::iter::once(Action::Order(candidate.node, promote))
-        .chain(followers.map(|id| Action::Order(*id, follow.clone())))
+    std::iter::once(Action::SendCommand(candidate.node, promote))
+        .chain(followers.map(|id| Action::SendCommand(*id, follow.clone())))
         .collect()
 }
 
-/// Asks for pledges until a majority of the cohort has given them, then chooses the most advanced: by timeline first,
-/// because a later timeline holds what an earlier one acknowledged, then by position. Ties go to the preferred node (unplanned:
-/// the one that leads the Raft group, so that an operator finds leader and primary in one place), then to the lower id.
-fn recruit(view: &View<'_>, rule: &Rule, epoch: u64, preferred: NodeId) -> Vec<Action> {
-    let pledged: Vec<(NodeId, &Observation)> = rule
-        .cohort
+/// Requests epoch promises until a majority of the quorum members has promised, then chooses the most advanced node.
+///
+/// Nodes are compared by timeline first, because a later timeline contains everything that an earlier one acknowledged,
+/// and then by WAL position. Ties go to `preferred`, then to the lowest ID. In a failover `preferred` is the Raft
+/// leader, so that operators find the leader and the primary on the same node.
+fn choose_candidate(
+    view: &CoordinatorView<'_>,
+    config: &ReplicationConfig,
+    epoch: u64,
+    preferred: NodeId,
+) -> Vec<Action> {
+    let promised: Vec<(NodeId, &Observation)> = config
+        .quorum_members
         .iter()
-        .filter_map(|id| observation(view, *id).map(|seen| (*id, seen)))
-        .filter(|(_, seen)| seen.pledge == epoch && seen.settled && seen.role == Role::Standby)
+        .filter_map(|id| observation(view, *id).map(|observed| (*id, observed)))
+        .filter(|(_, observed)| observed.promised_epoch == epoch && observed.settled && observed.role == Role::Standby)
         .collect();
-    let best = pledged
+    let best = promised.iter().max_by_key(|(id, observed)| {
+        (
+            observed.timeline,
+            observed.lsn,
+            *id == preferred,
+            std::cmp::Reverse(*id),
+        )
+    });
+    // Too few nodes with usable data may be left, for example if the new primary fails while two standbys are being
+    // rewound. The one node that is known to have every commit is then sufficient once it has promised the epoch,
+    // because no other node could get a commit acknowledged.
+    let has_all_commits = promised
         .iter()
-        .max_by_key(|(id, seen)| (seen.timeline, seen.lsn, *id == preferred, std::cmp::Reverse(*id)));
-    // Too few may be left that hold anything: two are being rewound when the one that they are to follow stumbles. Then the one whose
-    // log holds every commit by itself will do, once it has pledged: nobody else could get a commit acknowledged.
-    let holder = pledged.iter().find(|(id, _)| view.facts.holder() == Some(*id));
-    let best = if pledged.len() >= rule.majority() {
+        .find(|(id, _)| view.database.most_advanced_node() == Some(*id));
+    let best = if promised.len() >= config.majority() {
         best
     } else {
-        holder.filter(|_| view.change_age_ms > HOLDER_MS)
+        has_all_commits.filter(|_| view.change_age_ms > MAJORITY_TIMEOUT_MS)
     };
-    if let Some((node, seen)) = best {
+    if let Some((node, observed)) = best {
         let choose = DatabaseCommand::Choose {
             epoch,
             node: *node,
-            parent: seen.timeline,
-            at: seen.lsn,
+            parent: observed.timeline,
+            at: observed.lsn,
         };
         return vec![Action::Propose(choose)];
     }
-    if rule
-        .cohort
+    if config
+        .quorum_members
         .iter()
-        .any(|id| observation(view, *id).is_some_and(|seen| seen.pledge > epoch))
+        .any(|id| observation(view, *id).is_some_and(|observed| observed.promised_epoch > epoch))
     {
-        // A pledge to a later epoch than the replicated one: a claim was applied that this view does not show yet.
+        // A node has promised a later epoch than the replicated one, so this view does not include the latest claim
+        // yet.
         return Vec::new();
     }
-    rule.cohort
+    config
+        .quorum_members
         .iter()
-        .filter(|id| observation(view, **id).is_some_and(|seen| seen.pledge < epoch || seen.drained.is_some()))
-        .map(|id| Action::Order(*id, Order::Pledge { epoch }))
+        .filter(|id| {
+            observation(view, **id)
+                .is_some_and(|observed| observed.promised_epoch < epoch || observed.drained.is_some())
+        })
+        .map(|id| Action::SendCommand(*id, DriverCommand::PromiseEpoch { epoch }))
         .collect()
 }
 
-fn regroup(view: &View<'_>, rule: &Rule, change: &RuleChange, cohort: &BTreeSet<NodeId>) -> Vec<Action> {
-    if is_lost(view, rule.primary) {
-        return claim_failover(view, rule);
+fn change_quorum(
+    view: &CoordinatorView<'_>,
+    config: &ReplicationConfig,
+    change: &ReplicationChange,
+    quorum_members: &BTreeSet<NodeId>,
+) -> Vec<Action> {
+    if is_lost(view, config.primary) {
+        return claim_failover(view, config);
     }
-    match observation(view, rule.primary) {
+    match observation(view, config.primary) {
         Some(primary) if primary.serving == Some(change.epoch) => {
             vec![Action::Propose(DatabaseCommand::Commit {
                 epoch: change.epoch,
                 switch_lsn: None,
             })]
         }
-        _ if view.change_age_ms > PROMOTION_MS && wanted_cohort(view, rule) != *cohort => {
-            claim(view, ChangeKind::Cohort(wanted_cohort(view, rule)))
+        _ if view.change_age_ms > PROMOTION_TIMEOUT_MS && desired_quorum_members(view, config) != *quorum_members => {
+            claim(view, ChangeKind::QuorumMembers(desired_quorum_members(view, config)))
         }
         _ => {
-            let regroup = Order::Regroup {
+            let change_quorum = DriverCommand::ChangeQuorum {
                 epoch: change.epoch,
-                cohort: cohort.clone(),
-                leaving: rule.cohort.clone(),
+                quorum_members: quorum_members.clone(),
+                old_members: config.quorum_members.clone(),
             };
-            // Who has pledged to a change that was given up is fed by nobody since, and may be needed to acknowledge this one.
-            let follow = Order::Follow {
+            // A node that promised the epoch of an abandoned change has had no upstream since then. It may be needed to
+            // acknowledge this change.
+            let follow = DriverCommand::Follow {
                 epoch: change.epoch,
-                upstream: rule.primary,
+                upstream: config.primary,
             };
-            let waits = |seen: &Observation| rule.epoch < seen.pledge && seen.pledge < change.epoch;
-            let waiting = rule
-                .cohort
-                .union(cohort)
-                .filter(|id| **id != rule.primary && observation(view, **id).is_some_and(waits));
-            std::iter::once(Action::Order(rule.primary, regroup))
-                .chain(waiting.map(|id| Action::Order(*id, follow.clone())))
+            let is_waiting = |observed: &Observation| {
+                config.epoch < observed.promised_epoch && observed.promised_epoch < change.epoch
+            };
+            let waiting = config
+                .quorum_members
+                .union(quorum_members)
+                .filter(|id| **id != config.primary && observation(view, **id).is_some_and(is_waiting));
+            std::iter::once(Action::SendCommand(config.primary, change_quorum))
+                .chain(waiting.map(|id| Action::SendCommand(*id, follow.clone())))
                 .collect()
         }
     }

@@ -1,11 +1,11 @@
-//! What can go wrong.
+//! The error type of this crate.
 
 use std::path::PathBuf;
 
-/// Why something about this node's PostgreSQL failed.
+/// An error from managing this node's PostgreSQL server.
 #[derive(Debug, thiserror::Error)]
 pub enum DatabaseError {
-    /// The programs are not installed.
+    /// The PostgreSQL binaries are not installed.
     #[error(
         "PostgreSQL's programs were not found below {0}: install the package `postgresql`, or set postgres_bin_dir"
     )]
@@ -13,42 +13,39 @@ pub enum DatabaseError {
     /// A file operation failed.
     #[error("failed to {what} {path}: {source}", path = path.display())]
     File {
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// On which path.
         path: PathBuf,
-        /// The system's answer.
         source: std::io::Error,
     },
     /// One of PostgreSQL's programs failed.
     #[error("{program} failed: {output}")]
     Program {
-        /// Which.
         program: &'static str,
-        /// What it said last.
+        /// The end of the program's output.
         output: String,
     },
     /// A query on the local server failed.
     #[error("local query ({what}): {reason}")]
     Query {
-        /// What it was for.
+        /// The purpose of the query.
         what: &'static str,
-        /// What the server said.
+        /// The server's error message.
         reason: String,
     },
-    /// It took too long.
+    /// An operation timed out.
     #[error("{0} timed out")]
     Timeout(&'static str),
-    /// The server is not what the rule says it should be.
+    /// The server is not in the state that the replication configuration requires.
     #[error("{0}")]
     Unexpected(String),
-    /// A process of the server does not end.
+    /// A server process did not exit.
     #[error("postgres: {0}")]
-    NotEnded(#[from] conclave_runtime::process::NotEnded),
-    /// The account of the server cannot be used.
+    NotEnded(#[from] conclave_runtime::process::KillTimeoutError),
+    /// The server's operating system account cannot be used.
     #[error(transparent)]
     Account(#[from] conclave_runtime::account::AccountError),
-    /// A port cannot be listened on, or an identity not used.
+    /// Failed to listen on a port or to use the node's identity.
     #[error(transparent)]
     Net(#[from] conclave_net::NetError),
 }

@@ -1,11 +1,12 @@
-//! A PostgreSQL that somebody else looks after: a managed service, Citus, an existing Patroni cluster.
+//! Support for an externally managed PostgreSQL, such as a managed service, Citus or an existing Patroni cluster.
 //!
-//! Nothing is started, promoted or configured here. The proxy leads to it, with TLS if a CA is named, and a watcher says how it is.
+//! This module does not start, promote or configure a server. The proxy forwards connections to it, over TLS if a CA is
+//! configured, and a watcher task reports its status.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use conclave_net::{NetError, NodeIdentity, OutsideConnector};
+use conclave_net::{ExternalConnector, NetError, NodeIdentity};
 use conclave_runtime::{Shutdown, Tasks};
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -15,57 +16,57 @@ use tokio::time::Instant;
 use tokio_postgres::{Client, NoTls};
 
 use crate::DatabaseError;
-use crate::network::{Clients, Door, STOPPING, begin_unbound, farewell, serve, tell_refused};
+use crate::network::{
+    Acceptor, Clients, SHUTTING_DOWN_MESSAGE, forward_client, reject_client, send_termination_error,
+    start_without_channel_binding,
+};
 
-const LOOK_PERIOD: Duration = Duration::from_secs(1);
-const LOOK_TIMEOUT: Duration = Duration::from_secs(3);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a new client waits for a database that does not answer: it may be changing its primary.
-const WAIT: Duration = Duration::from_secs(15);
-const RETRY: Duration = Duration::from_millis(200);
-/// The oldest that the manager's schema works with.
-const VERSION_MIN: i32 = 140_000;
-/// "SSLRequest" of PostgreSQL's protocol with the length before it, and what grants it.
+/// How long a new client waits for an unresponsive database, which may be failing over.
+const SERVER_WAIT_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The oldest PostgreSQL version that the manager's schema supports.
+const MIN_VERSION: i32 = 140_000;
+/// The length-prefixed `SSLRequest` message of the PostgreSQL protocol, followed by the response byte that accepts it.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
-const YES: u8 = b'S';
+const SSL_ACCEPTED: u8 = b'S';
 
-/// Where it is, and who the manager is to it.
+/// Address and credentials of the external database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExternalOptions {
-    /// Its host name or address.
+    /// Host name or IP address.
     pub host: String,
-    /// Its port.
     pub port: u16,
-    /// The manager's role: it owns the database.
+    /// The manager's role, which owns the database.
     pub user: String,
-    /// That role's password.
     pub password: String,
-    /// The database.
     pub database: String,
-    /// The authorities that its certificate is verified by (PEM); without it there is no TLS.
+    /// PEM file with the CA certificates that verify the server's certificate. Without it, TLS is disabled.
     pub ca_file: Option<PathBuf>,
 }
 
-/// How it is.
+/// Status of the external database.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct ExternalStatus {
-    /// `external`, where other clusters' nodes say what their server is.
+    /// Always `external`. With a built-in database, this field holds the role of the node's server.
     pub role: &'static str,
     /// Host and port.
     pub address: String,
-    /// Whether connections to it are encrypted and its certificate verified.
+    /// Whether connections use TLS with certificate verification.
     pub tls: bool,
-    /// Its version, as it says it.
+    /// The version that the server reports.
     pub version: Option<String>,
-    /// Whether it takes writes.
+    /// Whether the server accepts writes.
     pub writable: bool,
-    /// How long a question took last, in milliseconds.
+    /// Duration of the latest health check query, in milliseconds.
     pub latency_ms: Option<f64>,
-    /// Why it is of no use now.
+    /// The reason why the database is currently unusable.
     pub cause: Option<String>,
 }
 
-/// The database that is watched. Cheap to clone.
+/// Handle to the monitored external database. Cheap to clone.
 #[derive(Clone)]
 pub struct ExternalDatabase {
     status: watch::Receiver<ExternalStatus>,
@@ -73,31 +74,31 @@ pub struct ExternalDatabase {
 }
 
 impl ExternalDatabase {
-    /// Starts proxy and watcher.
+    /// Starts the proxy and the watcher.
     ///
     /// # Errors
-    /// When the authorities cannot be read, or the proxy's address is not known.
+    /// Fails if the CA file cannot be read or the proxy's address cannot be determined.
     pub fn start(
         options: ExternalOptions,
         identity: &NodeIdentity,
         proxy: TcpListener,
         tasks: &Tasks,
     ) -> Result<Self, DatabaseError> {
-        let mut door = Door::new(identity, [options.user.clone()])?;
-        door.encrypts_nearby = options.ca_file.is_none();
+        let mut acceptor = Acceptor::new(identity, [options.user.clone()])?;
+        acceptor.offer_local_tls = options.ca_file.is_none();
         let tls = match &options.ca_file {
-            Some(file) => Some(OutsideConnector::trusting_file(file)?),
+            Some(file) => Some(ExternalConnector::trusting_file(file)?),
             None => None,
         };
-        let way = Way {
+        let connector = ServerConnector {
             host: options.host.clone(),
             port: options.port,
             tls,
         };
-        let (status, shown) = watch::channel(ExternalStatus {
+        let (status, status_receiver) = watch::channel(ExternalStatus {
             role: "external",
             address: format!("{}:{}", options.host, options.port),
-            tls: way.tls.is_some(),
+            tls: connector.tls.is_some(),
             version: None,
             writable: false,
             latency_ms: None,
@@ -107,43 +108,46 @@ impl ExternalDatabase {
             .local_addr()
             .map_err(DatabaseError::file("listen on", "the proxy's address"))?;
         let clients = Clients::new();
-        let accepting = accept((door, way), proxy, clients.clone(), tasks.clone());
+        let accepting = accept((acceptor, connector), proxy, clients.clone(), tasks.clone());
         tasks.spawn("external database proxy", accepting);
         let watcher = Watcher {
             options,
             proxy: address,
             status,
-            link: None,
+            client: None,
         };
         tasks.spawn("external database watcher", watcher.run(tasks.shutdown()));
-        Ok(Self { status: shown, clients })
+        Ok(Self {
+            status: status_receiver,
+            clients,
+        })
     }
 
-    /// Lets nobody in through this node any more, and everybody finish the transaction that he is in.
+    /// Stops accepting clients on this node and waits for open transactions to finish.
     pub async fn drain(&self) {
-        self.clients.drain(crate::DRAIN_LIMIT).await;
+        self.clients.drain(crate::DRAIN_TIMEOUT).await;
     }
 
-    /// How it is.
+    /// Returns the result of the latest health check.
     pub fn status(&self) -> ExternalStatus {
         self.status.borrow().clone()
     }
 }
 
-/// The way there.
+/// Opens connections to the external server.
 #[derive(Clone)]
-struct Way {
+struct ServerConnector {
     host: String,
     port: u16,
-    tls: Option<OutsideConnector>,
+    tls: Option<ExternalConnector>,
 }
 
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
-impl Way {
-    async fn reach(&self) -> Result<Box<dyn Stream>, String> {
-        let reaching = async {
+impl ServerConnector {
+    async fn connect(&self) -> Result<Box<dyn Stream>, String> {
+        let connecting = async {
             let failed = |error: std::io::Error| format!("{}:{}: {error}", self.host, self.port);
             let mut stream = TcpStream::connect((self.host.as_str(), self.port))
                 .await
@@ -153,7 +157,7 @@ impl Way {
                 return Ok(Box::new(stream) as Box<dyn Stream>);
             };
             stream.write_all(&SSL_REQUEST).await.map_err(failed)?;
-            if stream.read_u8().await.map_err(failed)? != YES {
+            if stream.read_u8().await.map_err(failed)? != SSL_ACCEPTED {
                 return Err(format!(
                     "{}:{} does not support TLS, but a CA is configured",
                     self.host, self.port
@@ -163,99 +167,114 @@ impl Way {
             let stream = stream.map_err(|error: NetError| error.to_string())?;
             Ok(Box::new(stream) as Box<dyn Stream>)
         };
-        tokio::time::timeout(CONNECT_TIMEOUT, reaching)
+        tokio::time::timeout(CONNECT_TIMEOUT, connecting)
             .await
             .unwrap_or_else(|_| Err(format!("{}:{} is not responding", self.host, self.port)))
     }
 }
 
-async fn accept((door, way): (Door, Way), listener: TcpListener, clients: Clients, tasks: Tasks) {
+async fn accept(
+    (acceptor, connector): (Acceptor, ServerConnector),
+    listener: TcpListener,
+    clients: Clients,
+    tasks: Tasks,
+) {
     let shutdown = tasks.shutdown();
     while let Some(accepted) = shutdown.run_until(listener.accept()).await {
         let Ok((client, _)) = accepted else { continue };
         if client.set_nodelay(true).is_err() {
             continue;
         }
-        let (door, way) = (door.clone(), way.clone());
+        let (acceptor, connector) = (acceptor.clone(), connector.clone());
         let (clients, shutdown) = (clients.clone(), shutdown.clone());
         tasks.spawn("external database connection", async move {
-            // A client that leaves is an end like any other.
+            // A client that disconnects is not an error.
             let _left = shutdown
-                .run_until(lead((&door, &way), client, &clients, &shutdown))
+                .run_until(proxy_connection((&acceptor, &connector), client, &clients, &shutdown))
                 .await;
         });
     }
 }
 
-async fn lead((door, way): (&Door, &Way), client: TcpStream, clients: &Clients, shutdown: &Shutdown) {
-    let Some(mut client) = door.receive(client).await else {
+async fn proxy_connection(
+    (acceptor, connector): (&Acceptor, &ServerConnector),
+    client: TcpStream,
+    clients: &Clients,
+    shutdown: &Shutdown,
+) {
+    let Some(mut client) = acceptor.accept(client).await else {
         return;
     };
-    let _entered = clients.enter();
-    let end = Instant::now() + WAIT;
+    let _entered = clients.register();
+    let deadline = Instant::now() + SERVER_WAIT_TIMEOUT;
     loop {
         if clients.is_stopping() {
-            tell_refused(&mut client, STOPPING).await;
+            reject_client(&mut client, SHUTTING_DOWN_MESSAGE).await;
             return;
         }
-        match way.reach().await {
+        match connector.connect().await {
             Ok(mut server) => {
                 let never = std::future::pending();
-                let begun = tokio::time::timeout(WAIT, begin_unbound(&mut client, &mut server)).await;
-                let talk = match begun {
-                    Ok(Ok(talk)) => talk,
-                    // One side has left, as the server does after a request to cancel: the other one sees the same.
+                let startup = tokio::time::timeout(
+                    SERVER_WAIT_TIMEOUT,
+                    start_without_channel_binding(&mut client, &mut server),
+                )
+                .await;
+                let protocol = match startup {
+                    Ok(Ok(protocol)) => protocol,
+                    // One side has disconnected, as the server does after a cancel request. Returning closes the other
+                    // side too.
                     Ok(Err(_)) => return,
                     Err(_) => {
-                        return tell_refused(&mut client, "the database did not respond to the startup message").await;
+                        return reject_client(&mut client, "the database did not respond to the startup message").await;
                     }
                 };
-                let talk = (&mut client, talk);
-                let leaves = serve(talk, &mut server, clients, None, never, shutdown).await;
+                let protocol = (&mut client, protocol);
+                let termination = forward_client(protocol, &mut server, clients, None, never, shutdown).await;
                 drop(server);
-                if let Some(why) = leaves {
-                    farewell(&mut client, why).await;
+                if let Some(reason) = termination {
+                    send_termination_error(&mut client, reason).await;
                 }
                 return;
             }
-            Err(why) if Instant::now() >= end => {
-                tell_refused(&mut client, &why).await;
+            Err(reason) if Instant::now() >= deadline => {
+                reject_client(&mut client, &reason).await;
                 return;
             }
-            Err(_) => tokio::time::sleep(RETRY).await,
+            Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
         }
     }
 }
 
 struct Watcher {
     options: ExternalOptions,
-    /// It looks the way that everybody else goes.
+    /// The proxy's address. Health checks take the same route as all other clients.
     proxy: std::net::SocketAddr,
     status: watch::Sender<ExternalStatus>,
-    link: Option<Client>,
+    client: Option<Client>,
 }
 
 impl Watcher {
     async fn run(mut self, shutdown: Shutdown) {
         loop {
-            let Some(seen) = shutdown
-                .run_until(tokio::time::timeout(LOOK_TIMEOUT, self.look()))
+            let Some(result) = shutdown
+                .run_until(tokio::time::timeout(HEALTH_CHECK_TIMEOUT, self.check_health()))
                 .await
             else {
                 return;
             };
-            let seen = seen.unwrap_or_else(|_| Err("it is not responding".into()));
-            if seen.is_err() {
-                self.link = None;
+            let result = result.unwrap_or_else(|_| Err("it is not responding".into()));
+            if result.is_err() {
+                self.client = None;
             }
-            self.status.send_modify(|status| match seen {
+            self.status.send_modify(|status| match result {
                 Ok((version, number, writable, latency)) => {
                     status.cause = if !writable {
                         Some(
                             "it does not accept writes: the address points to a standby, or the database is read-only"
                                 .into(),
                         )
-                    } else if number < VERSION_MIN {
+                    } else if number < MIN_VERSION {
                         Some(format!(
                             "version {version} is not supported; PostgreSQL 14 or newer is required"
                         ))
@@ -265,27 +284,30 @@ impl Watcher {
                     (status.version, status.writable) = (Some(version), writable);
                     status.latency_ms = Some(latency.as_secs_f64() * 1000.0);
                 }
-                Err(why) => {
+                Err(reason) => {
                     (status.writable, status.latency_ms) = (false, None);
-                    status.cause = Some(why);
+                    status.cause = Some(reason);
                 }
             });
-            if !shutdown.sleep(LOOK_PERIOD).await {
+            if !shutdown.sleep(HEALTH_CHECK_INTERVAL).await {
                 return;
             }
         }
     }
 
-    async fn look(&mut self) -> Result<(String, i32, bool, Duration), String> {
-        if self.link.as_ref().is_none_or(Client::is_closed) {
-            self.link = Some(self.connect().await?);
+    async fn check_health(&mut self) -> Result<(String, i32, bool, Duration), String> {
+        if self.client.as_ref().is_none_or(Client::is_closed) {
+            self.client = Some(self.connect().await?);
         }
-        let link = self.link.as_ref().ok_or("it is not connected")?;
+        let client = self.client.as_ref().ok_or("it is not connected")?;
         let sql = "SELECT current_setting('server_version'), current_setting('server_version_num')::int,
             NOT pg_is_in_recovery() AND current_setting('transaction_read_only') = 'off'";
-        let asked = Instant::now();
-        let row = link.query_one(sql, &[]).await.map_err(|error| shown(&error))?;
-        Ok((row.get(0), row.get(1), row.get(2), asked.elapsed()))
+        let started = Instant::now();
+        let row = client
+            .query_one(sql, &[])
+            .await
+            .map_err(|error| error_message(&error))?;
+        Ok((row.get(0), row.get(1), row.get(2), started.elapsed()))
     }
 
     async fn connect(&self) -> Result<Client, String> {
@@ -297,7 +319,7 @@ impl Watcher {
             .password(&self.options.password)
             .dbname(&self.options.database)
             .application_name("conclave watcher");
-        let (client, connection) = config.connect(NoTls).await.map_err(|error| shown(&error))?;
+        let (client, connection) = config.connect(NoTls).await.map_err(|error| error_message(&error))?;
         Tasks::new("external database").spawn("watcher session", async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "the watcher's session has ended");
@@ -307,7 +329,7 @@ impl Watcher {
     }
 }
 
-fn shown(error: &tokio_postgres::Error) -> String {
+fn error_message(error: &tokio_postgres::Error) -> String {
     error
         .as_db_error()
         .map_or_else(|| error.to_string(), |db| db.message().to_owned())

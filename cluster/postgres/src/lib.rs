@@ -1,13 +1,15 @@
-//! One PostgreSQL per node, driven by consensus.
+//! Runs one PostgreSQL server per node, with replication and failover controlled through Raft.
 //!
-//! The rule in force (who is primary, in which epoch, on which timeline, who acknowledges) lives in Raft
-//! ([`conclave_catalog::database`]). The [`coordinator`] on the Raft leader changes it; the driver on each node brings the
-//! local server to what it says; the network layer in this process is the only way in and out of the server.
+//! The replication configuration (primary, epoch, timeline and quorum members) is stored in Raft
+//! ([`conclave_cluster_state::database`]). The [`coordinator`] on the Raft leader changes it, and the driver on each node
+//! makes the local server match it. All connections to and from the server pass through the network layer in this
+//! process.
 //!
-//! This crate knows nothing of what the databases hold, and of Raft only that commands are committed and states applied.
-//! See docs/reference/postgres.md.
+//! This crate does not depend on the contents of the databases. It uses Raft only to commit commands and to read the
+//! applied state. See docs/reference/postgres.md.
 
 pub mod coordinator;
+mod coordinator_task;
 mod driver;
 mod error;
 mod external;
@@ -18,7 +20,6 @@ mod network;
 mod offline;
 pub mod parameters;
 mod service;
-mod shell;
 #[cfg(test)]
 mod simulation;
 mod tracking;
@@ -36,82 +37,83 @@ use serde::Serialize;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
+use coordinator_task::CoordinatorTask;
 use driver::{Driver, DriverOptions};
 use manager_role::ManagerRole;
-use network::{Clients, Door, Network};
-use service::Drivers;
-use shell::Shell;
+use network::{Acceptor, Clients, Network};
+use service::DriverClients;
 
-pub use driver::{Lag, Outlook, programs_dir};
+pub use driver::{HealthDetails, Lag, programs_dir};
 pub use error::DatabaseError;
 pub use external::{ExternalDatabase, ExternalOptions, ExternalStatus};
 pub use local::LocalServer;
 pub use logins::{Login, Logins};
 pub use offline::{StoppedDatabase, Upgraded};
 
-const CONFIRM_RETRY: Duration = Duration::from_millis(20);
-/// How long clients may finish their transactions when the manager stops.
-const DRAIN_LIMIT: Duration = Duration::from_secs(5);
+const CONFIRM_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// Time that clients get to finish their transactions when the manager stops.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The superuser, as whom the driver speaks to its own server.
+/// The superuser role, which the driver uses to connect to the local server.
 pub const SUPERUSER: &str = "conclave";
 /// The manager's role. It owns the database and nothing else.
 pub const USER: &str = "conclave_manager";
 /// The manager's database.
 pub const DATABASE: &str = "conclave";
 
-/// Who may replicate: standbys, and base backups.
+/// The replication role, used by standbys and base backups.
 pub const REPLICATION_USER: &str = "conclave_replication";
 
-/// The logins of the cluster itself. A removed node knows their passwords: nobody comes by them but the accounts of manager and server, on their machine.
-const OWN_USERS: [&str; 3] = [SUPERUSER, USER, REPLICATION_USER];
+/// Roles reserved for the cluster. A removed node still knows their passwords, so the proxy accepts them only from the
+/// local machine, from the operating system accounts of the manager, the server or root.
+const RESERVED_USERS: [&str; 3] = [SUPERUSER, USER, REPLICATION_USER];
 
-/// The password of [`REPLICATION_USER`].
+/// Returns the password of [`REPLICATION_USER`].
 pub fn replication_password(identity: &NodeIdentity) -> String {
     identity.cluster_key.derive("postgres/conclave_replication")
 }
 
-/// The password of [`SUPERUSER`], the same on every node.
+/// Returns the password of [`SUPERUSER`], which is the same on every node.
 pub fn superuser_password(identity: &NodeIdentity) -> String {
     identity.cluster_key.derive("postgres/conclave")
 }
 
-/// The password of [`USER`], the same on every node and stored on none.
+/// Returns the password of [`USER`]. Every node derives the same password from the cluster key instead of storing it.
 pub fn password(identity: &NodeIdentity) -> String {
     identity.cluster_key.derive("postgres/conclave_manager")
 }
 
-/// What this node's database needs.
+/// Options for starting this node's database.
 pub struct DatabaseOptions {
-    /// The node's data directory; PostgreSQL's is `postgres/data` in it.
+    /// The node's data directory. PostgreSQL's data directory is `postgres/data` below it.
     pub data_dir: PathBuf,
-    /// PostgreSQL's programs; the newest installed version when absent.
+    /// Directory of the PostgreSQL binaries. Defaults to the newest installed version.
     pub bin_dir: Option<PathBuf>,
-    /// Who the server runs as.
+    /// The operating system account that runs the server.
     pub account: Account,
-    /// Who the node is.
     pub identity: NodeIdentity,
-    /// After this long with something in it a segment of the log is ended, so that it can be archived.
-    pub segment_age: Option<Duration>,
-    /// Clients of this machine come here.
+    /// Time after which a non-empty WAL segment is closed, so that it can be archived.
+    pub archive_timeout: Option<Duration>,
+    /// Listener for local clients.
     pub proxy: TcpListener,
-    /// Bound to the node's address: peers come here.
+    /// Listener for peers, bound to the node's address.
     pub relay: TcpListener,
-    /// How long a new client of the proxy waits for a primary before it is told that there is none.
-    pub client_wait: Duration,
+    /// How long a new proxy client waits for a primary before it receives an error.
+    pub primary_wait_timeout: Duration,
 }
 
-/// Waits until this node has seen all that was committed before its start.
-async fn confirm_rule(consensus: Consensus, driver: Driver, shutdown: Shutdown) {
+/// Waits until this node has applied everything that was committed before it started, then lets the driver act on the
+/// replication configuration.
+async fn confirm_replication_config(consensus: Consensus, driver: Driver, shutdown: Shutdown) {
     while consensus.linearizable().await.is_err() {
-        if !shutdown.sleep(CONFIRM_RETRY).await {
+        if !shutdown.sleep(CONFIRM_RETRY_INTERVAL).await {
             return;
         }
     }
     driver.confirm();
 }
 
-/// This node's part of the database. Cheap to clone.
+/// Handle to this node's part of the replicated database. Cheap to clone.
 #[derive(Clone)]
 pub struct Database {
     driver: Driver,
@@ -121,34 +123,35 @@ pub struct Database {
     manager: Arc<ManagerRole>,
 }
 
-/// What the status API shows.
+/// Database status, as returned by the status API.
 #[derive(Debug, Clone, Serialize)]
 pub struct DatabaseStatus {
-    /// Whether it does what the rule in force asks of this node.
+    /// Whether the server fulfils the role that the replication configuration assigns to this node.
     pub healthy: bool,
-    /// Why not.
+    /// The reason why the database is not healthy.
     pub cause: Option<String>,
-    /// What the rule in force asks of this node: `primary` or `standby`.
+    /// The role that the replication configuration assigns to this node: `primary` or `standby`.
     pub wanted: Option<&'static str>,
-    /// The process of the server.
+    /// Process ID of the server.
     pub process: Option<i32>,
-    /// The operator's parameters, and what of them the server runs with.
+    /// The parameters that the operator has set, and the values that the server runs with.
     pub parameters: serde_json::Value,
-    /// Clients of this node's proxy.
+    /// Number of clients connected to this node's proxy.
     pub connections: usize,
-    /// Lags and versions.
+    /// Replication lag and PostgreSQL versions.
     #[serde(flatten)]
-    pub outlook: Outlook,
-    /// What the driver sees.
+    pub details: HealthDetails,
+    /// The driver's latest observation of the server.
     #[serde(flatten)]
     pub observation: Observation,
 }
 
 impl Database {
-    /// Starts driver, network and coordinator. The second value is to be served on port 8300.
+    /// Starts the driver, the network layer and the coordinator. The caller must serve the returned router on port
+    /// 8300.
     ///
     /// # Errors
-    /// When PostgreSQL is not installed or the folders cannot be prepared.
+    /// Fails if PostgreSQL is not installed or the directories cannot be prepared.
     pub fn start(
         options: DatabaseOptions,
         consensus: &Consensus,
@@ -160,7 +163,7 @@ impl Database {
             data_dir: options.data_dir,
             bin_dir: options.bin_dir,
             account: options.account.clone(),
-            segment_age: options.segment_age,
+            archive_timeout: options.archive_timeout,
             password: superuser_password(&options.identity),
             replication_password: replication_password(&options.identity),
         };
@@ -177,27 +180,30 @@ impl Database {
             password: password(&options.identity),
         });
         let clients = Clients::new();
-        let mut door = Door::new(&options.identity, OWN_USERS)?;
-        door.server_account = options.account.ids().map(|(user, _)| user);
+        let mut acceptor = Acceptor::new(&options.identity, RESERVED_USERS)?;
+        acceptor.server_uid = options.account.ids().map(|(user, _)| user);
         let network = Network {
             consensus: consensus.clone(),
             driver: driver.clone(),
             layout,
             connector: PeerConnector::new(&options.identity)?,
             tls: ServerTls::for_peers(&options.identity)?,
-            door,
-            client_wait: options.client_wait,
+            acceptor,
+            primary_wait_timeout: options.primary_wait_timeout,
             clients: clients.clone(),
         };
         network.start(options.proxy, options.relay, tasks)?;
-        let drivers = Drivers {
+        let drivers = DriverClients {
             consensus: consensus.clone(),
-            own: driver.clone(),
+            local: driver.clone(),
         };
-        tasks.spawn("database coordinator", Shell::new(drivers).run(tasks.shutdown()));
+        tasks.spawn(
+            "database coordinator",
+            CoordinatorTask::new(drivers).run(tasks.shutdown()),
+        );
         tasks.spawn(
             "replication configuration check",
-            confirm_rule(consensus.clone(), driver.clone(), tasks.shutdown()),
+            confirm_replication_config(consensus.clone(), driver.clone(), tasks.shutdown()),
         );
         let router = service::router(driver.clone());
         Ok((
@@ -212,73 +218,74 @@ impl Database {
         ))
     }
 
-    /// Has this node's server restarted, as soon as no change of the rule is under way. A primary is restarted where it is; its
-    /// clients see a pause.
+    /// Requests a restart of this node's server as soon as no replication change is in progress. A primary is restarted
+    /// in place, so its clients see a pause.
     pub fn restart(&self) {
         self.driver.restart();
     }
 
-    /// Lets nobody in through this node any more, and everybody finish the transaction that he is in.
+    /// Stops accepting clients on this node and waits for open transactions to finish.
     pub async fn drain(&self) {
-        self.clients.drain(DRAIN_LIMIT).await;
+        self.clients.drain(DRAIN_TIMEOUT).await;
     }
 
-    /// Lets the manager's role in, on whichever node the primary is.
+    /// Creates or updates the manager's role on the primary, which may be another node.
     ///
     /// # Errors
-    /// When the primary can't be reached from here, or refuses.
-    pub async fn admit_manager(&self) -> Result<(), DatabaseError> {
-        self.manager.admit(self.serves().is_some()).await
+    /// Fails if the primary is unreachable from this node or rejects the statements.
+    pub async fn set_up_manager_role(&self) -> Result<(), DatabaseError> {
+        self.manager.set_up(self.serving_epoch().is_some()).await
     }
 
-    /// This node's own server.
+    /// Returns the connection details of this node's server.
     pub fn local(&self) -> &LocalServer {
         &self.local
     }
 
-    /// The epoch in which this node's server is the primary and open, if it is.
-    pub fn serves(&self) -> Option<u64> {
+    /// Returns the epoch in which this node's server is the primary and accepts clients, or `None` if it does not.
+    pub fn serving_epoch(&self) -> Option<u64> {
         self.driver.gates().borrow().serving
     }
 
-    /// Whether the primary is about to be another, as planned: what writes has to wait until it is over, and to say by
-    /// [`Self::quiet`] when what it had begun has ended.
-    pub fn holds(&self, tasks: &Tasks) -> watch::Receiver<bool> {
-        let (publish, holds) = watch::channel(false);
+    /// Returns a channel that is `true` while a switchover is in progress. Writers must pause until it is over, and
+    /// report through [`Self::quiesced`] when their in-flight work has finished.
+    pub fn write_pause(&self, tasks: &Tasks) -> watch::Receiver<bool> {
+        let (sender, write_pause) = watch::channel(false);
         let (driver, shutdown) = (self.driver.clone(), tasks.shutdown());
-        let (mut state, mut held) = (self.consensus.state(), self.driver.held());
+        let (mut state, mut requested_pause) = (self.consensus.state(), self.driver.requested_pause());
         tasks.spawn("planned switchover", async move {
             loop {
                 state.mark_unchanged();
-                held.mark_unchanged();
-                let hold = driver.holds().is_some();
-                publish.send_if_modified(|old| std::mem::replace(old, hold) != hold);
+                requested_pause.mark_unchanged();
+                let paused = driver.pause_epoch().is_some();
+                sender.send_if_modified(|old| std::mem::replace(old, paused) != paused);
                 tokio::select! {
                     () = shutdown.requested() => return,
                     changed = state.changed() => if changed.is_err() { return },
-                    changed = held.changed() => if changed.is_err() { return },
+                    changed = requested_pause.changed() => if changed.is_err() { return },
                 }
             }
         });
-        holds
+        write_pause
     }
 
-    /// Takes whether all that this process had begun with the database has ended, while [`Self::holds`] is true.
-    pub fn quiet(&self) -> watch::Sender<bool> {
-        self.driver.quiet()
+    /// Returns the sender through which this process reports that its in-flight database work has finished while
+    /// [`Self::write_pause`] is `true`.
+    pub fn quiesced(&self) -> watch::Sender<bool> {
+        self.driver.quiesced()
     }
 
-    /// How this node's database is doing.
+    /// Returns the status of this node's database.
     pub fn status(&self) -> DatabaseStatus {
         let observation = self.driver.observation();
         let state = self.consensus.state().borrow().clone();
-        let rule = state.database().rule.as_ref();
-        let trouble = self.driver.trouble().borrow().clone();
-        let is_primary = rule.map(|rule| rule.primary == self.consensus.me());
+        let config = state.database().replication_config.as_ref();
+        let last_error = self.driver.last_error().borrow().clone();
+        let is_primary = config.map(|config| config.primary == self.consensus.me());
         let wanted = is_primary.map(|primary| if primary { "primary" } else { "standby" });
-        let wrong = match (rule, is_primary) {
+        let role_mismatch = match (config, is_primary) {
             (None, _) => Some("the cluster has no database yet".to_owned()),
-            (Some(rule), Some(true)) if observation.serving < Some(rule.epoch) => {
+            (Some(config), Some(true)) if observation.serving < Some(config.epoch) => {
                 Some("it is becoming primary and does not accept clients yet".to_owned())
             }
             (Some(_), Some(true)) => None,
@@ -287,28 +294,35 @@ impl Database {
                 observation.role
             )),
             _ if !observation.streaming => Some("it is not receiving WAL from the primary".to_owned()),
-            (Some(rule), _) if observation.timeline < rule.timeline => Some(format!(
+            (Some(config), _) if observation.timeline < config.timeline => Some(format!(
                 "it is on timeline {}, but the primary is on timeline {}",
-                observation.timeline, rule.timeline
+                observation.timeline, config.timeline
             )),
             _ => None,
         };
-        let outside = rule.is_some_and(|rule| !rule.cohort.contains(&self.consensus.me()));
-        let grouping = state
+        let outside_quorum = config.is_some_and(|config| !config.quorum_members.contains(&self.consensus.me()));
+        let change_in_progress = state
             .database()
             .change
             .is_some()
             .then(|| "a replication change is in progress".to_owned());
-        let waiting = outside.then(|| "it has not joined the synchronous quorum yet".to_owned());
-        let cause = wrong.map(|wrong| trouble.map_or(wrong.clone(), |trouble| format!("{wrong}: {trouble}")));
-        let cause = cause.or(grouping).or(waiting).or_else(|| self.driver.concern());
+        let waiting = outside_quorum.then(|| "it has not joined the synchronous quorum yet".to_owned());
+        let cause = role_mismatch.map(|role_mismatch| {
+            last_error.map_or(role_mismatch.clone(), |last_error| {
+                format!("{role_mismatch}: {last_error}")
+            })
+        });
+        let cause = cause
+            .or(change_in_progress)
+            .or(waiting)
+            .or_else(|| self.driver.warning());
         DatabaseStatus {
             healthy: cause.is_none(),
             cause,
             wanted,
             connections: self.clients.count(),
-            outlook: self.driver.outlook(),
-            process: self.driver.process(),
+            details: self.driver.details(),
+            process: self.driver.process_id(),
             parameters: serde_json::to_value(self.driver.parameters()).unwrap_or_default(),
             observation,
         }

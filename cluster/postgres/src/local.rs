@@ -1,17 +1,17 @@
-//! This node's own server, for those in this process that look after it beside the driver.
+//! Direct access to this node's server, for components in this process that maintain it alongside the driver.
 
 use std::path::PathBuf;
 
-/// How to reach this node's server without the proxy, and where it lies. Whoever uses it must ask [`crate::Database::serves`]
-/// whether the server is the primary.
+/// Location and credentials for reaching this node's server without the proxy. Callers must use
+/// [`crate::Database::serving_epoch`] to check whether the server is the primary.
 #[derive(Debug, Clone)]
 pub struct LocalServer {
-    /// The folder of its Unix socket.
+    /// Directory of the server's Unix socket.
     pub socket_dir: PathBuf,
-    /// The port that names the socket.
+    /// The port number in the socket's file name.
     pub port: u16,
     /// The password of [`crate::SUPERUSER`].
     pub password: String,
-    /// Its data directory.
+    /// The server's data directory.
     pub data: PathBuf,
 }

@@ -1,33 +1,32 @@
-//! Logins of people: they read what the manager holds, and may come from other machines.
+//! Database logins for people. These logins can read the manager's data and may connect from other machines.
 
 use conclave_net::NodeIdentity;
 use tokio_postgres::{Client, NoTls};
 
 use crate::{DATABASE, DatabaseError, SUPERUSER, superuser_password};
 
-/// PostgreSQL cuts longer names off.
-const NAME_BYTES_MAX: usize = 63;
-/// PostgreSQL's own roles, which exist since version 14.
+/// PostgreSQL truncates longer names.
+const MAX_NAME_BYTES: usize = 63;
+/// PostgreSQL's predefined roles, available since version 14.
 const READERS: &str = "pg_read_all_data";
 const WRITERS: &str = "pg_write_all_data";
 
-/// Makes and removes them, through the proxy of this machine.
+/// Creates and removes logins through the local proxy.
 pub struct Logins(Client);
 
-/// One of them.
+/// A database login for a person.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct Login {
-    /// Its name.
     pub name: String,
-    /// Whether it may change what it reads.
+    /// Whether the login also has write access.
     pub writes: bool,
 }
 
 impl Logins {
-    /// `host` and `port` are the proxy's.
+    /// Connects as the superuser to the proxy at `host` and `port`.
     ///
     /// # Errors
-    /// When the database cannot be reached.
+    /// Fails if the database is unreachable.
     pub async fn open(identity: &NodeIdentity, host: &str, port: u16) -> Result<Self, DatabaseError> {
         let mut config = tokio_postgres::Config::new();
         config
@@ -45,10 +44,10 @@ impl Logins {
         Ok(Self(client))
     }
 
-    /// All of them.
+    /// Returns all logins.
     ///
     /// # Errors
-    /// What the database says.
+    /// Fails if the query fails.
     pub async fn list(&self) -> Result<Vec<Login>, DatabaseError> {
         let sql = "SELECT rolname, pg_has_role(oid, $2, 'MEMBER') FROM pg_roles
             WHERE rolcanlogin AND NOT rolsuper AND pg_has_role(oid, $1, 'MEMBER') ORDER BY rolname";
@@ -61,17 +60,17 @@ impl Logins {
         Ok(rows.iter().map(login).collect())
     }
 
-    /// Makes one with this password.
+    /// Creates a login with the given password.
     ///
     /// # Errors
-    /// When the name is taken or cannot be one.
+    /// Fails if the name is invalid or already in use.
     pub async fn create(&self, login: &Login, password: &str) -> Result<(), DatabaseError> {
         let name = &login.name;
         let reserved = ["conclave", "pg_"].iter().any(|prefix| name.starts_with(prefix));
-        let known = |letter: u8| matches!(letter, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-' | b'.');
-        if reserved || name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(known) {
+        let is_allowed = |letter: u8| matches!(letter, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-' | b'.');
+        if reserved || name.is_empty() || name.len() > MAX_NAME_BYTES || !name.bytes().all(is_allowed) {
             return Err(DatabaseError::Unexpected(format!(
-                "{name:?} is not a valid login name: use up to {NAME_BYTES_MAX} of a-z, 0-9, `_`, `-` and `.`, and \
+                "{name:?} is not a valid login name: use up to {MAX_NAME_BYTES} of a-z, 0-9, `_`, `-` and `.`, and \
                  do not begin with `conclave` or `pg_`"
             )));
         }
@@ -85,14 +84,14 @@ impl Logins {
             "CREATE ROLE \"{name}\" LOGIN PASSWORD '{password}' IN ROLE {roles};
              ALTER ROLE \"{name}\" SET default_transaction_read_only = {read_only}"
         );
-        let made = self.0.batch_execute(&statements).await;
-        made.map_err(DatabaseError::query("create the login"))
+        let created = self.0.batch_execute(&statements).await;
+        created.map_err(DatabaseError::query("create the login"))
     }
 
-    /// Removes one, and ends its connections.
+    /// Removes a login and terminates its connections.
     ///
     /// # Errors
-    /// When there is none of that name.
+    /// Fails if there is no login with that name.
     pub async fn remove(&self, name: &str) -> Result<(), DatabaseError> {
         if self.list().await?.iter().all(|login| login.name != name) {
             return Err(DatabaseError::Unexpected(format!("there is no login {name:?}")));
@@ -101,9 +100,9 @@ impl Logins {
         let lock = format!("ALTER ROLE \"{quoted}\" NOLOGIN");
         let locked = self.0.batch_execute(&lock).await;
         locked.map_err(DatabaseError::query("lock the login"))?;
-        let end = "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE usename = $1";
-        let ended = self.0.execute(end, &[&name]).await;
-        ended.map_err(DatabaseError::query("close the login's connections"))?;
+        let terminate = "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE usename = $1";
+        let terminated = self.0.execute(terminate, &[&name]).await;
+        terminated.map_err(DatabaseError::query("close the login's connections"))?;
         let removed = self.0.batch_execute(&format!("DROP ROLE \"{quoted}\"")).await;
         removed.map_err(DatabaseError::query("remove the login"))
     }

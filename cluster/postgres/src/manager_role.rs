@@ -1,11 +1,13 @@
-//! The manager's role, which owns its database. It is no superuser: whoever got hold of it reads no files and no passwords.
+//! The manager's role, which owns the manager's database. It is not a superuser, so an attacker who obtains it cannot
+//! read files or passwords.
 
 use crate::driver::{Layout, Session};
 use crate::{DATABASE, DatabaseError};
 
-/// Makes the role, and gives it what belongs to the manager: in databases of earlier versions all is the superuser's. Nodes do this one after the
-/// other, each at its start, also while the primary is still a node of an earlier version.
-const ADMIT: &str = "
+/// Creates the role and makes it the owner of the manager's objects, which belong to the superuser in databases from
+/// earlier versions. Each node runs this at startup, serialized by an advisory lock, even while the primary still runs
+/// an earlier version.
+const SET_UP_ROLE_SQL: &str = "
     SELECT pg_advisory_xact_lock(7202);
     DO $$
     DECLARE statement text;
@@ -27,7 +29,7 @@ const ADMIT: &str = "
     END $$;
     ALTER DATABASE conclave OWNER TO conclave_manager;";
 
-/// What is needed to make it.
+/// Paths and credentials for setting up the manager's role.
 pub(crate) struct ManagerRole {
     pub(crate) layout: Layout,
     pub(crate) superuser_password: String,
@@ -35,23 +37,30 @@ pub(crate) struct ManagerRole {
 }
 
 impl ManagerRole {
-    /// `is_here`: whether this node's server is the primary. If not, it is the one that feeds it.
-    pub(crate) async fn admit(&self, is_here: bool) -> Result<(), DatabaseError> {
-        if is_here {
-            let (session, ended) = Session::connect(&self.layout, &self.superuser_password, DATABASE).await?;
-            self.ask(session, ended).await
+    /// Creates or updates the role. It connects to the local server if `is_primary` is true, and to the upstream server
+    /// otherwise.
+    pub(crate) async fn set_up(&self, is_primary: bool) -> Result<(), DatabaseError> {
+        if is_primary {
+            let (session, connection_closed) =
+                Session::connect(&self.layout, &self.superuser_password, DATABASE).await?;
+            self.execute_setup(session, connection_closed).await
         } else {
-            let (session, ended) = Session::connect_upstream(&self.layout, &self.superuser_password, DATABASE).await?;
-            self.ask(session, ended).await
+            let (session, connection_closed) =
+                Session::connect_upstream(&self.layout, &self.superuser_password, DATABASE).await?;
+            self.execute_setup(session, connection_closed).await
         }
     }
 
-    async fn ask(&self, superuser: Session, ended: impl Future<Output = ()>) -> Result<(), DatabaseError> {
+    async fn execute_setup(
+        &self,
+        superuser: Session,
+        connection_closed: impl Future<Output = ()>,
+    ) -> Result<(), DatabaseError> {
         let password = self.password.replace('\'', "''");
-        let statements = format!("{ADMIT} ALTER ROLE conclave_manager PASSWORD '{password}';");
+        let statements = format!("{SET_UP_ROLE_SQL} ALTER ROLE conclave_manager PASSWORD '{password}';");
         tokio::select! {
             done = superuser.execute("set up the manager's role", &statements) => done,
-            () = ended => Err(DatabaseError::Timeout("setting up the manager's role")),
+            () = connection_closed => Err(DatabaseError::Timeout("setting up the manager's role")),
         }
     }
 }

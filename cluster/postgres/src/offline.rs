@@ -1,4 +1,4 @@
-//! The database of a node that does not run: replaced as a whole, or not at all.
+//! Offline operations on the database of a stopped node. The database is replaced completely or not at all.
 
 use std::path::{Path, PathBuf};
 
@@ -7,32 +7,32 @@ use conclave_runtime::account::Account;
 use crate::DatabaseError;
 use crate::driver::{Layout, Programs};
 
-/// The place of a stopped node's database.
+/// The database of a stopped node.
 pub struct StoppedDatabase {
     programs: Programs,
 }
 
-/// A database of a newer version that lies beside the present one. Its timeline is 1.
+/// An upgraded copy of the database, stored next to the current one. It is on timeline 1.
 #[derive(Debug)]
 pub struct Upgraded {
-    /// Its data directory.
+    /// The copy's data directory.
     pub data: PathBuf,
-    /// Its major version.
+    /// The copy's major version.
     pub version: u32,
-    /// What tells it from every other database, the present one too.
+    /// The copy's system identifier, which differs from that of every other database, including the current one.
     pub system_id: String,
 }
 
 impl StoppedDatabase {
-    /// Finds it; its folders are made when they are not there.
+    /// Locates the database and creates its directories if they are missing.
     ///
     /// # Errors
-    /// When PostgreSQL is not installed, the folders cannot be made, or the server runs.
+    /// Fails if PostgreSQL is not installed, the directories cannot be created, or the server is running.
     pub fn open(data_dir: &Path, bin: Option<&Path>, account: Account) -> Result<Self, DatabaseError> {
         let programs = Programs {
             layout: Layout::prepare(data_dir, bin, &account)?,
             account,
-            segment_age: None,
+            archive_timeout: None,
             password: String::new(),
             replication_password: String::new(),
         };
@@ -46,39 +46,46 @@ impl StoppedDatabase {
         Ok(Self { programs })
     }
 
-    /// Whether there is a database.
+    /// Returns whether a database exists.
     pub fn has_data(&self) -> bool {
         self.programs.layout.has_data()
     }
 
-    /// PostgreSQL's programs.
+    /// Returns whether an earlier restore began to replace the database and did not finish.
+    pub fn is_being_replaced(&self) -> bool {
+        self.programs.layout.restore_marker().exists()
+    }
+
+    /// Returns the directory of the PostgreSQL binaries.
     pub fn bin(&self) -> &Path {
         self.programs.layout.bin()
     }
 
-    /// A folder for a socket, which only the server's account may enter.
+    /// Returns a directory for sockets that only the server's account can access.
     pub fn socket_dir(&self) -> &Path {
         &self.programs.layout.socket_dir
     }
 
-    /// A folder on the same file system, for what is to take the database's place.
+    /// Returns a directory on the same file system in which to prepare the replacement database.
     pub fn work_dir(&self) -> PathBuf {
         self.programs.layout.base.join("restore")
     }
 
-    /// Copies the database into one of the newest installed version. `password` is the superuser's.
+    /// Copies the database and upgrades the copy to the newest installed version. `password` is the superuser's
+    /// password.
     ///
     /// # Errors
-    /// When there is no newer version, or `pg_upgrade` refuses. The present database holds what it held.
+    /// Fails if no newer version is installed or `pg_upgrade` fails. The contents of the current database are
+    /// unchanged.
     pub async fn upgrade(&mut self, password: String) -> Result<Upgraded, DatabaseError> {
         self.programs.password = password;
         let old = &self.programs;
-        let version = old.layout.installed.newer(&old.layout.data).ok_or_else(|| {
+        let version = old.layout.installed.newer_version(&old.layout.data).ok_or_else(|| {
             DatabaseError::Unexpected(
                 "no newer PostgreSQL was found: install one, or add it to postgres_bin_dir".into(),
             )
         })?;
-        let new = old.upgraded(version).await?;
+        let new = old.create_upgraded_copy(version).await?;
         let system_id = new.control_data("Database system identifier").await?;
         let system_id =
             system_id.ok_or_else(|| DatabaseError::Unexpected("the upgraded database has no identifier".into()))?;
@@ -89,28 +96,29 @@ impl StoppedDatabase {
         })
     }
 
-    /// Writes down that the database is being replaced: until [`Self::replace`] has done it, the node refuses to start.
+    /// Records on disk that the database is being replaced. The node does not start until [`Self::replace`] has
+    /// finished.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Fails if the marker file cannot be written.
     pub fn begin_replacing(&self) -> Result<(), DatabaseError> {
-        let mark = self.programs.layout.restore_mark();
+        let marker = self.programs.layout.restore_marker();
         let write = || {
-            std::fs::File::create(&mark)?.sync_all()?;
+            std::fs::File::create(&marker)?.sync_all()?;
             std::fs::File::open(&self.programs.layout.base)?.sync_all()
         };
-        write().map_err(DatabaseError::file("write", &mark))
+        write().map_err(DatabaseError::file("write", &marker))
     }
 
-    /// Puts a whole data directory in place of the present one, which is kept aside as `data.old`. What the node had promised
-    /// about the old one holds no more.
+    /// Replaces the data directory with a complete new one and keeps the old one as `data.old`. The node's epoch
+    /// promise applied to the old database and is deleted.
     ///
     /// # Errors
-    /// When the file system refuses. The node does not start then; this can be repeated.
+    /// Fails if a file operation fails. The node then does not start, and the call can be retried.
     pub fn replace(&self, data: &Path) -> Result<(), DatabaseError> {
         let layout = &self.programs.layout;
-        self.programs.adopt(data)?;
-        for path in [layout.pledge_file(), layout.restore_mark()] {
+        self.programs.replace_data_dir(data)?;
+        for path in [layout.epoch_promise_file(), layout.restore_marker()] {
             match std::fs::remove_file(&path) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                     return Err(DatabaseError::file("remove", &path)(error));
@@ -118,6 +126,6 @@ impl StoppedDatabase {
                 _ => {}
             }
         }
-        self.programs.forget_upgrade()
+        self.programs.remove_upgrade_dir()
     }
 }

@@ -1,8 +1,8 @@
-//! The driver's side of the coordinator's calls, on port 8300.
+//! The gRPC service through which the coordinator calls each driver on port 8300, and its client.
 
 use std::time::Duration;
 
-use conclave_catalog::NodeId;
+use conclave_cluster_state::NodeId;
 use conclave_consensus::Consensus;
 use conclave_net::NetError;
 use conclave_proto::database::driver_client::DriverClient;
@@ -10,22 +10,23 @@ use conclave_proto::database::driver_server::{Driver as DriverService, DriverSer
 use conclave_proto::database::{ObserveRequest, OrderRequest, Reply};
 use tonic::{Request, Response, Status};
 
-use crate::coordinator::{Observation, Order};
+use crate::coordinator::{DriverCommand, Observation};
 use crate::driver::Driver;
-use crate::tracking::Silence;
+use crate::tracking::ObserveError;
 
-/// Answered from memory, once the time that the question may wait for news is over.
+/// Timeout for an observation request, in addition to its long-poll wait. The driver responds from memory.
 const OBSERVE_TIMEOUT: Duration = Duration::from_millis(400);
-/// No question waits longer than this for news.
-const WAIT_MAX: Duration = Duration::from_secs(10);
-/// An order is on disk when it is answered. One that takes longer is repeated: nobody else waits for a lost node's answer.
-const ORDER_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum wait of a long poll.
+const MAX_LONG_POLL_WAIT: Duration = Duration::from_secs(10);
+/// Timeout for a command, which the driver writes to disk before it responds. A command that times out is retried, so
+/// that waiting for a lost node does not delay the other nodes.
+const COMMAND_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) struct Service {
     driver: Driver,
 }
 
-/// The service as a router, to be merged into the one of port 8300.
+/// Returns the service as a router, to be merged into the router of port 8300.
 pub(crate) fn router(driver: Driver) -> axum::Router {
     tonic::service::Routes::new(DriverServer::new(Service { driver })).into_axum_router()
 }
@@ -38,7 +39,7 @@ impl DriverService for Service {
             self.driver.observation()
         } else {
             let known = serde_json::from_slice(&known).map_err(|error| Status::invalid_argument(error.to_string()))?;
-            let wait = Duration::from_millis(wait_ms.into()).min(WAIT_MAX);
+            let wait = Duration::from_millis(wait_ms.into()).min(MAX_LONG_POLL_WAIT);
             self.driver.observation_after(&known, wait).await
         };
         let body = serde_json::to_vec(&observation);
@@ -47,11 +48,11 @@ impl DriverService for Service {
     }
 
     async fn order(&self, request: Request<OrderRequest>) -> Result<Response<Reply>, Status> {
-        let order: Order = serde_json::from_slice(&request.into_inner().body)
+        let order: DriverCommand = serde_json::from_slice(&request.into_inner().body)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let driver = self.driver.clone();
-        let taken = tokio::task::spawn_blocking(move || driver.order(&order)).await;
-        match taken {
+        let result = tokio::task::spawn_blocking(move || driver.command(&order)).await;
+        match result {
             Ok(Ok(())) => Ok(Response::new(Reply::default())),
             Ok(Err(error)) => Err(Status::internal(error.to_string())),
             Err(error) => Err(Status::internal(error.to_string())),
@@ -59,69 +60,70 @@ impl DriverService for Service {
     }
 }
 
-/// Calls the driver of a node; this node's own without a detour.
+/// Client for the drivers of all nodes. It calls the local driver directly.
 #[derive(Clone)]
-pub(crate) struct Drivers {
+pub(crate) struct DriverClients {
     pub(crate) consensus: Consensus,
-    pub(crate) own: Driver,
+    pub(crate) local: Driver,
 }
 
-impl Drivers {
-    /// What a node says of itself: once it is other than `known`, or `wait` has passed; at once when nothing is known.
+impl DriverClients {
+    /// Long-polls a node for its observation. Returns when the observation differs from `known` or after `wait`, and
+    /// immediately if `known` is `None`.
     pub(crate) async fn observe(
         &self,
         node: NodeId,
         known: Option<&Observation>,
         wait: Duration,
-    ) -> Result<Observation, Silence> {
+    ) -> Result<Observation, ObserveError> {
         if node == self.consensus.me() {
             return Ok(match known {
-                Some(known) => self.own.observation_after(known, wait).await,
-                None => self.own.observation(),
+                Some(known) => self.local.observation_after(known, wait).await,
+                None => self.local.observation(),
             });
         }
-        let channel = self.consensus.channel(node).map_err(|_| Silence::Unanswered)?;
+        let channel = self.consensus.channel(node).map_err(|_| ObserveError::NoResponse)?;
         let mut client = DriverClient::new(channel);
         let known = known.map(serde_json::to_vec).transpose();
         let request = ObserveRequest {
-            known: known.map_err(|_| Silence::Unanswered)?.unwrap_or_default().into(),
+            known: known.map_err(|_| ObserveError::NoResponse)?.unwrap_or_default().into(),
             wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
         };
         match tokio::time::timeout(wait + OBSERVE_TIMEOUT, client.observe(request)).await {
-            Err(_) => Err(Silence::Unanswered),
-            Ok(Ok(reply)) => serde_json::from_slice(&reply.into_inner().body).map_err(|_| Silence::Unanswered),
-            Ok(Err(status)) => Err(if is_refused(&status) {
-                Silence::Gone
+            Err(_) => Err(ObserveError::NoResponse),
+            Ok(Ok(reply)) => serde_json::from_slice(&reply.into_inner().body).map_err(|_| ObserveError::NoResponse),
+            Ok(Err(status)) => Err(if is_not_listening(&status) {
+                ObserveError::NotRunning
             } else {
-                Silence::Unanswered
+                ObserveError::NoResponse
             }),
         }
     }
 
-    pub(crate) async fn order(&self, node: NodeId, order: &Order) -> Result<(), String> {
+    pub(crate) async fn command(&self, node: NodeId, command: &DriverCommand) -> Result<(), String> {
         if node == self.consensus.me() {
-            let (own, order) = (self.own.clone(), order.clone());
-            let taken = tokio::task::spawn_blocking(move || own.order(&order)).await;
-            return taken
+            let (local, command) = (self.local.clone(), command.clone());
+            let result = tokio::task::spawn_blocking(move || local.command(&command)).await;
+            return result
                 .map_err(|error| error.to_string())?
                 .map_err(|error| error.to_string());
         }
-        let body = serde_json::to_vec(order).map_err(|error| error.to_string())?;
+        let body = serde_json::to_vec(command).map_err(|error| error.to_string())?;
         let channel = self.consensus.channel(node).map_err(|error| error.to_string())?;
         let mut client = DriverClient::new(channel);
         let call = client.order(OrderRequest { body: body.into() });
-        let answer = tokio::time::timeout(ORDER_TIMEOUT, call)
+        let response = tokio::time::timeout(COMMAND_TIMEOUT, call)
             .await
             .map_err(|_| "timed out waiting for a response".to_owned())?;
-        answer.map(drop).map_err(|status| status.message().to_owned())
+        response.map(drop).map_err(|status| status.message().to_owned())
     }
 }
 
-/// Whether the peer's system refused the connection: nobody listens there, so the manager is not running.
-fn is_refused(status: &Status) -> bool {
+/// Returns whether the peer refused the TCP connection, which means that its manager is not running.
+fn is_not_listening(status: &Status) -> bool {
     let mut cause = std::error::Error::source(status);
     while let Some(error) = cause {
-        if matches!(error.downcast_ref(), Some(NetError::Refused { .. })) {
+        if matches!(error.downcast_ref(), Some(NetError::ConnectionRejected { .. })) {
             return true;
         }
         cause = error.source();
@@ -133,33 +135,33 @@ fn is_refused(status: &Status) -> bool {
 mod tests {
     use std::collections::BTreeMap;
 
-    use conclave_catalog::NodePorts;
-    use conclave_consensus::{FoundOptions, found, identity_dir};
+    use conclave_cluster_state::NodePorts;
+    use conclave_consensus::{BootstrapOptions, bootstrap_cluster, identity_dir};
     use conclave_net::{NodeIdentity, PeerConnector, install_crypto_provider};
 
     use super::*;
 
     #[tokio::test]
-    async fn a_manager_that_does_not_run_is_told_from_one_that_is_silent() {
+    async fn stopped_manager_is_distinguished_from_unresponsive_one() {
         install_crypto_provider();
         let dir = tempfile::tempdir().unwrap();
-        let options = FoundOptions {
+        let options = BootstrapOptions {
             data_dir: dir.path().to_owned(),
             node_name: "node1".into(),
             address: "127.0.0.1".into(),
             ports: NodePorts::default(),
             settings: BTreeMap::new(),
         };
-        found(&options).unwrap();
+        bootstrap_cluster(&options).unwrap();
         let identity = NodeIdentity::load(&identity_dir(dir.path())).unwrap();
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         drop(listener);
         let channel = PeerConnector::new(&identity).unwrap().channel(1, "127.0.0.1", port);
-        let answer = DriverClient::new(channel.unwrap())
+        let response = DriverClient::new(channel.unwrap())
             .observe(ObserveRequest::default())
             .await;
-        assert!(is_refused(&answer.unwrap_err()));
-        assert!(!is_refused(&Status::unavailable("no answer in time")));
+        assert!(is_not_listening(&response.unwrap_err()));
+        assert!(!is_not_listening(&Status::unavailable("no answer in time")));
     }
 }

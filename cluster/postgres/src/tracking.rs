@@ -1,124 +1,126 @@
-//! What the coordinator remembers of the nodes' answers while its node leads: pure, with the time given.
+//! Tracks the nodes' responses for the coordinator while this node is the Raft leader. This module does no I/O, and the
+//! caller passes in the time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use conclave_catalog::NodeId;
-use conclave_catalog::database::RuleChange;
+use conclave_cluster_state::NodeId;
+use conclave_cluster_state::database::ReplicationChange;
 
-use crate::coordinator::{Observation, Role, Seen};
+use crate::coordinator::{NodeObservation, Observation, Role};
 
-/// Why a driver did not answer.
+/// The reason why a driver did not respond.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Silence {
-    /// The connection was refused or reset: the process is gone.
-    Gone,
-    /// Nothing came in time.
-    Unanswered,
+pub(crate) enum ObserveError {
+    /// The connection was refused, so the process is not running.
+    NotRunning,
+    /// No response arrived before the timeout.
+    NoResponse,
 }
 
-/// The answers since this node leads. What was seen in an earlier time of leading proves nothing.
+/// The responses received since this node became leader. Observations from an earlier period as leader are not valid.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Tracking {
-    nodes: BTreeMap<NodeId, Tracked>,
-    change: Option<(RuleChange, Duration)>,
+pub(crate) struct NodeTracker {
+    nodes: BTreeMap<NodeId, TrackedNode>,
+    change: Option<(ReplicationChange, Duration)>,
 }
 
 #[derive(Debug, Clone)]
-struct Tracked {
-    seen: Seen,
-    silent_since: Option<Duration>,
-    /// Questions without an answer since the last one with.
+struct TrackedNode {
+    observed: NodeObservation,
+    unresponsive_since: Option<Duration>,
+    /// Number of consecutive failed requests.
     failures: u32,
     down_since: Option<Duration>,
 }
 
-impl Tracking {
-    /// Whether the node has answered, or failed to, since this node leads.
-    pub(crate) fn knows(&self, id: NodeId) -> bool {
+impl NodeTracker {
+    /// Returns whether a request to the node has succeeded or failed since this node became leader.
+    pub(crate) fn has_result(&self, id: NodeId) -> bool {
         self.nodes.contains_key(&id)
     }
 
-    /// Whether nothing is to be waited for from that node: it did not answer the last question.
+    /// Returns whether the last request to the node failed, so that the caller should not wait for it.
     #[cfg(test)]
-    pub(crate) fn is_silent(&self, id: NodeId) -> bool {
+    pub(crate) fn is_unresponsive(&self, id: NodeId) -> bool {
         self.failures(id) > 0
     }
 
-    /// What the node said last, unless it has stopped answering.
-    pub(crate) fn last_answer(&self, id: NodeId) -> Option<&Observation> {
-        let node = self.nodes.get(&id).filter(|node| node.silent_since.is_none())?;
-        node.seen.last.as_ref()
+    /// Returns the node's latest observation, unless it has stopped responding.
+    pub(crate) fn last_observation(&self, id: NodeId) -> Option<&Observation> {
+        let node = self.nodes.get(&id).filter(|node| node.unresponsive_since.is_none())?;
+        node.observed.last.as_ref()
     }
 
-    /// Questions in a row that the node has not answered.
+    /// Returns the number of consecutive failed requests to the node.
     pub(crate) fn failures(&self, id: NodeId) -> u32 {
         self.nodes.get(&id).map_or(0, |node| node.failures)
     }
 
-    /// Whether every node answers, and the primary is one.
-    pub(crate) fn is_calm(&self) -> bool {
-        let calm = |node: &Tracked| node.silent_since.is_none() && node.down_since.is_none();
-        self.nodes.values().all(calm)
+    /// Returns whether every node responds and the configured primary is running as a primary.
+    pub(crate) fn is_healthy(&self) -> bool {
+        let healthy = |node: &TrackedNode| node.unresponsive_since.is_none() && node.down_since.is_none();
+        self.nodes.values().all(healthy)
     }
 
-    /// Forgets nodes that are no members any more.
+    /// Removes nodes that are no longer cluster members.
     pub(crate) fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.nodes.retain(|id, _| is_member(*id));
     }
 
-    /// A node has answered, or not, at `now`, what it was asked at `asked`. `primary` is the one of the rule in force.
-    pub(crate) fn answer(
+    /// Records at time `now` the result of a request that was sent at `sent_at`. `primary` is the currently configured
+    /// primary.
+    pub(crate) fn record(
         &mut self,
         now: Duration,
-        asked: Duration,
+        sent_at: Duration,
         primary: Option<NodeId>,
         id: NodeId,
-        answer: Result<Observation, Silence>,
+        record: Result<Observation, ObserveError>,
     ) {
-        let tracked = self.nodes.entry(id).or_insert_with(|| Tracked {
-            seen: Seen {
+        let tracked = self.nodes.entry(id).or_insert_with(|| TrackedNode {
+            observed: NodeObservation {
                 last: None,
-                silent_ms: 0,
-                gone: false,
+                unresponsive_ms: 0,
+                not_running: false,
                 down_ms: 0,
             },
-            silent_since: None,
+            unresponsive_since: None,
             failures: 0,
             down_since: None,
         });
-        match answer {
+        match record {
             Ok(observation) => {
-                // A primary in recovery is as little a primary as one that is down.
+                // A configured primary that is in recovery counts as down.
                 let down = observation.role != Role::Primary && primary == Some(id);
                 tracked.down_since = if down { tracked.down_since.or(Some(now)) } else { None };
-                tracked.silent_since = None;
+                tracked.unresponsive_since = None;
                 tracked.failures = 0;
-                tracked.seen.gone = false;
-                tracked.seen.last = Some(observation);
+                tracked.observed.not_running = false;
+                tracked.observed.last = Some(observation);
             }
-            Err(silence) => {
-                // It has been silent while it was waited for.
-                tracked.silent_since.get_or_insert(asked);
+            Err(error) => {
+                // The node has been unresponsive since the request was sent.
+                tracked.unresponsive_since.get_or_insert(sent_at);
                 tracked.failures = tracked.failures.saturating_add(1);
-                tracked.seen.gone = silence == Silence::Gone;
+                tracked.observed.not_running = error == ObserveError::NotRunning;
             }
         }
     }
 
-    /// What is known of the nodes at `now`.
-    pub(crate) fn seen(&self, now: Duration) -> BTreeMap<NodeId, Seen> {
+    /// Returns the coordinator's information about each node at time `now`.
+    pub(crate) fn snapshot(&self, now: Duration) -> BTreeMap<NodeId, NodeObservation> {
         let since = |at: Duration| millis(now.saturating_sub(at));
-        let seen = |node: &Tracked| Seen {
-            silent_ms: node.silent_since.map_or(0, |at| since(at).max(1)),
+        let snapshot = |node: &TrackedNode| NodeObservation {
+            unresponsive_ms: node.unresponsive_since.map_or(0, |at| since(at).max(1)),
             down_ms: node.down_since.map_or(0, since),
-            ..node.seen.clone()
+            ..node.observed.clone()
         };
-        self.nodes.iter().map(|(id, node)| (*id, seen(node))).collect()
+        self.nodes.iter().map(|(id, node)| (*id, snapshot(node))).collect()
     }
 
-    /// For how long the change under way has been as it is.
-    pub(crate) fn change_age_ms(&mut self, now: Duration, change: Option<&RuleChange>) -> u64 {
+    /// Returns the time since the pending change last advanced.
+    pub(crate) fn change_age_ms(&mut self, now: Duration, change: Option<&ReplicationChange>) -> u64 {
         match (change, &self.change) {
             (None, _) => self.change = None,
             (Some(current), Some((known, _))) if current == known => {}

@@ -1,11 +1,12 @@
-//! Who is let in to this node's server as a client, while it is about to be closed as planned.
+//! Admission control for clients of this node's server during a switchover or planned restart.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use tokio::sync::watch;
 
-/// Counts the clients that come through the network layer. The server itself does not show those that are still logging in.
+/// Counts the clients that connect through the network layer. The server's own statistics omit clients that are still
+/// logging in.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Admission {
     inner: Arc<Inner>,
@@ -17,7 +18,7 @@ struct Inner {
     closing: watch::Sender<bool>,
 }
 
-/// A client that was let in; it is gone when this is dropped.
+/// Guard for an admitted client. Dropping it decrements the count.
 #[derive(Debug)]
 pub(crate) struct Admitted {
     inner: Arc<Inner>,
@@ -30,9 +31,11 @@ impl Drop for Admitted {
 }
 
 impl Admission {
-    /// Lets a client in, unless the server is about to be closed: it comes again in a moment, here or where the primary is then.
+    /// Admits a client, unless the server is about to close. A rejected client retries shortly, on this node or on the
+    /// new primary.
     pub(crate) fn admit(&self) -> Option<Admitted> {
-        // Counted first: whoever sees that nobody is in after it has begun to close may rely on it.
+        // The count is incremented before the check, so a caller that sets `closing` and then reads zero knows that no
+        // client is connected.
         self.inner.admitted.fetch_add(1, Ordering::SeqCst);
         let admitted = Admitted {
             inner: Arc::clone(&self.inner),
@@ -40,18 +43,19 @@ impl Admission {
         (!*self.inner.closing.borrow()).then_some(admitted)
     }
 
-    /// Lets nobody in from now on, or anybody again.
+    /// Stops or resumes admitting clients.
     pub(crate) fn set_closing(&self, closing: bool) {
         let changed = |old: &mut bool| std::mem::replace(old, closing) != closing;
         self.inner.closing.send_if_modified(changed);
     }
 
-    /// Whether nobody is let in: whoever is in leaves then, as soon as he has finished.
+    /// Returns a channel that is `true` while no clients are admitted. Connected clients are then disconnected as soon
+    /// as they are idle.
     pub(crate) fn closing(&self) -> watch::Receiver<bool> {
         self.inner.closing.subscribe()
     }
 
-    /// How many are in.
+    /// Returns the number of admitted clients.
     pub(crate) fn admitted(&self) -> i64 {
         self.inner.admitted.load(Ordering::SeqCst)
     }
@@ -62,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_comes_in_while_it_closes_and_everybody_is_counted() {
+    fn counts_clients_and_rejects_new_ones_while_closing() {
         let admission = Admission::default();
         let first = admission.admit();
         assert!(first.is_some());

@@ -1,53 +1,54 @@
-//! What the driver does next and what it says of its node: the pure core of the driver's task.
+//! Pure decision logic of the driver task: what to report about this node and which step to take next.
 //!
-//! [`Memory::observe`] makes the observation that the coordinator gets, [`Memory::step`] the one next step towards the goal.
-//! The task carries the step out and tells the memory how it went. The simulator (`crate::simulation`) runs this code
-//! against a model of PostgreSQL.
+//! [`DriverState::observe`] builds the observation for the coordinator, and [`DriverState::step`] returns the next step
+//! towards the goal. The task performs the step and records its result in the [`DriverState`]. The simulator
+//! (`crate::simulation`) runs this code against a model of PostgreSQL.
 
 use std::time::Duration;
 
-use conclave_catalog::NodeId;
-use conclave_catalog::database::{DatabaseState, Lineage, Lsn};
+use conclave_cluster_state::NodeId;
+use conclave_cluster_state::database::{DatabaseState, Lineage, Lsn};
 
-use super::pledge::Goal;
-use super::session::Facts;
-use super::settings::Acknowledgers;
+use super::epoch_promise::Goal;
+use super::server_settings::SyncQuorum;
+use super::session::ServerState;
 use crate::coordinator::{Observation, Role};
 
-/// A standby whose upstream is there and that does not stream for this long needs more than patience.
-const HEAL_AFTER: Duration = Duration::from_secs(6);
-/// A server that was started so often and never answered will not by another start.
-const STARTS_MAX: u32 = 3;
+/// How long a standby with an upstream may fail to stream before the driver repairs it.
+const STREAMING_STALL_TIMEOUT: Duration = Duration::from_secs(6);
+/// Number of starts without a response after which the driver assumes that another start will not help.
+const MAX_START_ATTEMPTS: u32 = 3;
 
-/// Which node feeds this one, and whether its own server may be reached: what the network layer carries out.
+/// The connections that the network layer currently allows: this node's upstream, and access to its own server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Gates {
-    /// Where the upstream socket leads.
+    /// The node to which the upstream socket forwards.
     pub(crate) upstream: Option<NodeId>,
-    /// Whether standbys may receive from this node's server.
+    /// Whether standbys may stream from this node's server.
     pub(crate) replication: bool,
     /// The epoch in which clients may use this node's server.
     pub(crate) serving: Option<u64>,
 }
 
 impl Gates {
-    /// Closes to clients what no marker has proven since the server started: what a server that crashed shows after its start
-    /// may be what nobody acknowledged.
-    pub(crate) fn close_unproven(&mut self, memory: &Memory) {
-        if memory.serving.is_none() {
+    /// Closes the client gate unless a probe commit has verified the quorum since the server started. After a crash, a
+    /// restarted server may show commits that were never acknowledged.
+    pub(crate) fn close_if_unverified(&mut self, state: &DriverState) {
+        if state.serving.is_none() {
             self.serving = None;
         }
     }
 
-    /// Opens the way to the node that is to feed this one. Only between two steps of the task: a server that is being promoted, and
-    /// that received from another primary meanwhile, would begin a timeline after that one's.
+    /// Opens the gate to this node's upstream. Call this only between two steps of the task: a server that received WAL
+    /// from another primary during its promotion would start a timeline after that primary's.
     pub(crate) fn open_upstream(&mut self, goal: &Goal) {
         if let Goal::Standby { upstream, .. } = goal {
             self.upstream = *upstream;
         }
     }
 
-    /// Closes whatever the goal does not allow. Opening is the task's, once the server is what it should be.
+    /// Closes every gate that the goal does not allow. Only the task opens gates, once the server is in the required
+    /// state.
     pub(crate) fn close(&mut self, goal: &Goal) {
         match goal {
             Goal::Standby { upstream, .. } => {
@@ -60,417 +61,445 @@ impl Gates {
                 self.upstream = None;
                 self.serving = self.serving.filter(|serving| serving == epoch);
             }
-            // Clients are cut by the task, once they have finished or had time to.
+            // The task disconnects clients once they have finished or their grace period has expired.
             Goal::Primary { .. } | Goal::Drain { .. } => self.upstream = None,
             Goal::Wait | Goal::Initialize => *self = Self::default(),
         }
     }
 }
 
-/// How a data directory that does not stream is brought back, from the cheapest means to the surest. Both of the latter need a
-/// primary to copy from; without one the directory is started as it is, because what it holds may be needed to make one.
+/// Ways to repair a standby that does not stream, from the cheapest to the most reliable. Rewinding and cloning need a
+/// primary as the source. Without one, the data directory is started unchanged, because its data may be needed to
+/// promote a primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Cure {
+enum RecoveryMethod {
     Start,
     Rewind,
     Clone,
 }
 
-/// How a server that does not run has ended, by its control file.
+/// The state in which a stopped server ended, according to its control file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Ended {
-    /// Not in recovery.
+pub(crate) struct ShutdownState {
+    /// Whether the server was not in recovery.
     pub(crate) as_primary: bool,
-    /// The timeline that its recovery would end on.
+    /// The timeline on which its recovery would end.
     pub(crate) timeline: u32,
 }
 
-/// One look at the server, its disk and the replicated facts.
+/// The inputs to one iteration of the driver: the state of the server, its data directory and the cluster.
 #[derive(Debug, Clone)]
-pub(crate) struct Look<'a> {
-    /// What is to be.
+pub(crate) struct DriverView<'a> {
+    /// The desired state.
     pub(crate) goal: &'a Goal,
-    /// What the server says; `None` when it does not run or does not answer.
-    pub(crate) server: Option<&'a Facts>,
-    /// Whether its process is there.
+    /// The server's state, or `None` if it is not running or does not respond.
+    pub(crate) server: Option<&'a ServerState>,
+    /// Whether the server process exists.
     pub(crate) running: bool,
-    /// Whether there is a complete data directory.
+    /// Whether a complete data directory exists.
     pub(crate) has_data: bool,
-    /// Whether a rewind of it was begun and not ended.
-    pub(crate) half_rewound: bool,
-    /// How it ended, where that is asked for: see [`Memory::asks_how_it_ended`].
-    pub(crate) ended: Option<Ended>,
-    /// The timeline of the upstream if that is a primary that can be copied from, where that is asked for: see
-    /// [`Memory::asks_for_source`].
+    /// Whether a rewind was started and did not finish.
+    pub(crate) rewind_incomplete: bool,
+    /// The state in which the server ended. Only set if [`DriverState::needs_shutdown_state`] returns `true`.
+    pub(crate) shutdown_state: Option<ShutdownState>,
+    /// The upstream's timeline, if the upstream is a primary that can be copied from. Only set if
+    /// [`DriverState::needs_source`] returns `true`.
     pub(crate) source: Option<u32>,
-    /// Whether that primary is of another major version, so that nothing but a copy leads to its data.
-    pub(crate) is_source_foreign: bool,
-    /// The replicated facts, as far as they have come here.
+    /// Whether that primary runs a different major version, in which case only cloning works.
+    pub(crate) source_version_differs: bool,
+    /// The replicated database state, as far as this node has applied it.
     pub(crate) database: &'a DatabaseState,
-    /// Time that passes, from an arbitrary zero.
+    /// Monotonic time since an arbitrary start.
     pub(crate) now: Duration,
 }
 
-/// The next step.
+/// The driver's next step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// All is as it should be, or nothing can be done now.
-    Rest,
-    /// Make a new database cluster.
+    /// The goal is reached, or nothing can be done now.
+    Idle,
+    /// Create a database cluster.
     Initialize,
-    /// Start the server as the primary that it is.
+    /// Start the server as a primary, which it already was.
     Start,
-    /// Start it in recovery.
+    /// Start the server in recovery.
     StartStandby,
-    /// End a primary that is none any more, so that it comes back as a standby.
+    /// Stop a deposed primary, so that it restarts as a standby.
     Demote,
-    /// End a standby whose log has diverged, to undo what is beyond.
-    Undo,
-    /// Undo what the primary's history does not hold, then start it in recovery.
+    /// Stop a standby whose WAL has diverged, so that it can be rewound or re-cloned.
+    StopDiverged,
+    /// Discard the WAL that is not in the primary's history, then start the server in recovery.
     Rewind,
-    /// Copy the primary. What is there stays in use until the copy is complete.
+    /// Clone the primary. The existing data directory stays in use until the copy is complete.
     Clone,
-    /// Promote it to that timeline.
+    /// Promote the server.
     Promote {
-        /// The one that it is to start.
+        /// The timeline to start.
         timeline: u32,
-        /// The one that it is on.
+        /// The current timeline.
         from: u32,
     },
-    /// Put the quorum in force and prove it with a marker; only then let clients in.
-    Prove,
-    /// The quorum is proven: let clients in.
+    /// Apply the quorum and verify it with a probe commit before accepting clients.
+    VerifyQuorum,
+    /// Accept clients, because the quorum is verified.
     Open,
     /// Let clients finish.
     Drain,
-    /// It is not what it should be, and another node must take over.
+    /// The server cannot reach the goal, and another node must take over.
     Fail(String),
 }
 
-/// What the driver remembers from one look to the next, as long as its process lives.
+/// State that the driver keeps in memory between iterations. It is lost when the process exits.
 #[derive(Debug, Clone)]
-pub(crate) struct Memory {
-    /// The epoch whose marker the quorum has acknowledged.
+pub(crate) struct DriverState {
+    /// The epoch whose probe commit the quorum has acknowledged.
     pub(crate) serving: Option<u64>,
-    /// The quorum that was proven last.
-    in_force: Acknowledgers,
-    /// The quorum that all processes of the running server are known to obey.
-    obeyed: Option<Acknowledgers>,
-    /// Where the log ends since clients have finished, in a planned change.
+    /// The most recently verified quorum.
+    verified_quorum: SyncQuorum,
+    /// The quorum that all processes of the running server are known to have loaded.
+    loaded_quorum: Option<SyncQuorum>,
+    /// In a switchover, the epoch and the end of the WAL after the last client finished.
     pub(crate) drained: Option<(u64, Lsn)>,
-    /// The timeline of the last promotion, and where it left its parent.
-    pub(crate) switched: Option<(u32, Lsn)>,
-    cure: Cure,
-    trouble_since: Option<Duration>,
-    /// The log that was last found to have diverged. Finding it again means that rewinding did not help.
+    /// The timeline of the last promotion, and the position at which it branched from its parent.
+    pub(crate) last_promotion: Option<(u32, Lsn)>,
+    recovery_method: RecoveryMethod,
+    stalled_since: Option<Duration>,
+    /// The timeline and position at which the WAL was last found to have diverged. Finding the same values again means
+    /// that rewinding did not help.
     diverged: Option<(u32, Lsn)>,
-    /// How often the server was started since it last answered.
-    starts: u32,
-    /// The end of the log at the last look.
-    last: Option<Lsn>,
-    /// Whether a new database cluster was made complete.
+    /// Number of starts since the server last responded.
+    start_attempts: u32,
+    /// The end of the WAL in the previous iteration.
+    last_lsn: Option<Lsn>,
+    /// Whether the initialization of a new database cluster has finished.
     pub(crate) initialized: bool,
-    /// How often the server had asked for log when it was started. A server that was found running has asked long ago, or asks
-    /// again soon.
-    pub(crate) asked_before: u64,
+    /// The count of WAL requests at the time the server was started. A server that was already running has requested
+    /// WAL before, or will do so again soon.
+    pub(crate) wal_requests_at_start: u64,
 }
 
-impl Default for Memory {
+impl Default for DriverState {
     fn default() -> Self {
         Self {
             serving: None,
-            in_force: Acknowledgers::default(),
-            obeyed: None,
+            verified_quorum: SyncQuorum::default(),
+            loaded_quorum: None,
             drained: None,
-            switched: None,
-            cure: Cure::Start,
-            trouble_since: None,
+            last_promotion: None,
+            recovery_method: RecoveryMethod::Start,
+            stalled_since: None,
             diverged: None,
-            starts: 0,
-            last: None,
+            start_attempts: 0,
+            last_lsn: None,
             initialized: false,
-            asked_before: 0,
+            wal_requests_at_start: 0,
         }
     }
 }
 
-impl Memory {
-    /// What the coordinator is told. `asked` is how often the local server has asked for log at the upstream socket.
-    pub(crate) fn observe(&mut self, look: &Look<'_>, pledged: u64, asked: u64) -> Observation {
-        let role = match look.server {
-            Some(facts) if facts.in_recovery => Role::Standby,
+impl DriverState {
+    /// Builds the observation for the coordinator. `wal_requests` is the number of times that the local server has
+    /// requested WAL through the upstream socket.
+    pub(crate) fn observe(&mut self, view: &DriverView<'_>, promised_epoch: u64, wal_requests: u64) -> Observation {
+        let role = match view.server {
+            Some(server) if server.in_recovery => Role::Standby,
             Some(_) => Role::Primary,
-            None if look.has_data => Role::Down,
+            None if view.has_data => Role::Down,
             None => Role::Empty,
         };
         if role != Role::Primary {
             self.serving = None;
         }
-        if look.server.is_some_and(|facts| facts.in_recovery) {
-            self.obeyed = None;
+        if view.server.is_some_and(|server| server.in_recovery) {
+            self.loaded_quorum = None;
         }
-        if !matches!(look.goal, Goal::Drain { .. }) {
+        if !matches!(view.goal, Goal::Drain { .. }) {
             self.drained = None;
         }
-        if look.server.is_some() {
-            self.starts = 0;
+        if view.server.is_some() {
+            self.start_attempts = 0;
         }
-        let before = std::mem::replace(&mut self.last, look.server.map(|facts| facts.lsn));
-        let isolated = matches!(look.goal, Goal::Standby { upstream: None, .. });
-        let settled = look.server.is_some_and(|facts| {
-            // After a start a standby replays what lies there, and asks for more only when that is done: its question is the
-            // sign that the position which it shows is the end of all that it holds.
-            let has_read_all = facts.has_received || asked > self.asked_before;
-            isolated && before == Some(facts.lsn) && !facts.receiver && has_read_all
+        let before = std::mem::replace(&mut self.last_lsn, view.server.map(|server| server.lsn));
+        let isolated = matches!(view.goal, Goal::Standby { upstream: None, .. });
+        let settled = view.server.is_some_and(|server| {
+            // After a start, a standby replays its local WAL and only then requests more. The request therefore shows
+            // that the reported position is the end of all of its WAL.
+            let replayed_local_wal = server.has_received || wal_requests > self.wal_requests_at_start;
+            isolated && before == Some(server.lsn) && !server.has_receiver && replayed_local_wal
         });
-        let timeline = look.server.map_or(0, |facts| facts.timeline);
+        let timeline = view.server.map_or(0, |server| server.timeline);
         Observation {
             role,
-            pledge: pledged,
+            promised_epoch,
             settled,
             timeline,
-            lsn: look.server.map_or(Lsn(0), |facts| facts.lsn),
-            streaming: look.server.is_some_and(|facts| facts.receiving),
+            lsn: view.server.map_or(Lsn(0), |server| server.lsn),
+            streaming: view.server.is_some_and(|server| server.receiving),
             serving: self.serving,
             drained: self.drained,
             quiet: None,
-            switch_lsn: self.switched.filter(|(new, _)| *new == timeline).map(|(_, at)| at),
-            system_id: look
+            switch_lsn: self
+                .last_promotion
+                .filter(|(new, _)| *new == timeline)
+                .map(|(_, at)| at),
+            system_id: view
                 .server
-                .filter(|_| self.initialized || role != Role::Primary || look.database.rule.is_some())
-                .map(|facts| facts.system_id.clone()),
+                .filter(|_| self.initialized || role != Role::Primary || view.database.replication_config.is_some())
+                .map(|server| server.system_id.clone()),
         }
     }
 
-    /// Whether the next step depends on how the server ended.
-    pub(crate) fn asks_how_it_ended(&self, look: &Look<'_>) -> bool {
-        let stopped = look.server.is_none() && !look.running && look.has_data;
-        is_fed(look) && self.cure != Cure::Clone && stopped && !look.half_rewound
+    /// Returns whether the next step depends on the state in which the server ended.
+    pub(crate) fn needs_shutdown_state(&self, view: &DriverView<'_>) -> bool {
+        let stopped = view.server.is_none() && !view.running && view.has_data;
+        has_upstream(view) && self.recovery_method != RecoveryMethod::Clone && stopped && !view.rewind_incomplete
     }
 
-    /// Whether the next step depends on the upstream.
-    pub(crate) fn asks_for_source(&self, look: &Look<'_>) -> bool {
-        let wanting = match look.server {
-            Some(facts) => {
-                facts.in_recovery && (has_diverged(look, facts) || (!facts.receiving && self.is_overdue(look.now)))
+    /// Returns whether the next step depends on the state of the upstream.
+    pub(crate) fn needs_source(&self, view: &DriverView<'_>) -> bool {
+        let needs_repair = match view.server {
+            Some(server) => {
+                server.in_recovery && (has_diverged(view, server) || (!server.receiving && self.is_stalled(view.now)))
             }
-            None if look.running => self.is_overdue(look.now),
+            None if view.running => self.is_stalled(view.now),
             None => {
-                let doubtful = self.cure != Cure::Start || self.starts >= STARTS_MAX || was_primary(look);
-                !look.has_data || look.half_rewound || doubtful
+                let may_need_repair = self.recovery_method != RecoveryMethod::Start
+                    || self.start_attempts >= MAX_START_ATTEMPTS
+                    || was_primary(view);
+                !view.has_data || view.rewind_incomplete || may_need_repair
             }
         };
-        // Clients wait for the first copy of an upgraded database.
-        let is_awaited = matches!(look.goal, Goal::Standby { epoch, .. } if look.database.upgrade(*epoch).is_some())
-            && !look.server.is_some_and(|facts| facts.receiving);
-        is_fed(look) && (wanting || is_awaited)
+        // Clients are waiting for the first clone of an upgraded database.
+        let is_awaited = matches!(view.goal, Goal::Standby { epoch, .. } if view.database.upgrade_version(*epoch).is_some())
+            && !view.server.is_some_and(|server| server.receiving);
+        has_upstream(view) && (needs_repair || is_awaited)
     }
 
-    /// The next step. `acknowledgers` are those of the goal, if it is one of a primary.
-    pub(crate) fn step(&mut self, look: &Look<'_>, acknowledgers: &Acknowledgers) -> Step {
-        match look.goal {
-            Goal::Wait => Step::Rest,
+    /// Returns the next step. `quorum` is the goal's quorum if the goal is to be primary.
+    pub(crate) fn step(&mut self, view: &DriverView<'_>, quorum: &SyncQuorum) -> Step {
+        match view.goal {
+            Goal::Wait => Step::Idle,
             Goal::Initialize => Step::Initialize,
-            Goal::Drain { .. } => match look.server {
-                Some(facts) if facts.in_recovery => Step::Rest,
+            Goal::Drain { .. } => match view.server {
+                Some(server) if server.in_recovery => Step::Idle,
                 Some(_) => Step::Drain,
-                None if look.has_data && !look.half_rewound => Step::StartStandby,
-                // The planned change has become an unplanned one, in which this node counts as a standby.
-                None => Step::Rest,
+                None if view.has_data && !view.rewind_incomplete => Step::StartStandby,
+                // The switchover has become a failover, in which this node counts as a standby.
+                None => Step::Idle,
             },
-            Goal::Standby { upstream, .. } => self.towards_standby(look, upstream.is_some()),
-            Goal::Promote { epoch, timeline, .. } => match look.server {
-                // As a standby, whatever became of an earlier attempt: one that died after it had removed the signal and before
-                // it had begun the new timeline would come up as a primary of the old one, next to the old primary.
-                None if !look.has_data || look.half_rewound => Step::Rest,
+            Goal::Standby { upstream, .. } => self.towards_standby(view, upstream.is_some()),
+            Goal::Promote { epoch, timeline, .. } => match view.server {
+                // The server always starts as a standby. If an earlier attempt crashed after removing `standby.signal`
+                // and before starting the new timeline, the server would otherwise come up as a second primary on the
+                // old timeline.
+                None if !view.has_data || view.rewind_incomplete => Step::Idle,
                 None => Step::StartStandby,
-                // A promotion that died on the way has left this timeline behind. The server would take the next number, which is
-                // not allocated.
-                Some(facts) if facts.in_recovery && facts.timeline >= *timeline => Step::Fail(format!(
+                // An interrupted promotion has already started this timeline. Promoting again would use the next
+                // number, which is not allocated.
+                Some(server) if server.in_recovery && server.timeline >= *timeline => Step::Fail(format!(
                     "an earlier promotion to timeline {timeline} was interrupted; a new timeline must be allocated"
                 )),
-                Some(facts) if facts.in_recovery => Step::Promote {
+                Some(server) if server.in_recovery => Step::Promote {
                     timeline: *timeline,
-                    from: facts.timeline,
+                    from: server.timeline,
                 },
-                Some(facts) if facts.timeline != *timeline => Step::Fail(format!(
+                Some(server) if server.timeline != *timeline => Step::Fail(format!(
                     "promoted to timeline {}, but timeline {timeline} was allocated; this server will not accept clients",
-                    facts.timeline
+                    server.timeline
                 )),
-                Some(_) => self.towards_serving(*epoch, acknowledgers),
+                Some(_) => self.towards_serving(*epoch, quorum),
             },
-            Goal::Primary { epoch, .. } => match look.server {
-                None if !look.has_data => Step::Fail(
+            Goal::Primary { epoch, .. } => match view.server {
+                None if !view.has_data => Step::Fail(
                     "this node is the configured primary, but its data directory is missing: another node must take over"
                         .into(),
                 ),
                 None => Step::Start,
-                Some(facts) if facts.in_recovery => Step::Fail(
+                Some(server) if server.in_recovery => Step::Fail(
                     "this node is the configured primary, but its server is in recovery: another node must take over"
                         .into(),
                 ),
-                Some(_) => self.towards_serving(*epoch, acknowledgers),
+                Some(_) => self.towards_serving(*epoch, quorum),
             },
         }
     }
 
-    fn towards_serving(&self, epoch: u64, acknowledgers: &Acknowledgers) -> Step {
-        if self.serving == Some(epoch) && self.in_force == *acknowledgers {
+    fn towards_serving(&self, epoch: u64, quorum: &SyncQuorum) -> Step {
+        if self.serving == Some(epoch) && self.verified_quorum == *quorum {
             Step::Open
         } else {
-            Step::Prove
+            Step::VerifyQuorum
         }
     }
 
-    fn towards_standby(&mut self, look: &Look<'_>, fed: bool) -> Step {
-        match look.server {
-            Some(facts) if !facts.in_recovery => Step::Demote,
-            _ if fed && look.is_source_foreign => Step::Clone,
-            // An upstream on this very timeline is right, whatever is known here of the rule: a timeline is begun once.
-            Some(facts) if fed && look.source.is_some_and(|of| of != facts.timeline) && has_diverged(look, facts) => {
-                let found = Some((facts.timeline, facts.replayed));
-                let again = std::mem::replace(&mut self.diverged, found) == found;
-                self.cure = if again { Cure::Clone } else { Cure::Rewind };
-                self.trouble_since = None;
-                Step::Undo
+    fn towards_standby(&mut self, view: &DriverView<'_>, upstream_known: bool) -> Step {
+        match view.server {
+            Some(server) if !server.in_recovery => Step::Demote,
+            _ if upstream_known && view.source_version_differs => Step::Clone,
+            // If the upstream is on the same timeline, the WAL has not diverged, whatever this node's copy of the
+            // configuration shows. Each timeline is started only once.
+            Some(server)
+                if upstream_known
+                    && view
+                        .source
+                        .is_some_and(|source_timeline| source_timeline != server.timeline)
+                    && has_diverged(view, server) =>
+            {
+                let found = Some((server.timeline, server.replayed));
+                let repeated = std::mem::replace(&mut self.diverged, found) == found;
+                self.recovery_method = if repeated {
+                    RecoveryMethod::Clone
+                } else {
+                    RecoveryMethod::Rewind
+                };
+                self.stalled_since = None;
+                Step::StopDiverged
             }
-            Some(facts) if facts.receiving || !fed => {
-                self.cured();
-                if facts.receiving {
+            Some(server) if server.receiving || !upstream_known => {
+                self.reset_recovery();
+                if server.receiving {
                     self.diverged = None;
                 }
-                Step::Rest
+                Step::Idle
             }
-            Some(_) => self.heal(look),
-            None if !look.has_data || look.half_rewound => self.copy_or(look, fed, Step::Rest),
-            None if look.running => self.heal(look),
-            None => self.start_standby(look, fed),
+            Some(_) => self.repair_if_stalled(view),
+            None if !view.has_data || view.rewind_incomplete => self.clone_or(view, upstream_known, Step::Idle),
+            None if view.running => self.repair_if_stalled(view),
+            None => self.start_standby(view, upstream_known),
         }
     }
 
-    fn start_standby(&mut self, look: &Look<'_>, fed: bool) -> Step {
-        if fed && self.cure == Cure::Start && was_primary(look) {
-            self.cure = Cure::Rewind;
+    fn start_standby(&mut self, view: &DriverView<'_>, upstream_known: bool) -> Step {
+        if upstream_known && self.recovery_method == RecoveryMethod::Start && was_primary(view) {
+            self.recovery_method = RecoveryMethod::Rewind;
         }
-        if self.starts >= STARTS_MAX {
-            self.cure = Cure::Clone;
+        if self.start_attempts >= MAX_START_ATTEMPTS {
+            self.recovery_method = RecoveryMethod::Clone;
         }
-        match self.cure {
-            Cure::Rewind if fed && is_rewindable(look) => Step::Rewind,
-            Cure::Clone => self.copy_or(look, fed, Step::StartStandby),
-            Cure::Start | Cure::Rewind => self.copy_or(look, false, Step::StartStandby),
+        match self.recovery_method {
+            RecoveryMethod::Rewind if upstream_known && is_rewindable(view) => Step::Rewind,
+            RecoveryMethod::Clone => self.clone_or(view, upstream_known, Step::StartStandby),
+            RecoveryMethod::Start | RecoveryMethod::Rewind => self.clone_or(view, false, Step::StartStandby),
         }
     }
 
-    fn copy_or(&mut self, look: &Look<'_>, fed: bool, otherwise: Step) -> Step {
-        if fed && look.source.is_some() {
+    fn clone_or(&mut self, view: &DriverView<'_>, upstream_known: bool, otherwise: Step) -> Step {
+        if upstream_known && view.source.is_some() {
             return Step::Clone;
         }
         if otherwise == Step::StartStandby {
-            self.starts = self.starts.saturating_add(1);
+            self.start_attempts = self.start_attempts.saturating_add(1);
         }
         otherwise
     }
 
-    fn is_overdue(&self, now: Duration) -> bool {
-        self.trouble_since
-            .is_some_and(|since| now.saturating_sub(since) >= HEAL_AFTER)
+    fn is_stalled(&self, now: Duration) -> bool {
+        self.stalled_since
+            .is_some_and(|since| now.saturating_sub(since) >= STREAMING_STALL_TIMEOUT)
     }
 
-    /// A standby that could stream and does not, for long. Its log is not diverged, so that there is nothing to undo: the
-    /// primary has no more what it needs, or it is damaged. While there is nothing to copy from, what it holds is kept and
-    /// served as it is.
-    fn heal(&mut self, look: &Look<'_>) -> Step {
-        if !self.is_overdue(look.now) {
-            self.trouble_since.get_or_insert(look.now);
-            return Step::Rest;
+    /// Re-clones a standby that has an upstream but has not streamed for too long. Its WAL has not diverged, so a
+    /// rewind would not help: either the primary no longer has the WAL that it needs, or its data is corrupt. While
+    /// there is no source to clone from, the standby keeps running with its existing data.
+    fn repair_if_stalled(&mut self, view: &DriverView<'_>) -> Step {
+        if !self.is_stalled(view.now) {
+            self.stalled_since.get_or_insert(view.now);
+            return Step::Idle;
         }
-        self.trouble_since = None;
-        self.copy_or(look, true, Step::Rest)
+        self.stalled_since = None;
+        self.clone_or(view, true, Step::Idle)
     }
 
-    /// The data directory is what it should be.
-    pub(crate) fn cured(&mut self) {
-        self.cure = Cure::Start;
-        self.starts = 0;
-        self.trouble_since = None;
+    /// Resets the recovery state once the data directory is usable.
+    pub(crate) fn reset_recovery(&mut self) {
+        self.recovery_method = RecoveryMethod::Start;
+        self.start_attempts = 0;
+        self.stalled_since = None;
     }
 
-    /// A rewind has failed.
-    pub(crate) fn not_rewound(&mut self) {
-        self.cure = Cure::Clone;
+    /// Records that a rewind failed, so that the next attempt clones.
+    pub(crate) fn record_rewind_failure(&mut self) {
+        self.recovery_method = RecoveryMethod::Clone;
     }
 
-    /// The quorum has acknowledged the marker of that epoch.
-    pub(crate) fn proven(&mut self, epoch: u64, acknowledgers: &Acknowledgers) {
+    /// Records that the quorum has acknowledged the probe commit of `epoch`.
+    pub(crate) fn record_quorum_verified(&mut self, epoch: u64, quorum: &SyncQuorum) {
         self.serving = Some(epoch);
-        self.in_force = acknowledgers.clone();
+        self.verified_quorum = quorum.clone();
     }
 
-    /// Whether the server must be seen to obey a quorum before a marker proves it: its processes read settings one by one, and
-    /// until the last has, commits may pass by the setting `before`. Where nobody could acknowledge, nothing passes.
-    pub(crate) fn has_to_settle(&self, before: &str, acknowledgers: &Acknowledgers) -> bool {
-        before != Acknowledgers::nobody().setting() && self.obeyed.as_ref() != Some(acknowledgers)
+    /// Returns whether the driver must wait for all server processes to load `quorum` before the probe commit. The
+    /// processes reload their settings one by one, and until the last one has, commits may be acknowledged under the
+    /// previous setting `before`. No wait is needed if that setting was unsatisfiable.
+    pub(crate) fn must_wait_for_reload(&self, before: &str, quorum: &SyncQuorum) -> bool {
+        before != SyncQuorum::unsatisfiable().setting() && self.loaded_quorum.as_ref() != Some(quorum)
     }
 
-    /// All processes of the server obey that quorum: they have read it, or were started with it.
-    pub(crate) fn obeys(&mut self, acknowledgers: &Acknowledgers) {
-        self.obeyed = Some(acknowledgers.clone());
+    /// Records that all server processes use `quorum`, because they have reloaded it or were started with it.
+    pub(crate) fn record_quorum_loaded(&mut self, quorum: &SyncQuorum) {
+        self.loaded_quorum = Some(quorum.clone());
     }
 
-    /// Nothing is served any more.
-    pub(crate) fn closed(&mut self) {
+    /// Records that the server no longer serves clients.
+    pub(crate) fn record_closed(&mut self) {
         self.serving = None;
     }
 }
 
-fn is_fed(look: &Look<'_>) -> bool {
-    matches!(look.goal, Goal::Standby { upstream: Some(_), .. })
+fn has_upstream(view: &DriverView<'_>) -> bool {
+    matches!(view.goal, Goal::Standby { upstream: Some(_), .. })
 }
 
-/// Its log holds what the primary's does not: what a deposed primary wrote and nobody acknowledged. The server itself only
-/// finds that it cannot follow.
-fn has_diverged(look: &Look<'_>, facts: &Facts) -> bool {
-    let Goal::Standby { epoch, .. } = look.goal else {
+/// Returns whether the standby has WAL that the primary does not have, namely unacknowledged writes of a deposed
+/// primary. The server itself only reports that it cannot follow.
+fn has_diverged(view: &DriverView<'_>, server: &ServerState) -> bool {
+    let Goal::Standby { epoch, .. } = view.goal else {
         return false;
     };
-    // What has come of a record that is not whole will be overwritten, and says nothing.
-    look.database.lineage(*epoch, facts.timeline, facts.replayed) == Lineage::Diverged
+    // This uses the replayed position, because a partially received record will be overwritten and does not count.
+    view.database.lineage(*epoch, server.timeline, server.replayed) == Lineage::Diverged
 }
 
-/// Whether the server ended as a primary on a timeline that has been left since: then its log may hold what nobody else has.
-fn was_primary(look: &Look<'_>) -> bool {
-    let ruled = look.database.rule.as_ref().map_or(0, |rule| rule.timeline);
-    look.ended
-        .is_some_and(|ended| ended.as_primary && ended.timeline < ruled)
+/// Returns whether the server ended as a primary on a timeline that has since been superseded. It may then have WAL
+/// that no other node has.
+fn was_primary(view: &DriverView<'_>) -> bool {
+    let configured_timeline = view
+        .database
+        .replication_config
+        .as_ref()
+        .map_or(0, |config| config.timeline);
+    view.shutdown_state
+        .is_some_and(|shutdown_state| shutdown_state.as_primary && shutdown_state.timeline < configured_timeline)
 }
 
-/// Whether a rewind would look at the logs at all. Where both sides are on one timeline it takes them for equal and does nothing
-/// but the recovery that comes first, which writes a record of its own: what would be received would not go on from that.
-/// On one timeline there is nothing to undo either. (What was to be undone when the cure was chosen may be gone: started as
-/// it was, the server may have followed since.)
-fn is_rewindable(look: &Look<'_>) -> bool {
-    let ended = look.ended.map(|ended| ended.timeline);
-    look.source.is_some() && ended.is_some() && look.source != ended
+/// Returns whether `pg_rewind` would compare the WAL of the two servers.
+///
+/// If both are on the same timeline, `pg_rewind` treats them as equal and only runs its initial crash recovery. That
+/// recovery writes a WAL record, and streamed WAL would not continue from it. On the same timeline there is also
+/// nothing to rewind. The divergence may have disappeared since the recovery method was chosen, because the server may
+/// have been started unchanged and followed the primary.
+fn is_rewindable(view: &DriverView<'_>) -> bool {
+    let shutdown_state = view.shutdown_state.map(|shutdown_state| shutdown_state.timeline);
+    view.source.is_some() && shutdown_state.is_some() && view.source != shutdown_state
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
 
-    use conclave_catalog::database::{ChangeKind, DatabaseCommand};
+    use conclave_cluster_state::database::{ChangeKind, DatabaseCommand};
 
     use super::*;
 
-    const FED: Goal = Goal::Standby {
+    const STANDBY_GOAL: Goal = Goal::Standby {
         epoch: 3,
         upstream: Some(NodeId(3)),
     };
 
-    /// Node 3 is primary on timeline 2 in epoch 3.
+    /// Returns a state in which node 3 is primary on timeline 2 in epoch 3.
     fn database() -> DatabaseState {
         let mut database = DatabaseState::default();
-        let cohort = BTreeSet::from([NodeId(1), NodeId(2), NodeId(3)]);
+        let quorum_members = BTreeSet::from([NodeId(1), NodeId(2), NodeId(3)]);
         let steps = [
             DatabaseCommand::Bootstrap {
                 primary: NodeId(1),
@@ -478,7 +507,7 @@ mod tests {
             },
             DatabaseCommand::Claim {
                 epoch: 2,
-                kind: ChangeKind::Cohort(cohort),
+                kind: ChangeKind::QuorumMembers(quorum_members),
             },
             DatabaseCommand::Commit {
                 epoch: 2,
@@ -505,107 +534,107 @@ mod tests {
         database
     }
 
-    fn look(database: &DatabaseState) -> Look<'_> {
-        Look {
-            goal: &FED,
+    fn view(database: &DatabaseState) -> DriverView<'_> {
+        DriverView {
+            goal: &STANDBY_GOAL,
             server: None,
             running: false,
             has_data: true,
-            half_rewound: false,
-            ended: None,
+            rewind_incomplete: false,
+            shutdown_state: None,
             source: None,
-            is_source_foreign: false,
+            source_version_differs: false,
             database,
             now: Duration::ZERO,
         }
     }
 
-    fn next(memory: &mut Memory, look: &Look<'_>) -> Step {
-        memory.step(look, &Acknowledgers::nobody())
+    fn next(state: &mut DriverState, view: &DriverView<'_>) -> Step {
+        state.step(view, &SyncQuorum::unsatisfiable())
     }
 
     #[test]
-    fn a_rewind_is_forgotten_once_the_log_is_on_the_timeline_of_its_source() {
-        let (database, mut memory) = (database(), Memory::default());
-        let ended = |as_primary, timeline| Some(Ended { as_primary, timeline });
-        let alone = Look {
-            ended: ended(true, 1),
-            ..look(&database)
+    fn rewind_is_skipped_once_wal_is_on_source_timeline() {
+        let (database, mut state) = (database(), DriverState::default());
+        let shutdown_state = |as_primary, timeline| Some(ShutdownState { as_primary, timeline });
+        let alone = DriverView {
+            shutdown_state: shutdown_state(true, 1),
+            ..view(&database)
         };
-        assert!(memory.asks_how_it_ended(&alone));
-        assert_eq!(next(&mut memory, &alone), Step::StartStandby, "there is no source yet");
-        // It has followed, and was killed before anybody saw it.
-        let killed = Look {
-            ended: ended(false, 2),
+        assert!(state.needs_shutdown_state(&alone));
+        assert_eq!(next(&mut state, &alone), Step::StartStandby, "there is no source yet");
+        // The server followed the primary and was killed before the driver observed that.
+        let killed = DriverView {
+            shutdown_state: shutdown_state(false, 2),
             source: Some(2),
-            ..look(&database)
+            ..view(&database)
         };
-        assert!(memory.asks_how_it_ended(&killed));
-        assert_eq!(next(&mut memory, &killed), Step::StartStandby);
-        let behind = Look {
-            ended: ended(true, 1),
+        assert!(state.needs_shutdown_state(&killed));
+        assert_eq!(next(&mut state, &killed), Step::StartStandby);
+        let behind = DriverView {
+            shutdown_state: shutdown_state(true, 1),
             source: Some(2),
-            ..look(&database)
+            ..view(&database)
         };
-        assert_eq!(next(&mut memory, &behind), Step::Rewind);
+        assert_eq!(next(&mut state, &behind), Step::Rewind);
     }
 
     #[test]
-    fn a_primary_of_another_version_is_copied_and_never_rewound_from() {
+    fn source_of_another_major_version_is_cloned_instead_of_rewound() {
         let database = database();
-        let deposed = Look {
-            ended: Some(Ended {
+        let deposed = DriverView {
+            shutdown_state: Some(ShutdownState {
                 as_primary: true,
                 timeline: 1,
             }),
             source: Some(2),
-            is_source_foreign: true,
-            ..look(&database)
+            source_version_differs: true,
+            ..view(&database)
         };
-        assert_eq!(next(&mut Memory::default(), &deposed), Step::Clone);
+        assert_eq!(next(&mut DriverState::default(), &deposed), Step::Clone);
     }
 
     #[test]
-    fn a_copy_is_started_before_it_is_held_for_broken() {
-        let (database, mut memory) = (database(), Memory::default());
-        let down = Look {
-            ended: Some(Ended {
+    fn standby_is_recloned_only_after_max_start_attempts() {
+        let (database, mut state) = (database(), DriverState::default());
+        let down = DriverView {
+            shutdown_state: Some(ShutdownState {
                 as_primary: false,
                 timeline: 2,
             }),
             source: Some(2),
-            ..look(&database)
+            ..view(&database)
         };
-        for _ in 0..STARTS_MAX {
-            assert_eq!(next(&mut memory, &down), Step::StartStandby);
+        for _ in 0..MAX_START_ATTEMPTS {
+            assert_eq!(next(&mut state, &down), Step::StartStandby);
         }
-        assert_eq!(next(&mut memory, &down), Step::Clone);
-        memory.cured();
-        assert_eq!(next(&mut memory, &down), Step::StartStandby);
+        assert_eq!(next(&mut state, &down), Step::Clone);
+        state.reset_recovery();
+        assert_eq!(next(&mut state, &down), Step::StartStandby);
     }
 
     #[test]
-    fn log_on_the_timeline_of_the_upstream_is_never_undone() {
-        let (database, mut memory) = (database(), Memory::default());
-        let facts = Facts {
+    fn wal_on_upstream_timeline_is_never_rewound() {
+        let (database, mut state) = (database(), DriverState::default());
+        let server = ServerState {
             in_recovery: true,
             lsn: Lsn(150),
             timeline: 3,
             replayed: Lsn(150),
             receiving: true,
-            receiver: true,
+            has_receiver: true,
             has_received: true,
             system_id: "7".into(),
             standbys: BTreeSet::new(),
         };
-        // The rule does not show the promotion to timeline 3 yet.
-        let seen = |source| Look {
-            server: Some(&facts),
+        // The replication configuration does not show the promotion to timeline 3 yet.
+        let view_with_source = |source| DriverView {
+            server: Some(&server),
             running: true,
             source,
-            ..look(&database)
+            ..view(&database)
         };
-        assert_eq!(next(&mut memory, &seen(Some(3))), Step::Rest);
-        assert_eq!(next(&mut memory, &seen(Some(2))), Step::Undo);
+        assert_eq!(next(&mut state, &view_with_source(Some(3))), Step::Idle);
+        assert_eq!(next(&mut state, &view_with_source(Some(2))), Step::StopDiverged);
     }
 }

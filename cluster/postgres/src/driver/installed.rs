@@ -1,32 +1,33 @@
-//! Which of the installed versions of PostgreSQL is used: the one that fits the data.
+//! Finds the installed PostgreSQL versions and selects the one that matches the data directory.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::DatabaseError;
 
-/// Where Debian's packages put them, one folder a major version.
+/// Where Debian's packages install PostgreSQL, with one directory per major version.
 const ROOT: &str = "/usr/lib/postgresql";
 
-/// The programs on this machine, as they were at the start.
+/// The PostgreSQL versions that were installed on this machine at startup.
 #[derive(Debug, Clone)]
-pub(crate) struct Installed {
-    /// Where there are no data, or none of the versions fits: then PostgreSQL says what is wrong.
+pub(crate) struct InstalledVersions {
+    /// The binaries to use if there is no data directory or no version matches it. In the latter case PostgreSQL
+    /// reports the mismatch.
     fallback: PathBuf,
-    /// By major version.
+    /// Binary directories by major version.
     versions: BTreeMap<u32, PathBuf>,
 }
 
-impl Installed {
-    /// Debian's, and the configured ones, which go before them.
+impl InstalledVersions {
+    /// Finds Debian's installations and the configured ones, which take precedence.
     pub(crate) fn find(configured: Option<&Path>) -> Result<Self, DatabaseError> {
-        Self::below(Path::new(ROOT), configured)
+        Self::find_in(Path::new(ROOT), configured)
     }
 
-    fn below(root: &Path, configured: Option<&Path>) -> Result<Self, DatabaseError> {
-        let folders = std::fs::read_dir(root).into_iter().flatten().flatten();
+    fn find_in(root: &Path, configured: Option<&Path>) -> Result<Self, DatabaseError> {
+        let dirs = std::fs::read_dir(root).into_iter().flatten().flatten();
         let versions =
-            folders.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path().join("bin"))));
+            dirs.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path().join("bin"))));
         let mut versions: BTreeMap<u32, PathBuf> = versions.filter(|(_, bin)| bin.join("postgres").exists()).collect();
         let configured: Vec<PathBuf> = configured.into_iter().flat_map(std::env::split_paths).collect();
         let newest = configured.last().or(versions.values().next_back()).cloned();
@@ -34,15 +35,15 @@ impl Installed {
         for bin in configured {
             match version_in(&bin) {
                 Some(version) => drop(versions.insert(version, bin)),
-                // A slip in the configuration is not to be covered up by another PostgreSQL.
+                // Falling back to another installation would hide a configuration mistake.
                 None => return Err(DatabaseError::NotInstalled(bin)),
             }
         }
         Ok(Self { fallback, versions })
     }
 
-    /// The programs of a major version.
-    pub(crate) fn of(&self, version: u32) -> Result<&Path, DatabaseError> {
+    /// Returns the binary directory of a major version.
+    pub(crate) fn bin_dir(&self, version: u32) -> Result<&Path, DatabaseError> {
         let missing = format!(
             "PostgreSQL {version} is not installed on this node: install it or set postgres_bin_dir, then restart \
              the node"
@@ -51,43 +52,48 @@ impl Installed {
         found.ok_or(DatabaseError::Unexpected(missing))
     }
 
-    /// Those programs alone.
+    /// Returns a set that contains only the given version.
     pub(crate) fn only(&self, version: u32) -> Result<Self, DatabaseError> {
         Ok(Self {
-            fallback: self.of(version)?.to_owned(),
+            fallback: self.bin_dir(version)?.to_owned(),
             versions: BTreeMap::new(),
         })
     }
 
-    /// The programs for a data directory. Asked each time: a copy of the primary has the primary's version.
-    pub(crate) fn fitting(&self, data: &Path) -> &Path {
+    /// Returns the binary directory that matches a data directory. The result is not cached, because a clone has the
+    /// primary's version.
+    pub(crate) fn bin_dir_for_data(&self, data: &Path) -> &Path {
         let found = version_of(data).and_then(|version| self.versions.get(&version));
         found.unwrap_or(&self.fallback)
     }
 
-    /// The newest version, if it is newer than the data.
-    pub(crate) fn newer(&self, data: &Path) -> Option<u32> {
-        let present = version_of(data)?;
+    /// Returns the newest installed version if it is newer than the data directory.
+    pub(crate) fn newer_version(&self, data: &Path) -> Option<u32> {
+        let current = version_of(data)?;
         self.versions
             .keys()
             .copied()
             .next_back()
-            .filter(|version| *version > present)
+            .filter(|version| *version > current)
     }
 }
 
-/// The major version of the programs in a folder, from `postgres (PostgreSQL) 17.2 (Debian …)`.
+/// Returns the major version of the binaries in a directory, parsed from `postgres (PostgreSQL) 17.2 (Debian …)`.
 fn version_in(bin: &Path) -> Option<u32> {
-    let said = std::process::Command::new(bin.join("postgres"))
+    let output = std::process::Command::new(bin.join("postgres"))
         .arg("--version")
         .output()
         .ok()?;
-    let said = String::from_utf8(said.stdout).ok()?;
-    let version = said.split_whitespace().nth(2)?;
-    version.split(|sign: char| !sign.is_ascii_digit()).next()?.parse().ok()
+    let output = String::from_utf8(output.stdout).ok()?;
+    let version = output.split_whitespace().nth(2)?;
+    version
+        .split(|character: char| !character.is_ascii_digit())
+        .next()?
+        .parse()
+        .ok()
 }
 
-/// The major version of a data directory.
+/// Returns the major version of a data directory.
 pub(crate) fn version_of(data: &Path) -> Option<u32> {
     std::fs::read_to_string(data.join("PG_VERSION"))
         .ok()?
@@ -96,13 +102,14 @@ pub(crate) fn version_of(data: &Path) -> Option<u32> {
         .ok()
 }
 
-/// The folder of PostgreSQL's programs for a node: the one that fits its data, else the configured one, else the newest.
+/// Returns a node's PostgreSQL binary directory. It prefers the version that matches the node's data, then the
+/// configured one, then the newest.
 ///
 /// # Errors
-/// When none is installed, or a configured one holds none.
+/// Fails if PostgreSQL is not installed or a configured directory does not contain it.
 pub fn programs_dir(data_dir: &Path, configured: Option<&Path>) -> Result<PathBuf, DatabaseError> {
-    Ok(Installed::find(configured)?
-        .fitting(&data_dir.join("postgres/data"))
+    Ok(InstalledVersions::find(configured)?
+        .bin_dir_for_data(&data_dir.join("postgres/data"))
         .to_owned())
 }
 
@@ -111,31 +118,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_newer_version_beside_the_one_in_use_is_named_and_not_taken() {
+    fn newer_installed_version_is_reported_but_not_used() {
         let (root, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let bin = |version: u32| root.path().join(format!("{version}/bin"));
-        assert!(Installed::below(root.path(), None).is_err());
+        assert!(InstalledVersions::find_in(root.path(), None).is_err());
         for (version, program) in [(9, "postgres"), (15, "postgres"), (17, "postgres"), (18, "psql")] {
             std::fs::create_dir_all(bin(version)).unwrap();
             std::fs::write(bin(version).join(program), "").unwrap();
         }
-        let installed = Installed::below(root.path(), None).unwrap();
+        let installed = InstalledVersions::find_in(root.path(), None).unwrap();
         assert_eq!(
-            (installed.fitting(data.path()), installed.newer(data.path())),
+            (
+                installed.bin_dir_for_data(data.path()),
+                installed.newer_version(data.path())
+            ),
             (&*bin(17), None)
         );
         std::fs::write(data.path().join("PG_VERSION"), "15\n").unwrap();
-        assert_eq!(installed.fitting(data.path()), bin(15));
-        assert_eq!(installed.newer(data.path()), Some(17));
+        assert_eq!(installed.bin_dir_for_data(data.path()), bin(15));
+        assert_eq!(installed.newer_version(data.path()), Some(17));
 
         let own = root.path().join("own");
         std::fs::create_dir(&own).unwrap();
-        assert!(Installed::below(root.path(), Some(&own)).is_err());
-        let debian = Installed::find(None).unwrap();
+        assert!(InstalledVersions::find_in(root.path(), Some(&own)).is_err());
+        let debian = InstalledVersions::find(None).unwrap();
         let (version, real) = debian.versions.first_key_value().unwrap();
         std::os::unix::fs::symlink(real.join("postgres"), own.join("postgres")).unwrap();
         assert_eq!(
-            Installed::below(root.path(), Some(&own)).unwrap().of(*version).unwrap(),
+            InstalledVersions::find_in(root.path(), Some(&own))
+                .unwrap()
+                .bin_dir(*version)
+                .unwrap(),
             own
         );
     }

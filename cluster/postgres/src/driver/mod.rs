@@ -1,64 +1,65 @@
-//! Brings this node's PostgreSQL to what the rule and the pledge ask for.
+//! The driver, which makes this node's PostgreSQL server match the replication configuration and the node's epoch
+//! promise.
 //!
-//! One task owns the data directory. It compares what is with what is to be, takes one step, and looks again; any step
-//! may fail or be interrupted, and the next look goes on from what it finds. Orders are written to disk by
-//! [`Driver::order`] and only then seen by the task.
+//! One task owns the data directory and runs a reconciliation loop: it compares the actual state with the goal, takes
+//! one step, and repeats. Any step may fail or be interrupted, and the next iteration continues from the state that it
+//! finds. [`Driver::command`] writes each command to disk before the task sees it.
 
 mod admission;
 pub(crate) mod decide;
+pub(crate) mod epoch_promise;
+mod health_warnings;
 mod installed;
 mod layout;
-mod outlook;
-pub(crate) mod pledge;
 mod programs;
+pub(crate) mod server_settings;
 pub(crate) mod session;
-pub(crate) mod settings;
+mod settings_sync;
 mod task;
 mod timelines;
 mod upgrade;
-mod upkeep;
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use conclave_catalog::database::{ChangeKind, DatabaseState, Lsn};
-use conclave_catalog::{ClusterState, NodeId};
+use conclave_cluster_state::database::{ChangeKind, DatabaseState, Lsn};
+use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::DatabaseError;
-use crate::coordinator::{Observation, Order, Role};
+use crate::coordinator::{DriverCommand, Observation, Role};
 use admission::Admission;
 pub(crate) use admission::Admitted;
+use decide::DriverState;
 pub(crate) use decide::Gates;
-use decide::Memory;
+use epoch_promise::{EpochPromise, EpochPromiseFile, Goal};
+pub use health_warnings::{HealthDetails, Lag};
 pub use installed::programs_dir;
 use installed::version_of;
 pub(crate) use layout::{LOCAL_PORT, Layout};
-pub use outlook::{Lag, Outlook};
-use pledge::{Goal, Pledge, PledgeFile};
 pub(crate) use programs::Programs;
 pub(crate) use session::Session;
-use task::Task;
-pub(crate) use upkeep::ParameterStatus;
-use upkeep::Upkeep;
+pub(crate) use settings_sync::ParameterStatus;
+use settings_sync::SettingsSync;
+use task::DriverTask;
 
-/// What the driver needs.
+/// Options for starting the driver.
 pub(crate) struct DriverOptions {
     pub(crate) me: NodeId,
     pub(crate) node_name: String,
     pub(crate) data_dir: PathBuf,
     pub(crate) bin_dir: Option<PathBuf>,
     pub(crate) account: Account,
-    pub(crate) segment_age: Option<Duration>,
+    pub(crate) archive_timeout: Option<Duration>,
     pub(crate) password: String,
     pub(crate) replication_password: String,
 }
 
-/// Handle on the driver of this node.
+/// Handle to this node's driver.
 #[derive(Clone)]
 pub(crate) struct Driver {
     shared: Arc<Shared>,
@@ -66,184 +67,186 @@ pub(crate) struct Driver {
 
 struct Shared {
     me: NodeId,
-    data: Layout,
-    pledge: Mutex<Pledge>,
-    file: PledgeFile,
+    layout: Layout,
+    promise: Mutex<EpochPromise>,
+    promise_file: EpochPromiseFile,
     wake: Notify,
     observation: watch::Sender<Observation>,
     gates: watch::Sender<Gates>,
-    /// Whether the rule that this node knows has been confirmed by the group since the start. A returning node's own copy may
-    /// be old: acting on it could start a deposed primary.
+    /// Whether Raft has confirmed since startup that this node's replication configuration is current. A restarted node
+    /// may have a stale copy, and acting on it could start a deposed primary.
     confirmed: watch::Sender<bool>,
-    /// What went wrong last, for the status; cleared when a step succeeds.
-    trouble: watch::Sender<Option<String>>,
-    /// What will go wrong if it goes on like this, for the status.
-    concern: watch::Sender<Option<String>>,
-    outlook: watch::Sender<Outlook>,
-    /// How often the local server has asked for log at the upstream socket.
-    asked: watch::Sender<u64>,
-    /// The latest planned change for which this node's users were told to hold back.
-    held: watch::Sender<u64>,
-    /// Whether they do, and have finished.
-    quiet: watch::Sender<bool>,
-    /// How often a restart of the server was ordered.
+    /// The latest error, shown in the status. It is cleared when a step succeeds.
+    last_error: watch::Sender<Option<String>>,
+    /// A warning about low disk space or replication lag, shown in the status.
+    warning: watch::Sender<Option<String>>,
+    details: watch::Sender<HealthDetails>,
+    /// Number of times that the local server has requested WAL through the upstream socket.
+    wal_requests: watch::Sender<u64>,
+    /// Epoch of the latest switchover for which this node's database users were ordered to pause.
+    requested_pause: watch::Sender<u64>,
+    /// Whether those users have paused and finished their in-flight work.
+    quiesced: watch::Sender<bool>,
+    /// Number of requested server restarts.
     restarts: watch::Sender<u64>,
-    /// What the server runs with.
+    /// The parameters that the server runs with.
     parameters: watch::Sender<ParameterStatus>,
     admission: Admission,
     state: watch::Receiver<Arc<ClusterState>>,
 }
 
 impl Driver {
-    /// Starts the task.
+    /// Starts the driver task.
     pub(crate) fn start(
         options: DriverOptions,
         state: watch::Receiver<Arc<ClusterState>>,
         tasks: &Tasks,
     ) -> Result<(Self, Layout), DatabaseError> {
         let layout = Layout::prepare(&options.data_dir, options.bin_dir.as_deref(), &options.account)?;
-        if layout.restore_mark().exists() {
+        if layout.restore_marker().exists() {
             return Err(DatabaseError::Unexpected(
                 "a restore of the database was interrupted: run `conclave backup restore` again".into(),
             ));
         }
-        let file = PledgeFile(layout.pledge_file());
-        let pledge = file.read()?;
+        let file = EpochPromiseFile(layout.epoch_promise_file());
+        let promise = file.read()?;
         let shared = Arc::new(Shared {
             me: options.me,
-            data: layout.clone(),
-            file,
+            layout: layout.clone(),
+            promise_file: file,
             wake: Notify::new(),
-            observation: watch::channel(nothing(pledge.epoch)).0,
+            observation: watch::channel(empty_observation(promise.epoch)).0,
             gates: watch::channel(Gates::default()).0,
-            trouble: watch::channel(None).0,
-            concern: watch::channel(None).0,
-            outlook: watch::Sender::default(),
+            last_error: watch::channel(None).0,
+            warning: watch::channel(None).0,
+            details: watch::Sender::default(),
             confirmed: watch::channel(false).0,
-            asked: watch::channel(0).0,
-            held: watch::channel(0).0,
-            quiet: watch::channel(false).0,
+            wal_requests: watch::channel(0).0,
+            requested_pause: watch::channel(0).0,
+            quiesced: watch::channel(false).0,
             restarts: watch::channel(0).0,
             parameters: watch::channel(ParameterStatus::default()).0,
             admission: Admission::default(),
             state,
-            pledge: Mutex::new(pledge),
+            promise: Mutex::new(promise),
         });
         let programs = Programs {
             layout: layout.clone(),
             account: options.account,
-            segment_age: options.segment_age,
+            archive_timeout: options.archive_timeout,
             password: options.password,
             replication_password: options.replication_password,
         };
         programs.write_passfile()?;
-        let task = Task {
+        let task = DriverTask {
             shared: Arc::clone(&shared),
             programs,
             node_name: options.node_name,
             session: None,
-            memory: Memory::default(),
+            driver_state: DriverState::default(),
             draining: None,
-            upkeep: Upkeep::default(),
-            born: Instant::now(),
+            settings_sync: SettingsSync::default(),
+            started: Instant::now(),
         };
         tasks.spawn("database driver", task.run(tasks.shutdown()));
         Ok((Self { shared }, layout))
     }
 
-    /// Takes an order. When it returns, the order is on disk and this node will never again act on an older epoch.
-    pub(crate) fn order(&self, order: &Order) -> Result<(), DatabaseError> {
-        if let Order::Hold { epoch } = order {
-            let raise = |held: &mut u64| *epoch > std::mem::replace(held, (*held).max(*epoch));
-            self.shared.held.send_if_modified(raise);
+    /// Accepts a command from the coordinator. When this returns, the command is on disk and this node will never act
+    /// on an older epoch again.
+    pub(crate) fn command(&self, command: &DriverCommand) -> Result<(), DatabaseError> {
+        if let DriverCommand::Hold { epoch } = command {
+            let raise =
+                |requested_pause: &mut u64| *epoch > std::mem::replace(requested_pause, (*requested_pause).max(*epoch));
+            self.shared.requested_pause.send_if_modified(raise);
             return Ok(());
         }
-        let mut pledge = self.shared.pledge.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut next = pledge.clone();
-        if !next.accept(order) {
+        let mut promise = self.shared.promise.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next = promise.clone();
+        if !next.accept(command) {
             return Ok(());
         }
-        self.shared.file.write(&next)?;
-        tracing::info!(?order, "accepted a database command");
-        *pledge = next;
-        // The gates close here and now: from this answer on, nothing of an older epoch passes.
-        let goal = pledge.goal(self.shared.facts().rule.as_ref(), self.shared.me);
-        drop(pledge);
+        self.shared.promise_file.write(&next)?;
+        tracing::info!(?command, "accepted a database command");
+        *promise = next;
+        // The gates must close before the response is sent, so that no traffic from an older epoch passes after it.
+        let goal = promise.goal(self.shared.database_state().replication_config.as_ref(), self.shared.me);
+        drop(promise);
         self.shared.close_gates(&goal);
         self.shared.wake.notify_one();
         Ok(())
     }
 
-    /// The rule that this node knows is the one in force: from now on it may be acted upon.
+    /// Marks this node's replication configuration as current, so that the driver may act on it.
     pub(crate) fn confirm(&self) {
         self.shared.confirmed.send_replace(true);
         self.shared.wake.notify_one();
     }
 
-    /// Has the server restarted, as soon as no change of the rule is under way.
+    /// Requests a server restart as soon as no replication change is in progress.
     pub(crate) fn restart(&self) {
         self.shared.restarts.send_modify(|count| *count += 1);
         self.shared.wake.notify_one();
     }
 
-    /// What is set for the whole cluster, and what the server runs with.
+    /// Returns the cluster-wide parameters and the values that the server runs with.
     pub(crate) fn parameters(&self) -> ParameterStatus {
         self.shared.parameters.borrow().clone()
     }
 
-    /// Lets a client in, unless the server is about to be closed to clients.
+    /// Admits a client, unless the server is about to close to clients.
     pub(crate) fn admit(&self) -> Option<Admitted> {
         self.shared.admission.admit()
     }
 
-    /// Whether the server is about to be closed to clients.
+    /// Returns a channel that is `true` while the server is about to close to clients.
     pub(crate) fn closing(&self) -> watch::Receiver<bool> {
         self.shared.admission.closing()
     }
 
-    /// The process id of the running server.
-    pub(crate) fn process(&self) -> Option<i32> {
-        self.shared.data.postmaster().map(|server| server.pid)
+    /// Returns the process ID of the running server.
+    pub(crate) fn process_id(&self) -> Option<i32> {
+        self.shared.layout.postmaster().map(|server| server.pid)
     }
 
-    /// The local server asks for log: it has replayed all that it holds.
-    pub(crate) fn asks(&self) {
-        self.shared.asked.send_modify(|count| *count += 1);
+    /// Records that the local server has requested WAL, which means that it has replayed all of its local WAL.
+    pub(crate) fn record_wal_request(&self) {
+        self.shared.wal_requests.send_modify(|count| *count += 1);
         self.shared.wake.notify_one();
     }
 
-    /// Woken when what the driver sees changes.
-    pub(crate) fn observed(&self) -> watch::Receiver<Observation> {
+    /// Returns a channel that is notified when the driver's observation changes.
+    pub(crate) fn observation_changes(&self) -> watch::Receiver<Observation> {
         self.shared.observation.subscribe()
     }
 
-    /// What this node is like now.
+    /// Returns the current observation of this node.
     pub(crate) fn observation(&self) -> Observation {
         Observation {
-            quiet: self.holds().filter(|_| *self.shared.quiet.borrow()),
+            quiet: self.pause_epoch().filter(|_| *self.shared.quiesced.borrow()),
             ..self.shared.observation.borrow().clone()
         }
     }
 
-    /// The same, once it is other than `known`, or `limit` has passed.
-    pub(crate) async fn observation_after(&self, known: &Observation, limit: Duration) -> Observation {
-        let (mut observed, mut held) = (self.observed(), self.held());
-        let (mut quiet, mut state) = (self.shared.quiet.subscribe(), self.shared.state.clone());
-        let other = async {
+    /// Returns the observation as soon as it differs from `known`, or after `timeout`.
+    pub(crate) async fn observation_after(&self, known: &Observation, timeout: Duration) -> Observation {
+        let (mut observation_changes, mut requested_pause) = (self.observation_changes(), self.requested_pause());
+        let (mut quiesced, mut state) = (self.shared.quiesced.subscribe(), self.shared.state.clone());
+        let wait_for_change = async {
             loop {
-                observed.mark_unchanged();
-                held.mark_unchanged();
-                quiet.mark_unchanged();
+                observation_changes.mark_unchanged();
+                requested_pause.mark_unchanged();
+                quiesced.mark_unchanged();
                 state.mark_unchanged();
-                let now = self.observation();
-                if now != *known {
-                    return now;
+                let current = self.observation();
+                if current != *known {
+                    return current;
                 }
-                // A closed channel is the end of this node: nothing will change any more.
+                // A closed channel means that this node is shutting down, so nothing will change any more.
                 let changed = tokio::select! {
-                    changed = observed.changed() => changed,
-                    changed = held.changed() => changed,
-                    changed = quiet.changed() => changed,
+                    changed = observation_changes.changed() => changed,
+                    changed = requested_pause.changed() => changed,
+                    changed = quiesced.changed() => changed,
                     changed = state.changed() => changed,
                 };
                 if changed.is_err() {
@@ -251,64 +254,64 @@ impl Driver {
                 }
             }
         };
-        let waited = tokio::time::timeout(limit, other).await;
+        let waited = tokio::time::timeout(timeout, wait_for_change).await;
         waited.unwrap_or_else(|_| self.observation())
     }
 
-    /// The epoch of the planned change for which this node's users have to hold back.
-    pub(crate) fn holds(&self) -> Option<u64> {
-        let facts = self.shared.facts();
-        let planned = facts
+    /// Returns the epoch of the switchover for which this node's database users must pause, if there is one.
+    pub(crate) fn pause_epoch(&self) -> Option<u64> {
+        let database_state = self.shared.database_state();
+        let switchover_epoch = database_state
             .change
             .filter(|change| matches!(change.kind, ChangeKind::Switchover(_)))
             .map_or(0, |change| change.epoch);
-        let in_force = facts.rule.map_or(0, |rule| rule.epoch);
-        let held = planned.max(*self.shared.held.borrow());
-        (held > in_force).then_some(held)
+        let committed_epoch = database_state.replication_config.map_or(0, |config| config.epoch);
+        let requested_pause = switchover_epoch.max(*self.shared.requested_pause.borrow());
+        (requested_pause > committed_epoch).then_some(requested_pause)
     }
 
-    pub(crate) fn held(&self) -> watch::Receiver<u64> {
-        self.shared.held.subscribe()
+    pub(crate) fn requested_pause(&self) -> watch::Receiver<u64> {
+        self.shared.requested_pause.subscribe()
     }
 
-    pub(crate) fn quiet(&self) -> watch::Sender<bool> {
-        self.shared.quiet.clone()
+    pub(crate) fn quiesced(&self) -> watch::Sender<bool> {
+        self.shared.quiesced.clone()
     }
 
     pub(crate) fn gates(&self) -> watch::Receiver<Gates> {
         self.shared.gates.subscribe()
     }
 
-    pub(crate) fn concern(&self) -> Option<String> {
-        self.shared.concern.borrow().clone()
+    pub(crate) fn warning(&self) -> Option<String> {
+        self.shared.warning.borrow().clone()
     }
 
-    pub(crate) fn outlook(&self) -> Outlook {
+    pub(crate) fn details(&self) -> HealthDetails {
         // The versions are read on demand, so that they are correct as soon as a start or a clone has finished.
-        let layout = &self.shared.data;
-        let outlook = self.shared.outlook.borrow().clone();
-        Outlook {
+        let layout = &self.shared.layout;
+        let details = self.shared.details.borrow().clone();
+        HealthDetails {
             version: version_of(&layout.data),
-            newer_version: layout.installed.newer(&layout.data),
-            ..outlook
+            newer_version: layout.installed.newer_version(&layout.data),
+            ..details
         }
     }
 
-    pub(crate) fn trouble(&self) -> watch::Receiver<Option<String>> {
-        self.shared.trouble.subscribe()
+    pub(crate) fn last_error(&self) -> watch::Receiver<Option<String>> {
+        self.shared.last_error.subscribe()
     }
 }
 
-/// Whether the primary is being changed as planned.
-pub(crate) fn is_planned(database: &DatabaseState) -> bool {
+/// Returns whether a switchover is in progress.
+pub(crate) fn is_switchover_in_progress(database: &DatabaseState) -> bool {
     let change = database.change.as_ref();
     change.is_some_and(|change| matches!(change.kind, ChangeKind::Switchover(_)))
 }
 
-fn nothing(pledge: u64) -> Observation {
+fn empty_observation(promised_epoch: u64) -> Observation {
     Observation {
         role: Role::Empty,
-        pledge,
+        promised_epoch,
         settled: false,
         timeline: 0,
         lsn: Lsn(0),
@@ -322,20 +325,21 @@ fn nothing(pledge: u64) -> Observation {
 }
 
 impl Shared {
-    fn facts(&self) -> DatabaseState {
+    fn database_state(&self) -> DatabaseState {
         self.state.borrow().database().clone()
     }
 
     fn goal(&self) -> (Goal, u64) {
-        let facts = self.facts();
-        let pledge = self.pledge.lock().unwrap_or_else(PoisonError::into_inner);
-        let goal = pledge.goal(facts.rule.as_ref(), self.me);
+        let database_state = self.database_state();
+        let promise = self.promise.lock().unwrap_or_else(PoisonError::into_inner);
+        let goal = promise.goal(database_state.replication_config.as_ref(), self.me);
         let stale = !*self.confirmed.borrow()
             && matches!(goal, Goal::Primary { .. } | Goal::Promote { .. } | Goal::Drain { .. });
-        (if stale { Goal::Wait } else { goal }, pledge.epoch)
+        (if stale { Goal::Wait } else { goal }, promise.epoch)
     }
 
-    /// Closes whatever the goal does not allow. Opening is the task's, once the server is what it should be.
+    /// Closes every gate that the goal does not allow. Only the task opens gates, once the server is in the required
+    /// state.
     fn close_gates(&self, goal: &Goal) {
         self.gates.send_if_modified(|gates| {
             let before = *gates;

@@ -1,4 +1,4 @@
-//! PostgreSQL's own programs: making, copying, starting and stopping a data directory.
+//! Runs the PostgreSQL programs that create and copy a data directory and that start and stop the server.
 
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use conclave_runtime::account::Account;
-use conclave_runtime::process::{Process, Signal, kill_all, own_session};
+use conclave_runtime::process::{Process, Signal, detached_command, kill_all};
 use tokio::process::Command;
 
 use super::layout::{COPY_PORT, Layout};
@@ -16,36 +16,36 @@ use crate::DatabaseError;
 const INITDB_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// What of a program's output is kept for the error.
+/// Amount of a program's output that is included in its error.
 const OUTPUT_TAIL_BYTES: usize = 1500;
 
 pub(crate) struct Programs {
     pub(crate) layout: Layout,
     pub(crate) account: Account,
-    pub(crate) segment_age: Option<Duration>,
+    pub(crate) archive_timeout: Option<Duration>,
     pub(crate) password: String,
     pub(crate) replication_password: String,
 }
 
-/// How to end a running server.
+/// PostgreSQL shutdown mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stop {
-    /// Ends sessions and writes a checkpoint.
+pub(crate) enum ShutdownMode {
+    /// Terminates sessions and writes a checkpoint.
     Fast,
-    /// Ends at once; the next start recovers from the log.
+    /// Exits immediately. The next start recovers from the WAL.
     Immediate,
 }
 
 impl Programs {
-    /// A new database cluster with the superuser `conclave`.
+    /// Creates a database cluster with the superuser `conclave`.
     pub(crate) async fn initdb(&self) -> Result<(), DatabaseError> {
-        let side = self.side_directory("initdb")?;
+        let staging = self.reset_staging_dir("initdb")?;
         let password_file = self.layout.base.join("initdb.password");
         self.write_secret(&password_file, &self.password)?;
         let mut command = self.command("initdb");
         command
             .arg("--pgdata")
-            .arg(&side)
+            .arg(&staging)
             .arg("--pwfile")
             .arg(&password_file)
             .args(["--username=conclave", "--auth=scram-sha-256", "--data-checksums"])
@@ -53,16 +53,17 @@ impl Programs {
         let outcome = run("initdb", command, INITDB_TIMEOUT).await;
         std::fs::remove_file(&password_file).map_err(DatabaseError::file("remove", &password_file))?;
         outcome?;
-        self.adopt(&side)
+        self.replace_data_dir(&staging)
     }
 
-    /// A copy of the current primary, which is of that major version, into a folder of its own: see [`Self::adopt`].
+    /// Copies the current primary, which runs major version `version`, into a staging directory. See
+    /// [`Self::replace_data_dir`].
     pub(crate) async fn base_backup(&self, version: u32) -> Result<std::path::PathBuf, DatabaseError> {
-        let side = self.side_directory("basebackup")?;
-        let mut command = self.command_in(self.layout.installed.of(version)?, "pg_basebackup");
+        let staging = self.reset_staging_dir("basebackup")?;
+        let mut command = self.command_in(self.layout.installed.bin_dir(version)?, "pg_basebackup");
         command
             .arg("--pgdata")
-            .arg(&side)
+            .arg(&staging)
             .arg("--host")
             .arg(&self.layout.socket_dir)
             .args([
@@ -73,25 +74,26 @@ impl Programs {
             ])
             .args(["--wal-method=stream", "--checkpoint=fast"]);
         run("pg_basebackup", command, COPY_TIMEOUT).await?;
-        let signal = side.join("standby.signal");
+        let signal = staging.join("standby.signal");
         std::fs::write(&signal, "").map_err(DatabaseError::file("write", &signal))?;
-        self.account.own(&signal)?;
-        Ok(side)
+        self.account.chown(&signal)?;
+        Ok(staging)
     }
 
-    /// Undoes what the current primary's history does not hold.
+    /// Runs `pg_rewind` to discard changes that are not in the current primary's history.
     pub(crate) async fn rewind(&self) -> Result<(), DatabaseError> {
-        self.clear_away().await?;
+        self.clean_up_stale_server().await?;
         let source = format!(
             "host={} port={COPY_PORT} user=conclave dbname=postgres passfile={} connect_timeout=5",
             self.layout.socket_dir.display(),
             self.layout.passfile().display(),
         );
-        // Until it is done the directory is neither the old nor the new one: whoever finds the mark clones anew.
-        let mark = self.layout.rewind_mark();
-        std::fs::File::create(&mark)
+        // The data directory is inconsistent until the rewind finishes. If the driver later finds this marker, it
+        // re-clones.
+        let marker = self.layout.rewind_marker();
+        std::fs::File::create(&marker)
             .and_then(|file| file.sync_all())
-            .map_err(DatabaseError::file("write", &mark))?;
+            .map_err(DatabaseError::file("write", &marker))?;
         let clean = self.is_shut_down().await?;
         let mut command = self.command("pg_rewind");
         command
@@ -100,8 +102,8 @@ impl Programs {
             .arg("--source-server")
             .arg(source);
         run("pg_rewind", command, COPY_TIMEOUT).await?;
-        // The recovery has written a record that no primary has, and nothing was undone: the source is on this timeline, other
-        // than when it was asked.
+        // Crash recovery wrote a WAL record that no primary has, and nothing was rewound. The source is now on the same
+        // timeline, although it was not when the driver queried it.
         if !clean && self.is_shut_down().await? {
             return Err(DatabaseError::Unexpected(
                 "pg_rewind found nothing to do in a directory that had to be recovered first".into(),
@@ -109,28 +111,29 @@ impl Programs {
         }
         let signal = self.layout.standby_signal();
         std::fs::write(&signal, "").map_err(DatabaseError::file("write", &signal))?;
-        self.account.own(&signal)?;
-        self.forget_rewind()
+        self.account.chown(&signal)?;
+        self.remove_rewind_marker()
     }
 
-    /// Whether the server ended in an orderly way, so that it needs no recovery. A directory that was rewound does.
+    /// Returns whether the server was shut down cleanly and needs no recovery. A rewound directory needs recovery.
     async fn is_shut_down(&self) -> Result<bool, DatabaseError> {
         let state = self.control_data("Database cluster state").await?;
         Ok(matches!(state.as_deref(), Some("shut down" | "shut down in recovery")))
     }
 
-    fn forget_rewind(&self) -> Result<(), DatabaseError> {
-        let mark = self.layout.rewind_mark();
-        match std::fs::remove_file(&mark) {
+    fn remove_rewind_marker(&self) -> Result<(), DatabaseError> {
+        let marker = self.layout.rewind_marker();
+        match std::fs::remove_file(&marker) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                Err(DatabaseError::file("remove", &mark)(error))
+                Err(DatabaseError::file("remove", &marker)(error))
             }
             _ => Ok(()),
         }
     }
 
-    /// A complete directory takes the place of the present one, which is kept aside until the next time.
-    pub(crate) fn adopt(&self, side: &Path) -> Result<(), DatabaseError> {
+    /// Replaces the data directory with a complete staging directory. The old one is kept as `data.old` until the next
+    /// replacement.
+    pub(crate) fn replace_data_dir(&self, staging: &Path) -> Result<(), DatabaseError> {
         let (data, old) = (&self.layout.data, self.layout.base.join("data.old"));
         if old.exists() {
             std::fs::remove_dir_all(&old).map_err(DatabaseError::file("remove", &old))?;
@@ -138,23 +141,23 @@ impl Programs {
         if data.exists() {
             std::fs::rename(data, &old).map_err(DatabaseError::file("move aside", data))?;
         }
-        std::fs::rename(side, data).map_err(DatabaseError::file("move into place", side))?;
-        self.forget_rewind()?;
+        std::fs::rename(staging, data).map_err(DatabaseError::file("move into place", staging))?;
+        self.remove_rewind_marker()?;
         let base = &self.layout.base;
         std::fs::File::open(base)
             .and_then(|dir| dir.sync_all())
             .map_err(DatabaseError::file("sync", base))
     }
 
-    pub(crate) fn side_directory(&self, name: &str) -> Result<std::path::PathBuf, DatabaseError> {
-        let side = self.layout.base.join(name);
-        if side.exists() {
-            std::fs::remove_dir_all(&side).map_err(DatabaseError::file("remove", &side))?;
+    pub(crate) fn reset_staging_dir(&self, name: &str) -> Result<std::path::PathBuf, DatabaseError> {
+        let staging = self.layout.base.join(name);
+        if staging.exists() {
+            std::fs::remove_dir_all(&staging).map_err(DatabaseError::file("remove", &staging))?;
         }
-        Ok(side)
+        Ok(staging)
     }
 
-    /// Passwords for the server's own connections, which must not stand on a command line.
+    /// Writes the password file for the server's own connections, so that passwords never appear on a command line.
     pub(crate) fn write_passfile(&self) -> Result<(), DatabaseError> {
         let text = format!(
             "*:*:*:conclave:{}\n*:*:*:conclave_replication:{}\n",
@@ -175,12 +178,13 @@ impl Programs {
             file.write_all(text.as_bytes())
         };
         write().map_err(DatabaseError::file("write", path))?;
-        Ok(self.account.own(path)?)
+        Ok(self.account.chown(path)?)
     }
 
-    /// Starts the server in a session of its own, so that it outlives this process. It may not accept connections yet.
+    /// Starts the server in its own session, so that it outlives this process. The server may not accept connections
+    /// yet when this returns.
     pub(crate) async fn start(&self) -> Result<(), DatabaseError> {
-        self.clear_away().await?;
+        self.clean_up_stale_server().await?;
         let path = self.layout.log_file();
         let log = std::fs::OpenOptions::new()
             .create(true)
@@ -189,48 +193,48 @@ impl Programs {
             .open(&path);
         let log = log.map_err(DatabaseError::file("open", &path))?;
         let errors = log.try_clone().map_err(DatabaseError::file("share", &path))?;
-        self.account.own(&path)?;
+        self.account.chown(&path)?;
         let program = self.layout.bin().join("postgres");
-        let mut command = own_session(&program);
+        let mut command = detached_command(&program);
         command.arg("-D").arg(&self.layout.data).stdout(log).stderr(errors);
         self.prepare(&mut command);
         let child = command.spawn().map_err(DatabaseError::file("start", &program))?;
-        let server = Process::of(&child).map_err(DatabaseError::file("start", &program))?;
-        self.wait_appearance(&server).await
+        let server = Process::from_child(&child).map_err(DatabaseError::file("start", &program))?;
+        self.wait_for_pid_file(&server).await
     }
 
-    /// The server says who it is some time after its start, on a busy machine a long time. Until then whoever looks finds none,
-    /// and would take it for one that does not start.
-    async fn wait_appearance(&self, server: &Process) -> Result<(), DatabaseError> {
-        let appearing = async {
+    /// Waits until the server has written `postmaster.pid`, which can take long on a busy machine. Until then the
+    /// driver would find no postmaster and conclude that the start had failed.
+    async fn wait_for_pid_file(&self, server: &Process) -> Result<(), DatabaseError> {
+        let pid_file_written = async {
             while self.postmaster().is_none() && server.is_running() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        let waiting = tokio::time::timeout(START_TIMEOUT, appearing).await;
+        let waiting = tokio::time::timeout(START_TIMEOUT, pid_file_written).await;
         waiting.map_err(|_| DatabaseError::Timeout("starting postgres"))
     }
 
-    /// Ends the server and waits for it.
-    pub(crate) async fn stop(&self, how: Stop, limit: Duration) -> Result<(), DatabaseError> {
+    /// Stops the server and waits for it to exit.
+    pub(crate) async fn stop(&self, mode: ShutdownMode, timeout: Duration) -> Result<(), DatabaseError> {
         if let Some(server) = self.postmaster() {
-            let signal = match how {
-                Stop::Fast => Signal::SIGINT,
-                Stop::Immediate => Signal::SIGQUIT,
+            let signal = match mode {
+                ShutdownMode::Fast => Signal::SIGINT,
+                ShutdownMode::Immediate => Signal::SIGQUIT,
             };
-            server.end(signal, limit).await?;
+            server.terminate(signal, timeout).await?;
         }
-        self.end_orphans().await
+        self.kill_orphans().await
     }
 
-    /// Makes the directory free for a new server when none runs. A killed one leaves its lock files, whose number is still
-    /// taken until somebody has reaped the process, or may be somebody else's by now.
-    async fn clear_away(&self) -> Result<(), DatabaseError> {
+    /// Prepares the data directory for a new server if none is running. A killed server leaves its lock files behind.
+    /// The process ID in them stays in use until the process is reaped, and may later be reused by another process.
+    async fn clean_up_stale_server(&self) -> Result<(), DatabaseError> {
         if self.postmaster().is_some() {
             return Ok(());
         }
-        self.end_orphans().await?;
-        // Both lie in folders that are this server's alone.
+        self.kill_orphans().await?;
+        // Both files are in directories that only this server uses.
         let mut socket = self.layout.local_socket().into_os_string();
         socket.push(".lock");
         for lock in [self.layout.data.join("postmaster.pid"), socket.into()] {
@@ -244,14 +248,14 @@ impl Programs {
         Ok(())
     }
 
-    /// Ends the processes of a server whose first one is gone. They end by themselves when they notice; one that is stopped, or
-    /// waits for the disk, would go on writing later, into what has become another server's files.
-    async fn end_orphans(&self) -> Result<(), DatabaseError> {
+    /// Kills server processes whose postmaster has exited. They normally exit when they notice, but one that is
+    /// suspended or blocked on disk I/O could later write to files that belong to a new server.
+    async fn kill_orphans(&self) -> Result<(), DatabaseError> {
         let Ok(data) = self.layout.data.canonicalize() else {
             return Ok(());
         };
         let is_ours = |process: &Process| {
-            process.working_dir().is_some_and(|folder| folder == data) && process.name().as_deref() == Some("postgres")
+            process.working_dir().is_some_and(|dir| dir == data) && process.name().as_deref() == Some("postgres")
         };
         Ok(kill_all(is_ours).await?)
     }
@@ -263,19 +267,19 @@ impl Programs {
         }
     }
 
-    /// The running postmaster of this data directory.
+    /// Returns the running postmaster of this data directory.
     pub(crate) fn postmaster(&self) -> Option<Process> {
         self.layout.postmaster()
     }
 
-    /// The value of a line of `pg_controldata`.
+    /// Returns the value of one line of `pg_controldata` output.
     pub(crate) async fn control_data(&self, key: &str) -> Result<Option<String>, DatabaseError> {
         let text = self.control_text().await?;
         let value = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':'));
         Ok(value.map(|value| value.trim().to_owned()))
     }
 
-    /// What `pg_controldata` says.
+    /// Returns the output of `pg_controldata`.
     pub(crate) async fn control_text(&self) -> Result<String, DatabaseError> {
         let mut command = self.command("pg_controldata");
         command.arg(&self.layout.data);
@@ -307,24 +311,24 @@ impl Programs {
     }
 }
 
-pub(super) async fn run(program: &'static str, mut command: Command, limit: Duration) -> Result<(), DatabaseError> {
+pub(super) async fn run(program: &'static str, mut command: Command, timeout: Duration) -> Result<(), DatabaseError> {
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let failed = |output: String| DatabaseError::Program { program, output };
     let child = command.spawn().map_err(|error| failed(error.to_string()))?;
-    let output = tokio::time::timeout(limit, child.wait_with_output())
+    let output = tokio::time::timeout(timeout, child.wait_with_output())
         .await
         .map_err(|_| DatabaseError::Timeout(program))?
         .map_err(|error| failed(error.to_string()))?;
     if output.status.success() {
         return Ok(());
     }
-    // pg_upgrade complains on its standard output.
-    let said = if output.stderr.is_empty() {
+    // `pg_upgrade` reports errors on standard output.
+    let diagnostics = if output.stderr.is_empty() {
         &output.stdout
     } else {
         &output.stderr
     };
-    let text = String::from_utf8_lossy(said);
+    let text = String::from_utf8_lossy(diagnostics);
     let tail = text
         .char_indices()
         .rev()

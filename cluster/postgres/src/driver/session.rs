@@ -1,9 +1,9 @@
-//! Questions to the local server.
+//! The driver's queries to the local server and its upstream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use conclave_catalog::database::Lsn;
+use conclave_cluster_state::database::Lsn;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use tokio_postgres::{Client, Config, NoTls, Row, Statement};
@@ -13,49 +13,51 @@ use super::layout::{COPY_PORT, LOCAL_PORT, Layout};
 use crate::{DatabaseError, SUPERUSER};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A server that does not answer its own driver within this is not known to be well.
+/// Timeout for the driver's status query. A server that does not respond in time is not considered healthy.
 const OBSERVE_TIMEOUT: Duration = Duration::from_millis(500);
-const PROMOTE_LIMIT: Duration = Duration::from_secs(30);
-const PROMOTE_POLL: Duration = Duration::from_millis(4);
+const PROMOTE_TIMEOUT: Duration = Duration::from_secs(30);
+const PROMOTE_POLL_INTERVAL: Duration = Duration::from_millis(4);
 
-/// What the server says of itself.
+/// The state that the server reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Facts {
+pub(crate) struct ServerState {
     pub(crate) in_recovery: bool,
     pub(crate) lsn: Lsn,
     pub(crate) timeline: u32,
-    /// Standby: the end of the last whole record that it holds and has applied.
+    /// On a standby, the end of the last complete WAL record that it has replayed.
     pub(crate) replayed: Lsn,
-    /// Whether log comes in.
+    /// Whether the standby is streaming WAL.
     pub(crate) receiving: bool,
-    /// Whether somebody is there to receive, even if nothing comes in.
-    pub(crate) receiver: bool,
-    /// Whether it has received anything since its start. Before, the end of its log is known only once all of it is replayed.
+    /// Whether a WAL receiver process exists, even if it is not streaming.
+    pub(crate) has_receiver: bool,
+    /// Whether the standby has received WAL since it started. Until then, the end of its WAL is only known once all of
+    /// it has been replayed.
     pub(crate) has_received: bool,
     pub(crate) system_id: String,
-    /// Standbys that stream from here, by name.
+    /// Names of the standbys that stream from this server.
     pub(crate) standbys: BTreeSet<String>,
 }
 
-/// A primary that can be copied from.
+/// A primary that can be the source of a clone or rewind.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Source {
+pub(crate) struct CopySource {
     pub(crate) timeline: u32,
-    /// Its major version.
+    /// The primary's major version.
     pub(crate) version: u32,
 }
 
 /// A connection to the local server.
 pub(crate) struct Session {
     client: Client,
-    /// Asked ten times a second: parsed and planned once a connection.
+    /// The prepared status query. It runs several times per second, so it is parsed and planned only once per
+    /// connection.
     observe: OnceCell<Statement>,
 }
 
-/// A standby's timeline is the highest of which it holds log: what it receives now, else what lies in its folder. The control
-/// file alone will not do: it learns of a timeline when pages are written, long after log of it was acknowledged. Timelines
-/// are never used twice, so that a higher one is always a later one.
-const OBSERVE: &str = "
+/// The status query. A standby's timeline is the highest one for which it has WAL, either in its current stream or in
+/// `pg_wal`. The control file is not sufficient: it records a timeline only when pages are written, long after WAL on
+/// that timeline was acknowledged. Timeline numbers are never reused, so a higher timeline is always a later one.
+const OBSERVE_SQL: &str = "
     SELECT pg_is_in_recovery(),
         CASE WHEN pg_is_in_recovery()
             THEN greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())
@@ -75,7 +77,8 @@ const OBSERVE: &str = "
         pg_last_wal_replay_lsn()::text";
 
 impl Session {
-    /// Connects; the second value resolves when the connection is lost, which is how a crash is noticed at once.
+    /// Connects to the local server. The returned future resolves when the connection is lost, which lets the driver
+    /// notice a crash immediately.
     pub(crate) async fn connect(
         layout: &Layout,
         password: &str,
@@ -84,7 +87,7 @@ impl Session {
         Self::connect_to(layout, LOCAL_PORT, password, database).await
     }
 
-    /// Connects to the server that feeds this one.
+    /// Connects to this node's upstream server.
     pub(crate) async fn connect_upstream(
         layout: &Layout,
         password: &str,
@@ -114,7 +117,7 @@ impl Session {
             .await
             .map_err(|_| DatabaseError::Timeout("connecting to the server"))?
             .map_err(DatabaseError::query("connect"))?;
-        let ended = async move {
+        let connection_closed = async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "the connection to the server was lost");
             }
@@ -123,11 +126,12 @@ impl Session {
             client,
             observe: OnceCell::new(),
         };
-        Ok((session, ended))
+        Ok((session, connection_closed))
     }
 
-    /// What a primary is, whose control file knows its timeline from then on; `None` when this is a standby.
-    pub(crate) async fn prepare_as_source(&self) -> Result<Option<Source>, DatabaseError> {
+    /// Returns a primary's timeline and version, after making sure that its control file records that timeline. Returns
+    /// `None` on a standby.
+    pub(crate) async fn prepare_as_source(&self) -> Result<Option<CopySource>, DatabaseError> {
         let sql = "SELECT timeline, known, current_setting('server_version_num')::int / 10000 FROM
             (SELECT CASE WHEN pg_is_in_recovery() THEN NULL ELSE
                 ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int END AS timeline) here,
@@ -137,22 +141,25 @@ impl Session {
             .query_one(sql, &[])
             .await
             .map_err(DatabaseError::query("query the upstream server"))?;
-        let (timeline, known): (Option<i32>, i32) = (row.get(0), row.get(1));
-        if timeline.is_some_and(|timeline| known < timeline) {
+        let (timeline, control_timeline): (Option<i32>, i32) = (row.get(0), row.get(1));
+        if timeline.is_some_and(|timeline| control_timeline < timeline) {
             self.checkpoint().await?;
         }
-        Ok(timeline.map(|timeline| Source {
+        Ok(timeline.map(|timeline| CopySource {
             timeline: timeline.unsigned_abs(),
             version: row.get::<_, i32>(2).unsigned_abs(),
         }))
     }
 
     async fn observe(&self) -> Result<Row, tokio_postgres::Error> {
-        let statement = self.observe.get_or_try_init(|| self.client.prepare(OBSERVE)).await?;
+        let statement = self
+            .observe
+            .get_or_try_init(|| self.client.prepare(OBSERVE_SQL))
+            .await?;
         self.client.query_one(statement, &[]).await
     }
 
-    pub(crate) async fn facts(&self) -> Result<Facts, DatabaseError> {
+    pub(crate) async fn server_state(&self) -> Result<ServerState, DatabaseError> {
         let row = tokio::time::timeout(OBSERVE_TIMEOUT, self.observe())
             .await
             .map_err(|_| DatabaseError::Timeout("observing the local server"))?
@@ -162,20 +169,20 @@ impl Session {
         let replayed: Option<String> = row.get(8);
         let timeline: Option<i32> = row.get(2);
         let standbys: Vec<String> = row.get(5);
-        Ok(Facts {
+        Ok(ServerState {
             in_recovery: row.get(0),
             lsn,
             timeline: timeline.and_then(|timeline| u32::try_from(timeline).ok()).unwrap_or(0),
             replayed: replayed.and_then(|text| text.parse().ok()).unwrap_or_default(),
             receiving: row.get(3),
             has_received: row.get(6),
-            receiver: row.get(7),
+            has_receiver: row.get(7),
             system_id: row.get(4),
             standbys: standbys.into_iter().collect(),
         })
     }
 
-    /// Roles and database of a new cluster.
+    /// Creates the replication role and the database of a new cluster.
     pub(crate) async fn create_roles(&self, replication_password: &str) -> Result<(), DatabaseError> {
         let quoted = replication_password.replace('\'', "''");
         let role = format!("CREATE ROLE conclave_replication LOGIN REPLICATION PASSWORD '{quoted}'");
@@ -184,7 +191,7 @@ impl Session {
             .await
     }
 
-    /// Statements that succeed together or not at all.
+    /// Executes the statements atomically.
     pub(crate) async fn execute(&self, what: &'static str, statements: &str) -> Result<(), DatabaseError> {
         let done = self.client.batch_execute(statements).await;
         done.map_err(DatabaseError::query(what))
@@ -211,7 +218,7 @@ impl Session {
             .map_err(DatabaseError::query("reload"))
     }
 
-    /// The quorum in force, as the server shows it.
+    /// Returns the server's current `synchronous_standby_names`.
     pub(crate) async fn synchronous_standby_names(&self) -> Result<String, DatabaseError> {
         let row = self
             .client
@@ -221,8 +228,9 @@ impl Session {
         Ok(row.get(0))
     }
 
-    /// How many clients other than this process's own sessions are connected, and how many of them are in the middle of something.
-    pub(crate) async fn clients(&self) -> Result<(i64, i64), DatabaseError> {
+    /// Returns the number of connected clients and the number of them that are not idle. The driver's and archiver's
+    /// sessions are excluded.
+    pub(crate) async fn count_clients(&self) -> Result<(i64, i64), DatabaseError> {
         let sql = "SELECT count(*), count(*) FILTER (WHERE state IS DISTINCT FROM 'idle') FROM pg_stat_activity
             WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()
                 AND application_name NOT IN ('conclave driver', 'conclave archiver')";
@@ -234,8 +242,8 @@ impl Session {
         Ok((row.get(0), row.get(1)))
     }
 
-    /// Ends every client but this one.
-    pub(crate) async fn end_clients(&self) -> Result<(), DatabaseError> {
+    /// Terminates all client sessions except this one.
+    pub(crate) async fn terminate_clients(&self) -> Result<(), DatabaseError> {
         let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
             WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()";
         self.client
@@ -244,7 +252,7 @@ impl Session {
             .map_err(DatabaseError::query("terminate client sessions"))
     }
 
-    /// Primary: who receives, by name, and how far behind.
+    /// On a primary, returns the name and lag of each WAL receiver.
     pub(crate) async fn lags(&self) -> Result<Vec<(String, Lag)>, DatabaseError> {
         let sql = "SELECT application_name, pg_wal_lsn_diff(pg_current_wal_flush_lsn(), flush_lsn)::bigint,
                 coalesce(extract(epoch FROM replay_lag), 0)::float8
@@ -265,8 +273,8 @@ impl Session {
             .collect())
     }
 
-    /// What the server runs with, of these; what waits for a restart; and whether it is a standby that has stopped to apply the
-    /// log.
+    /// Returns the running values of the parameters in `names`, the other parameters that are pending a restart, and
+    /// whether the server is a standby that has paused WAL replay.
     pub(crate) async fn parameters(
         &self,
         names: &[&str],
@@ -278,13 +286,13 @@ impl Session {
         let rows = rows.map_err(DatabaseError::query("read the parameters"))?;
         let (mut running, mut pending) = (BTreeMap::new(), Vec::new());
         for row in rows {
-            let (name, setting, waits, asked): (String, &str, bool, bool) =
+            let (name, setting, pending_restart, requested): (String, &str, bool, bool) =
                 (row.get(0), row.get(1), row.get(2), row.get(3));
             match setting.parse() {
-                Ok(number) if asked => {
+                Ok(number) if requested => {
                     running.insert(name, number);
                 }
-                _ if waits => pending.push(name),
+                _ if pending_restart => pending.push(name),
                 _ => {}
             }
         }
@@ -299,8 +307,8 @@ impl Session {
         Ok((running, pending, row.get(0)))
     }
 
-    /// The end of the log that is on disk.
-    pub(crate) async fn flushed(&self) -> Result<Lsn, DatabaseError> {
+    /// Returns the end of the flushed WAL.
+    pub(crate) async fn flush_lsn(&self) -> Result<Lsn, DatabaseError> {
         let row = self
             .client
             .query_one("SELECT pg_current_wal_flush_lsn()::text", &[])
@@ -308,17 +316,20 @@ impl Session {
             .map_err(DatabaseError::query("read the current WAL position"))?;
         let text: String = row.get(0);
         text.parse()
-            .map_err(|error: conclave_catalog::database::MalformedLsn| DatabaseError::Unexpected(error.to_string()))
+            .map_err(|error: conclave_cluster_state::database::MalformedLsn| {
+                DatabaseError::Unexpected(error.to_string())
+            })
     }
 
-    /// Promotes; `false` when that takes too long. The server's own wait looks ten times a second, which clients would feel.
+    /// Promotes the server, and returns `false` on timeout. This polls for completion itself, because `pg_promote` only
+    /// checks ten times per second and clients would notice the delay.
     pub(crate) async fn promote(&self) -> Result<bool, DatabaseError> {
         self.client
             .batch_execute("SELECT pg_promote(false)")
             .await
             .map_err(DatabaseError::query("promote"))?;
-        let end = Instant::now() + PROMOTE_LIMIT;
-        while Instant::now() < end {
+        let deadline = Instant::now() + PROMOTE_TIMEOUT;
+        while Instant::now() < deadline {
             let row = self
                 .client
                 .query_one("SELECT pg_is_in_recovery()", &[])
@@ -327,7 +338,7 @@ impl Session {
             if !row.get::<_, bool>(0) {
                 return Ok(true);
             }
-            tokio::time::sleep(PROMOTE_POLL).await;
+            tokio::time::sleep(PROMOTE_POLL_INTERVAL).await;
         }
         Ok(false)
     }
@@ -339,9 +350,10 @@ impl Session {
             .map_err(DatabaseError::query("checkpoint"))
     }
 
-    /// Writes the epoch and returns once the quorum has flushed it. An error or a lost wait is an unknown outcome and is
-    /// simply repeated: the row says nothing but that its epoch could be acknowledged.
-    pub(crate) async fn write_marker(&self, epoch: u64) -> Result<(), DatabaseError> {
+    /// Writes the quorum probe commit for `epoch` and returns once the quorum has flushed it. After an error or an
+    /// interrupted wait the outcome is unknown, and the caller simply retries. The row only shows that a commit could
+    /// be acknowledged in its epoch.
+    pub(crate) async fn write_probe_commit(&self, epoch: u64) -> Result<(), DatabaseError> {
         let epoch = i64::try_from(epoch).map_err(|_| DatabaseError::Unexpected("the epoch is too large".into()))?;
         self.client
             .batch_execute(

@@ -1,92 +1,93 @@
-//! The task that owns the data directory: it compares what is with what is to be, takes one step, and looks again.
+//! The driver task, which owns the data directory. It compares the actual state with the goal, takes one step, and
+//! repeats.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use conclave_catalog::NodeId;
-use conclave_catalog::database::DatabaseState;
+use conclave_cluster_state::NodeId;
+use conclave_cluster_state::database::DatabaseState;
 use conclave_runtime::{Shutdown, Tasks};
 use tokio::time::Instant;
 
-use super::decide::{Ended, Gates, Look, Memory, Step};
-use super::pledge::Goal;
-use super::programs::{Programs, Stop};
-use super::session::{Facts, Session, Source};
-use super::settings::Acknowledgers;
-use super::upkeep::Upkeep;
-use super::{Shared, is_planned, version_of};
+use super::decide::{DriverState, DriverView, Gates, ShutdownState, Step};
+use super::epoch_promise::Goal;
+use super::programs::{Programs, ShutdownMode};
+use super::server_settings::SyncQuorum;
+use super::session::{CopySource, ServerState, Session};
+use super::settings_sync::SettingsSync;
+use super::{Shared, is_switchover_in_progress, version_of};
 use crate::DatabaseError;
 
-/// Between two looks at a server that has been brought to where it is to be. What cannot wait so long wakes the task.
-const REST_TICK: Duration = Duration::from_millis(250);
-/// While there is something to do.
+/// Polling interval once the server has reached its goal. Urgent events wake the task earlier.
+const IDLE_TICK: Duration = Duration::from_millis(250);
+/// Polling interval while there is work to do.
 const TICK: Duration = Duration::from_millis(100);
-/// While a failover waits for this node's position to settle, or for its promotion.
+/// Polling interval while a failover waits for this node's WAL position to settle, or for its promotion.
 const FAST_TICK: Duration = Duration::from_millis(15);
-pub(super) const STOP_LIMIT: Duration = Duration::from_secs(20);
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long clients may finish what they are at before a planned change cuts them off. Each is made to leave after the transaction
-/// that it is in, so that few take as long.
-const DRAIN_GRACE: Duration = Duration::from_secs(1);
-/// A checkpoint may be part of it.
+/// Time that clients get to finish before a switchover disconnects them. Each client is disconnected after its current
+/// transaction, so few need this long.
+const DRAIN_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// Timeout for preparing the upstream as a copy source, which may include a checkpoint.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
-const MARKER_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) struct Task {
+pub(super) struct DriverTask {
     pub(super) shared: Arc<Shared>,
     pub(super) programs: Programs,
     pub(super) node_name: String,
     pub(super) session: Option<Session>,
-    pub(super) memory: Memory,
-    /// The epoch in which clients are let finish, and since when.
+    pub(super) driver_state: DriverState,
+    /// The epoch of the drain in progress, and the time at which it started.
     pub(super) draining: Option<(u64, Instant)>,
-    pub(super) upkeep: Upkeep,
-    /// The zero of the time that the memory counts.
-    pub(super) born: Instant,
+    pub(super) settings_sync: SettingsSync,
+    /// The reference point for the times passed to the decision logic.
+    pub(super) started: Instant,
 }
 
-impl Task {
+impl DriverTask {
     pub(super) async fn run(mut self, shutdown: Shutdown) {
         let mut state = self.shared.state.clone();
         if let Err(error) = self.programs.abandon_upgrade().await {
-            self.report(Some(error));
+            self.report_error(Some(error));
         }
         while !shutdown.is_requested() {
-            let (goal, pledged) = self.shared.goal();
+            let (goal, promised_epoch) = self.shared.goal();
             self.shared.close_gates(&goal);
-            self.open_upstream(&goal, pledged);
-            let facts = self.look().await;
-            let database = self.shared.facts();
-            let look = self.see(&goal, facts.as_ref(), &database);
-            self.publish(&look, pledged);
+            self.open_upstream(&goal, promised_epoch);
+            let server_state = self.view().await;
+            let database = self.shared.database_state();
+            let view = self.build_view(&goal, server_state.as_ref(), &database);
+            self.publish_observation(&view, promised_epoch);
             let working = async {
-                if self.keep_up(&look).await? {
+                if self.sync_settings(&view).await? {
                     return Ok(false);
                 }
-                self.converge(look).await
+                self.reconcile(view).await
             };
-            let rests = match shutdown.run_until(working).await {
+            let idle = match shutdown.run_until(working).await {
                 None => break,
-                Some(Ok(rests)) => {
-                    self.report(None);
-                    rests
+                Some(Ok(idle)) => {
+                    self.report_error(None);
+                    idle
                 }
                 Some(Err(error)) => {
-                    self.report(Some(error));
+                    self.report_error(Some(error));
                     false
                 }
             };
-            // In a planned change clients wait until the successor has said that it has received everything.
-            let urgent = is_planned(&database)
+            // During a switchover, clients wait until the successor reports that it has received all WAL.
+            let urgent = is_switchover_in_progress(&database)
                 || matches!(
                     goal,
                     Goal::Standby { upstream: None, .. } | Goal::Promote { .. } | Goal::Drain { .. }
                 );
-            let pause = match (urgent, rests) {
+            let pause = match (urgent, idle) {
                 (true, _) => FAST_TICK,
                 (false, false) => TICK,
-                (false, true) => REST_TICK,
+                (false, true) => IDLE_TICK,
             };
             tokio::select! {
                 () = shutdown.requested() => break,
@@ -98,29 +99,34 @@ impl Task {
         self.shared.gates.send_replace(Gates::default());
         self.session = None;
         let abandoned = self.programs.abandon_upgrade().await;
-        if let Err(error) = abandoned.and(self.programs.stop(Stop::Fast, STOP_LIMIT).await) {
+        if let Err(error) = abandoned.and(self.programs.stop(ShutdownMode::Fast, STOP_TIMEOUT).await) {
             tracing::warn!(%error, "postgres was not stopped cleanly");
         }
     }
 
-    pub(super) fn see<'a>(&self, goal: &'a Goal, server: Option<&'a Facts>, database: &'a DatabaseState) -> Look<'a> {
-        Look {
+    pub(super) fn build_view<'a>(
+        &self,
+        goal: &'a Goal,
+        server: Option<&'a ServerState>,
+        database: &'a DatabaseState,
+    ) -> DriverView<'a> {
+        DriverView {
             goal,
             server,
             running: server.is_some() || self.programs.postmaster().is_some(),
             has_data: self.programs.layout.has_data(),
-            half_rewound: self.programs.layout.rewind_mark().exists(),
-            ended: None,
+            rewind_incomplete: self.programs.layout.rewind_marker().exists(),
+            shutdown_state: None,
             source: None,
-            is_source_foreign: false,
+            source_version_differs: false,
             database,
-            now: self.born.elapsed(),
+            now: self.started.elapsed(),
         }
     }
 
-    fn report(&self, error: Option<DatabaseError>) {
+    fn report_error(&self, error: Option<DatabaseError>) {
         let text = error.map(|error| error.to_string());
-        self.shared.trouble.send_if_modified(|old| {
+        self.shared.last_error.send_if_modified(|old| {
             let changed = *old != text;
             if changed && let Some(text) = &text {
                 tracing::warn!(error = text, "database management step failed; retrying");
@@ -130,24 +136,24 @@ impl Task {
         });
     }
 
-    /// What the server says; `None` when it does not run or does not answer.
-    pub(super) async fn look(&mut self) -> Option<Facts> {
+    /// Queries the server's state. Returns `None` if it is not running or does not respond.
+    pub(super) async fn view(&mut self) -> Option<ServerState> {
         if self.programs.postmaster().is_none() {
             self.session = None;
             return None;
         }
         if self.session.is_none() {
             let connecting = Session::connect(&self.programs.layout, &self.programs.password, "postgres");
-            let (session, ended) = connecting.await.ok()?;
+            let (session, connection_closed) = connecting.await.ok()?;
             let shared = Arc::clone(&self.shared);
             Tasks::new("database driver").spawn("local session", async move {
-                ended.await;
+                connection_closed.await;
                 shared.wake.notify_one();
             });
             self.session = Some(session);
         }
-        match self.session.as_ref()?.facts().await {
-            Ok(facts) => Some(facts),
+        match self.session.as_ref()?.server_state().await {
+            Ok(server_state) => Some(server_state),
             Err(error) => {
                 tracing::debug!(%error, "the local server is not responding");
                 self.session = None;
@@ -156,16 +162,16 @@ impl Task {
         }
     }
 
-    pub(super) fn publish(&mut self, look: &Look<'_>, pledged: u64) {
-        if !matches!(look.goal, Goal::Drain { .. }) {
+    pub(super) fn publish_observation(&mut self, view: &DriverView<'_>, promised_epoch: u64) {
+        if !matches!(view.goal, Goal::Drain { .. }) {
             self.draining = None;
             self.shared.admission.set_closing(false);
         }
-        let asked = *self.shared.asked.borrow();
-        let observation = self.memory.observe(look, pledged, asked);
+        let wal_requests = *self.shared.wal_requests.borrow();
+        let observation = self.driver_state.observe(view, promised_epoch, wal_requests);
         self.shared.gates.send_if_modified(|gates| {
             let before = *gates;
-            gates.close_unproven(&self.memory);
+            gates.close_if_unverified(&self.driver_state);
             *gates != before
         });
         self.shared.observation.send_if_modified(|old| {
@@ -175,95 +181,103 @@ impl Task {
         });
     }
 
-    /// Takes the next step; whether there was none to take.
-    async fn converge(&mut self, mut look: Look<'_>) -> Result<bool, DatabaseError> {
-        if self.memory.asks_how_it_ended(&look) {
-            look.ended = Some(self.how_it_ended().await?);
+    /// Takes the next step. Returns `true` if there was nothing to do.
+    async fn reconcile(&mut self, mut view: DriverView<'_>) -> Result<bool, DatabaseError> {
+        if self.driver_state.needs_shutdown_state(&view) {
+            view.shutdown_state = Some(self.read_shutdown_state().await?);
         }
         let mut source = None;
-        if self.memory.asks_for_source(&look) {
+        if self.driver_state.needs_source(&view) {
             source = self.prepare_source().await;
-            look.source = source.map(|source| source.timeline);
-            let own = version_of(&self.programs.layout.data);
-            look.is_source_foreign = source.zip(own).is_some_and(|(source, own)| source.version != own);
+            view.source = source.map(|source| source.timeline);
+            let local_version = version_of(&self.programs.layout.data);
+            view.source_version_differs = source
+                .zip(local_version)
+                .is_some_and(|(source, local_version)| source.version != local_version);
         }
-        let (epoch, acknowledgers) = match look.goal {
-            Goal::Promote { epoch, cohort, .. } => (*epoch, self.acknowledgers(&look, cohort, None)),
-            Goal::Primary { epoch, cohort, leaving } => (*epoch, self.acknowledgers(&look, cohort, leaving.as_ref())),
-            Goal::Drain { epoch } | Goal::Standby { epoch, .. } => (*epoch, Acknowledgers::default()),
-            Goal::Wait | Goal::Initialize => (0, Acknowledgers::default()),
+        let (epoch, quorum) = match view.goal {
+            Goal::Promote {
+                epoch, quorum_members, ..
+            } => (*epoch, self.quorum(&view, quorum_members, None)),
+            Goal::Primary {
+                epoch,
+                quorum_members,
+                old_members,
+            } => (*epoch, self.quorum(&view, quorum_members, old_members.as_ref())),
+            Goal::Drain { epoch } | Goal::Standby { epoch, .. } => (*epoch, SyncQuorum::default()),
+            Goal::Wait | Goal::Initialize => (0, SyncQuorum::default()),
         };
-        match self.memory.step(&look, &acknowledgers) {
-            Step::Rest => return Ok(true),
-            Step::Initialize => self.initialize(look.server).await,
-            Step::Start => self.start(&acknowledgers).await,
+        match self.driver_state.step(&view, &quorum) {
+            Step::Idle => return Ok(true),
+            Step::Initialize => self.initialize(view.server).await,
+            Step::Start => self.start(&quorum).await,
             Step::StartStandby => self.start_standby().await,
             Step::Demote => self.demote().await,
-            Step::Undo => self.undo().await,
+            Step::StopDiverged => self.stop_diverged().await,
             Step::Rewind => self.rewind().await,
             Step::Clone => self.clone_primary(source).await,
-            Step::Promote { timeline, from } => self.promote(epoch, timeline, from, &acknowledgers).await,
-            Step::Prove => self.prove(epoch, &acknowledgers).await,
+            Step::Promote { timeline, from } => self.promote(epoch, timeline, from, &quorum).await,
+            Step::VerifyQuorum => self.verify_quorum(epoch, &quorum).await,
             Step::Open => {
                 let before = *self.shared.gates.borrow();
-                self.feed(epoch);
+                self.allow_replication(epoch);
                 self.open(epoch);
                 return Ok(*self.shared.gates.borrow() == before);
             }
             Step::Drain => self.drain(epoch).await,
-            Step::Fail(why) => Err(DatabaseError::Unexpected(why)),
+            Step::Fail(reason) => Err(DatabaseError::Unexpected(reason)),
         }
         .map(|()| false)
     }
 
-    pub(super) fn acknowledgers(
+    pub(super) fn quorum(
         &self,
-        look: &Look<'_>,
-        cohort: &BTreeSet<NodeId>,
-        leaving: Option<&BTreeSet<NodeId>>,
-    ) -> Acknowledgers {
-        let nobody = BTreeSet::new();
-        let connected = look.server.map_or(&nobody, |facts| &facts.standbys);
+        view: &DriverView<'_>,
+        quorum_members: &BTreeSet<NodeId>,
+        old_members: Option<&BTreeSet<NodeId>>,
+    ) -> SyncQuorum {
+        let no_standbys = BTreeSet::new();
+        let connected = view.server.map_or(&no_standbys, |server_state| &server_state.standbys);
         let state = self.shared.state.borrow();
         let name = |id: NodeId| state.nodes().get(&id).map(|node| node.name.clone());
-        Acknowledgers::of(self.shared.me, cohort, leaving, connected, name)
+        SyncQuorum::compute(self.shared.me, quorum_members, old_members, connected, name)
     }
 
-    async fn initialize(&mut self, facts: Option<&Facts>) -> Result<(), DatabaseError> {
+    async fn initialize(&mut self, server_state: Option<&ServerState>) -> Result<(), DatabaseError> {
         if !self.programs.layout.has_data() {
             tracing::info!("initializing a new database cluster");
             self.programs.initdb().await?;
         }
-        if facts.is_none() {
-            return self.start(&Acknowledgers::default()).await;
+        if server_state.is_none() {
+            return self.start(&SyncQuorum::default()).await;
         }
-        if !self.memory.initialized {
+        if !self.driver_state.initialized {
             let session = self
                 .session
                 .as_ref()
                 .ok_or(DatabaseError::Timeout("connecting to the new server"))?;
             session.create_roles(&self.programs.replication_password).await?;
-            self.memory.initialized = true;
+            self.driver_state.initialized = true;
             self.shared.wake.notify_one();
         }
         Ok(())
     }
 
-    /// Writes the settings, starts the server and waits until it answers.
-    pub(super) async fn start(&mut self, acknowledgers: &Acknowledgers) -> Result<(), DatabaseError> {
+    /// Writes the settings, starts the server and waits until it responds.
+    pub(super) async fn start(&mut self, quorum: &SyncQuorum) -> Result<(), DatabaseError> {
         if self.programs.postmaster().is_some() {
-            // It runs and does not answer yet: recovery may take its time.
+            // The server is running but does not respond yet. Recovery can take a long time.
             return Ok(());
         }
-        self.write_settings_to_start(acknowledgers).await?;
-        self.memory.asked_before = *self.shared.asked.borrow();
+        self.write_settings_to_start(quorum).await?;
+        self.driver_state.wal_requests_at_start = *self.shared.wal_requests.borrow();
         self.programs.start().await?;
-        self.memory.obeys(acknowledgers);
-        let end = Instant::now() + READY_TIMEOUT;
-        while self.look().await.is_none() {
-            let (_, pledged) = self.shared.goal();
-            let superseded = pledged != self.shared.observation.borrow().pledge;
-            if Instant::now() >= end || superseded || self.programs.postmaster().is_none() {
+        self.driver_state.record_quorum_loaded(quorum);
+        let deadline = Instant::now() + READY_TIMEOUT;
+        while self.view().await.is_none() {
+            let (_, promised_epoch) = self.shared.goal();
+            let superseded = promised_epoch != self.shared.observation.borrow().promised_epoch;
+            if Instant::now() >= deadline || superseded || self.programs.postmaster().is_none() {
                 return Ok(());
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -272,17 +286,17 @@ impl Task {
         Ok(())
     }
 
-    /// Opens a gate for a primary of that epoch, unless it is to be something else meanwhile: the order that says so closes the
-    /// gates after it has taken the lock that is held here.
+    /// Opens a gate for the primary of `epoch`, unless the goal has changed in the meantime. A command that changes the
+    /// goal takes the lock that is held here before it closes the gates.
     fn open_gate(&self, epoch: u64, open: impl FnOnce(&mut Gates)) {
-        let facts = self.shared.facts();
-        let pledge = self.shared.pledge.lock().unwrap_or_else(PoisonError::into_inner);
-        let goal = pledge.goal(facts.rule.as_ref(), self.shared.me);
-        let still = match goal {
-            Goal::Primary { epoch: now, .. } | Goal::Promote { epoch: now, .. } => now == epoch,
+        let database = self.shared.database_state();
+        let promise = self.shared.promise.lock().unwrap_or_else(PoisonError::into_inner);
+        let goal = promise.goal(database.replication_config.as_ref(), self.shared.me);
+        let is_still_primary = match goal {
+            Goal::Primary { epoch: goal_epoch, .. } | Goal::Promote { epoch: goal_epoch, .. } => goal_epoch == epoch,
             _ => false,
         };
-        if still {
+        if is_still_primary {
             self.shared.gates.send_if_modified(|gates| {
                 let before = *gates;
                 open(gates);
@@ -291,10 +305,12 @@ impl Task {
         }
     }
 
-    /// Lets this node's server receive, unless an order says otherwise meanwhile.
-    fn open_upstream(&self, goal: &Goal, pledged: u64) {
-        let pledge = self.shared.pledge.lock().unwrap_or_else(PoisonError::into_inner);
-        if pledge.epoch == pledged && pledge.goal(self.shared.facts().rule.as_ref(), self.shared.me) == *goal {
+    /// Opens the gate to the upstream, unless a command has changed the goal in the meantime.
+    fn open_upstream(&self, goal: &Goal, promised_epoch: u64) {
+        let promise = self.shared.promise.lock().unwrap_or_else(PoisonError::into_inner);
+        if promise.epoch == promised_epoch
+            && promise.goal(self.shared.database_state().replication_config.as_ref(), self.shared.me) == *goal
+        {
             self.shared.gates.send_if_modified(|gates| {
                 let before = *gates;
                 gates.open_upstream(goal);
@@ -303,51 +319,52 @@ impl Task {
         }
     }
 
-    /// Lets standbys receive.
-    pub(super) fn feed(&self, epoch: u64) {
+    /// Allows standbys to stream from this server.
+    pub(super) fn allow_replication(&self, epoch: u64) {
         self.open_gate(epoch, |gates| gates.replication = true);
     }
 
-    /// Puts the quorum in force, proves it with a marker, and opens the gates.
-    pub(super) async fn prove(&mut self, epoch: u64, acknowledgers: &Acknowledgers) -> Result<(), DatabaseError> {
-        self.feed(epoch);
+    /// Applies the quorum, verifies it with a probe commit, and opens the gates.
+    pub(super) async fn verify_quorum(&mut self, epoch: u64, quorum: &SyncQuorum) -> Result<(), DatabaseError> {
+        self.allow_replication(epoch);
         let session = self
             .session
             .as_ref()
             .ok_or(DatabaseError::Timeout("connecting to the primary"))?;
         let before = session.synchronous_standby_names().await?;
-        self.write_settings(acknowledgers)?;
+        self.write_settings(quorum)?;
         let session = self
             .session
             .as_ref()
             .ok_or(DatabaseError::Timeout("connecting to the primary"))?;
         session.reload().await?;
-        let end = Instant::now() + MARKER_TIMEOUT;
-        // The reload reaches backends one by one; the marker must be written under the new quorum.
-        while session.synchronous_standby_names().await? != acknowledgers.setting() {
-            if Instant::now() >= end {
+        let deadline = Instant::now() + PROBE_TIMEOUT;
+        // The backends reload one by one, and the probe commit must be written under the new quorum.
+        while session.synchronous_standby_names().await? != quorum.setting() {
+            if Instant::now() >= deadline {
                 return Err(DatabaseError::Timeout("applying the synchronous quorum"));
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        if self.memory.has_to_settle(&before, acknowledgers) {
-            // Whether commits wait at all is the checkpointer's to say, which may be busy for long. It reads the settings before
-            // it begins a checkpoint; the signal may have come just after that the first time.
+        if self.driver_state.must_wait_for_reload(&before, quorum) {
+            // The checkpointer decides whether commits wait at all, and it may be busy for a long time. It reloads the
+            // settings before it starts a checkpoint. Two checkpoints are needed, because the reload signal may arrive
+            // just after the first one starts.
             session.checkpoint().await?;
             session.checkpoint().await?;
-            self.memory.obeys(acknowledgers);
+            self.driver_state.record_quorum_loaded(quorum);
         }
-        tokio::time::timeout(MARKER_TIMEOUT, session.write_marker(epoch))
+        tokio::time::timeout(PROBE_TIMEOUT, session.write_probe_commit(epoch))
             .await
             .map_err(|_| DatabaseError::Timeout("the quorum's acknowledgement of the new primary"))??;
         tracing::info!(epoch, "this node is primary, and its quorum acknowledges commits");
-        self.memory.proven(epoch, acknowledgers);
+        self.driver_state.record_quorum_verified(epoch, quorum);
         self.open(epoch);
         self.shared.wake.notify_one();
         Ok(())
     }
 
-    /// Lets clients finish, closes to them, and remembers where the log ends then. Standbys are fed on.
+    /// Lets clients finish, closes the client gate, and records the final end of the WAL. Standbys keep streaming.
     pub(super) async fn drain(&mut self, epoch: u64) -> Result<(), DatabaseError> {
         let session = self
             .session
@@ -355,26 +372,26 @@ impl Task {
             .ok_or(DatabaseError::Timeout("connecting to the primary"))?;
         let (_, since) = *self.draining.get_or_insert_with(|| (epoch, Instant::now()));
         self.shared.admission.set_closing(true);
-        let (connected, busy) = session.clients().await?;
-        if (busy > 0 || self.shared.admission.admitted() > 0) && since.elapsed() < DRAIN_GRACE {
+        let (connected, busy) = session.count_clients().await?;
+        if (busy > 0 || self.shared.admission.admitted() > 0) && since.elapsed() < DRAIN_GRACE_PERIOD {
             return Ok(());
         }
-        self.memory.closed();
+        self.driver_state.record_closed();
         self.shared
             .gates
             .send_if_modified(|gates| gates.serving.take().is_some());
         if connected > 0 {
-            return session.end_clients().await;
+            return session.terminate_clients().await;
         }
-        if self.memory.drained.is_none() {
-            self.memory.drained = Some((epoch, session.flushed().await?));
+        if self.driver_state.drained.is_none() {
+            self.driver_state.drained = Some((epoch, session.flush_lsn().await?));
             tracing::info!(epoch, "clients have finished; the new primary may take over");
         }
         self.shared.wake.notify_one();
         Ok(())
     }
 
-    /// Lets clients in.
+    /// Opens the client gate.
     fn open(&self, epoch: u64) {
         self.open_gate(epoch, |gates| gates.serving = Some(epoch));
     }
@@ -384,9 +401,9 @@ impl Task {
         epoch: u64,
         timeline: u32,
         from: u32,
-        acknowledgers: &Acknowledgers,
+        quorum: &SyncQuorum,
     ) -> Result<(), DatabaseError> {
-        self.write_settings(acknowledgers)?;
+        self.write_settings(quorum)?;
         let timelines = self.programs.timelines();
         timelines.reserve(from, timeline)?;
         let session = self
@@ -397,46 +414,50 @@ impl Task {
         if !session.promote().await? {
             return Err(DatabaseError::Timeout("the promotion"));
         }
-        self.memory.switched = timelines.switch_point(timeline).map(|at| (timeline, at));
+        self.driver_state.last_promotion = timelines.switch_point(timeline).map(|at| (timeline, at));
         tracing::info!(epoch, timeline, "promoted");
-        if let Some(version) = self.shared.facts().upgrade(epoch) {
-            return self.upgrade(epoch, timeline, version, acknowledgers).await;
+        if let Some(version) = self.shared.database_state().upgrade_version(epoch) {
+            return self.upgrade(epoch, timeline, version, quorum).await;
         }
-        // Rewinding from this node needs a checkpoint on the new timeline; nothing waits for it.
+        // Rewinding from this node requires a checkpoint on the new timeline. The promotion does not wait for it.
         let (layout, password) = (self.programs.layout.clone(), self.programs.password.clone());
         Tasks::new("database driver").spawn("checkpoint after promotion", async move {
-            if let Ok((session, ended)) = Session::connect(&layout, &password, "postgres").await {
+            if let Ok((session, connection_closed)) = Session::connect(&layout, &password, "postgres").await {
                 let checkpoint = session.checkpoint();
-                tokio::select! { _ = checkpoint => {}, () = ended => {} }
+                tokio::select! { _ = checkpoint => {}, () = connection_closed => {} }
             }
         });
-        let promoted = self.look().await;
+        let promoted = self.view().await;
         match promoted {
-            Some(facts) if facts.timeline == timeline => self.prove(epoch, acknowledgers).await,
-            // The next look tells what it is.
+            Some(server_state) if server_state.timeline == timeline => self.verify_quorum(epoch, quorum).await,
+            // The next iteration determines the server's state.
             _ => Ok(()),
         }
     }
 
-    /// The server itself only finds that it cannot follow.
-    async fn undo(&mut self) -> Result<(), DatabaseError> {
+    /// Stops a standby whose WAL has diverged, so that it can be rewound. The server itself only reports that it cannot
+    /// follow.
+    async fn stop_diverged(&mut self) -> Result<(), DatabaseError> {
         tracing::info!("this node's WAL has diverged from the primary's; rewinding it");
         self.session = None;
-        self.programs.stop(Stop::Fast, Duration::from_secs(5)).await?;
+        self.programs.stop(ShutdownMode::Fast, Duration::from_secs(5)).await?;
         self.shared.wake.notify_one();
         Ok(())
     }
 
-    /// A primary that is none any more. The signal file comes first, so that whoever starts it, by hand too, gets a
-    /// standby; then it ends at once, because a clean stop would wait for standbys that have left it.
+    /// Stops a deposed primary. `standby.signal` is written first, so that any later start, including a manual one,
+    /// brings up a standby. The shutdown is immediate, because a clean one would wait for standbys that have
+    /// disconnected.
     async fn demote(&mut self) -> Result<(), DatabaseError> {
         tracing::info!("this node is no longer primary");
         let signal = self.programs.layout.standby_signal();
         std::fs::write(&signal, "").map_err(DatabaseError::file("write", &signal))?;
-        self.programs.account.own(&signal)?;
+        self.programs.account.chown(&signal)?;
         self.session = None;
-        self.memory.closed();
-        self.programs.stop(Stop::Immediate, Duration::from_secs(2)).await?;
+        self.driver_state.record_closed();
+        self.programs
+            .stop(ShutdownMode::Immediate, Duration::from_secs(2))
+            .await?;
         self.shared.wake.notify_one();
         Ok(())
     }
@@ -445,28 +466,29 @@ impl Task {
         let signal = self.programs.layout.standby_signal();
         if !signal.exists() {
             std::fs::write(&signal, "").map_err(DatabaseError::file("write", &signal))?;
-            self.programs.account.own(&signal)?;
+            self.programs.account.chown(&signal)?;
         }
         self.programs.timelines().make_startable()?;
-        self.start(&Acknowledgers::nobody()).await
+        self.start(&SyncQuorum::unsatisfiable()).await
     }
 
-    async fn how_it_ended(&self) -> Result<Ended, DatabaseError> {
+    async fn read_shutdown_state(&self) -> Result<ShutdownState, DatabaseError> {
         let state = self.programs.control_data("Database cluster state").await?;
-        // A promotion and what was received leave the checkpoint behind; a recovery goes on to the higher of both.
+        // The checkpoint's timeline can be outdated after a promotion or after streaming. Recovery continues to the
+        // higher of the two timelines.
         let mut timeline = 0;
         for key in ["Latest checkpoint's TimeLineID", "Min recovery ending loc's timeline"] {
             let text = self.programs.control_data(key).await?;
             timeline = timeline.max(text.and_then(|text| text.parse().ok()).unwrap_or(0));
         }
-        Ok(Ended {
+        Ok(ShutdownState {
             as_primary: matches!(state.as_deref(), Some("in production" | "shut down" | "shutting down")),
             timeline,
         })
     }
 
     async fn rewind(&mut self) -> Result<(), DatabaseError> {
-        // The recovery that pg_rewind runs first refuses a standby.
+        // The crash recovery that `pg_rewind` runs first does not work on a standby.
         let signal = self.programs.layout.standby_signal();
         match std::fs::remove_file(&signal) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -476,24 +498,24 @@ impl Task {
         }
         tracing::info!("running pg_rewind against the primary");
         if let Err(error) = self.programs.rewind().await {
-            self.memory.not_rewound();
+            self.driver_state.record_rewind_failure();
             return Err(error);
         }
-        self.memory.cured();
+        self.driver_state.reset_recovery();
         self.start_standby().await
     }
 
-    /// The upstream, if that is a primary to copy from. Its control file is made to know its timeline: that is all by
-    /// which pg_rewind sees whether there is anything to do.
-    async fn prepare_source(&self) -> Option<Source> {
+    /// Returns the upstream if it is a primary that can be copied from. It also makes sure that the upstream's control
+    /// file records its timeline, because `pg_rewind` uses only that to decide whether there is anything to do.
+    async fn prepare_source(&self) -> Option<CopySource> {
         let probe = async {
-            let (source, ended) = {
+            let (source, connection_closed) = {
                 let programs = &self.programs;
                 Session::connect_upstream(&programs.layout, &programs.password, "postgres").await?
             };
             tokio::select! {
                 prepared = source.prepare_as_source() => prepared,
-                () = ended => Err(DatabaseError::Timeout("querying the upstream server")),
+                () = connection_closed => Err(DatabaseError::Timeout("querying the upstream server")),
             }
         };
         match tokio::time::timeout(SOURCE_TIMEOUT, probe).await {
@@ -506,15 +528,18 @@ impl Task {
         }
     }
 
-    /// What is there stays in use until the copy is complete: it may be needed before.
-    async fn clone_primary(&mut self, source: Option<Source>) -> Result<(), DatabaseError> {
+    /// Re-clones the data directory from the primary. The existing directory stays in use until the copy is complete,
+    /// because it may be needed in the meantime.
+    async fn clone_primary(&mut self, source: Option<CopySource>) -> Result<(), DatabaseError> {
         let source = source.ok_or(DatabaseError::Timeout("querying the upstream server"))?;
         tracing::info!("cloning the primary");
         let copy = self.programs.base_backup(source.version).await?;
         self.session = None;
-        self.programs.stop(Stop::Immediate, Duration::from_secs(5)).await?;
-        self.programs.adopt(&copy)?;
-        self.memory.cured();
-        self.start(&Acknowledgers::nobody()).await
+        self.programs
+            .stop(ShutdownMode::Immediate, Duration::from_secs(5))
+            .await?;
+        self.programs.replace_data_dir(&copy)?;
+        self.driver_state.reset_recovery();
+        self.start(&SyncQuorum::unsatisfiable()).await
     }
 }

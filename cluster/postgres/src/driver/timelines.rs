@@ -1,18 +1,18 @@
-//! The timelines of a data directory: their history files, and the segments that a new one shares with its parent.
+//! Timelines of a data directory: their history files, and the WAL segment that a new timeline shares with its parent.
 
 use std::path::{Path, PathBuf};
 
-use conclave_catalog::database::Lsn;
+use conclave_cluster_state::database::Lsn;
 use conclave_runtime::account::Account;
 
 use crate::DatabaseError;
 
-/// The reason in a history that takes the number of a timeline that nobody began.
-const DEAD_END: &str = "claimed by an abandoned promotion";
-/// As `initdb` makes them.
+/// The reason written to a placeholder history file, which reserves the number of a timeline that was never started.
+const PLACEHOLDER_REASON: &str = "claimed by an abandoned promotion";
+/// The WAL segment size that `initdb` uses.
 const SEGMENT_BYTES: u64 = 16 << 20;
 const PAGE_BYTES: usize = 8192;
-/// Where a page of the log says which it is.
+/// Byte range of the page address in a WAL page header.
 const PAGE_ADDRESS: std::ops::Range<usize> = 8..16;
 
 /// The timelines in `pg_wal`.
@@ -21,8 +21,8 @@ pub(crate) struct Timelines<'a> {
     pub(crate) account: &'a Account,
 }
 
-/// The last line of a history: the parent, and where it was left.
-struct Origin {
+/// The last entry of a history file: the parent timeline and the position of the branch.
+struct BranchPoint {
     parent: u32,
     at: Lsn,
 }
@@ -39,58 +39,61 @@ impl Timelines<'_> {
         self.wal.join(format!("{timeline:08X}{high:08X}{low:08X}"))
     }
 
-    /// PostgreSQL takes the number after the highest timeline whose history it finds. The allocated number is higher when
-    /// an earlier promotion was abandoned: its place is taken by a history that leads nowhere.
-    pub(crate) fn reserve(&self, current: u32, wanted: u32) -> Result<(), DatabaseError> {
+    /// Makes the next promotion use timeline `target`. PostgreSQL picks the number after the highest timeline that has
+    /// a history file. The allocated number is higher than that if an earlier promotion was abandoned, so this fills
+    /// the gap with placeholder history files.
+    pub(crate) fn reserve(&self, current: u32, target: u32) -> Result<(), DatabaseError> {
         let parent = std::fs::read_to_string(self.history(current)).unwrap_or_default();
-        for timeline in current + 1..wanted {
+        for timeline in current + 1..target {
             let path = self.history(timeline);
             if path.exists() {
                 continue;
             }
-            let text = format!("{parent}{current}\t0/1\t{DEAD_END}\n");
+            let text = format!("{parent}{current}\t0/1\t{PLACEHOLDER_REASON}\n");
             std::fs::write(&path, text).map_err(DatabaseError::file("write", &path))?;
-            self.account.own(&path)?;
+            self.account.chown(&path)?;
         }
         Ok(())
     }
 
-    /// Gives them to a data directory that goes on from this one.
+    /// Copies the history files to a data directory that continues from this one.
     pub(crate) fn copy_histories(&self, to: &Timelines<'_>) -> Result<(), DatabaseError> {
-        for timeline in self.known()? {
+        for timeline in self.list()? {
             let path = to.history(timeline);
             std::fs::copy(self.history(timeline), &path).map_err(DatabaseError::file("write", &path))?;
-            self.account.own(&path)?;
+            self.account.chown(&path)?;
             let synced = std::fs::File::open(&path).and_then(|file| file.sync_all());
             synced.map_err(DatabaseError::file("sync", &path))?;
         }
         Ok(())
     }
 
-    /// Where the timeline left its parent.
+    /// Returns the position at which the timeline branched from its parent.
     pub(crate) fn switch_point(&self, timeline: u32) -> Option<Lsn> {
-        origin(&std::fs::read_to_string(self.history(timeline)).ok()?).map(|origin| origin.at)
+        branch_point(&std::fs::read_to_string(self.history(timeline)).ok()?).map(|branch_point| branch_point.at)
     }
 
-    /// Removes what would keep a standby from recovering all that it holds: what a crash left of a timeline that had barely begun.
+    /// Removes files that a crash at the start of a new timeline left behind, and that would keep a standby from
+    /// replaying all of its WAL.
     pub(crate) fn make_startable(&self) -> Result<(), DatabaseError> {
-        for timeline in self.known()?.into_iter().rev() {
+        for timeline in self.list()?.into_iter().rev() {
             let path = self.history(timeline);
             let text = std::fs::read_to_string(&path).map_err(DatabaseError::file("read", &path))?;
-            if !text.trim_end().ends_with(DEAD_END) {
-                return match origin(&text) {
-                    Some(origin) => self.forget_half_segment(timeline, &origin),
+            if !text.trim_end().ends_with(PLACEHOLDER_REASON) {
+                return match branch_point(&text) {
+                    Some(branch_point) => self.remove_partial_segment(timeline, &branch_point),
                     None => Ok(()),
                 };
             }
-            // A promotion that died before it had begun its timeline: "not a child of this server's history".
+            // A promotion crashed before it started its timeline. The placeholder would make recovery fail with "not a
+            // child of this server's history".
             std::fs::remove_file(&path).map_err(DatabaseError::file("remove", &path))?;
         }
         Ok(())
     }
 
-    /// The timelines with a history, the highest last.
-    fn known(&self) -> Result<Vec<u32>, DatabaseError> {
+    /// Returns the timelines that have a history file, in ascending order.
+    fn list(&self) -> Result<Vec<u32>, DatabaseError> {
         let list = || -> std::io::Result<Vec<u32>> {
             let mut timelines = Vec::new();
             for entry in std::fs::read_dir(&self.wal)? {
@@ -104,19 +107,21 @@ impl Timelines<'_> {
         list().map_err(DatabaseError::file("list", &self.wal))
     }
 
-    /// A standby receives the first segment of a new timeline from its beginning, although it has most of it as its parent's.
-    /// When that is interrupted, recovery reads the half segment of the new timeline and not the whole one of the old, and
-    /// refuses to go on: log that was acknowledged would be lost to the cluster. The half is removed; it is received again.
-    fn forget_half_segment(&self, timeline: u32, origin: &Origin) -> Result<(), DatabaseError> {
+    /// Removes a partially received first segment of a new timeline, so that it is streamed again.
+    ///
+    /// A standby streams that segment from its beginning, although it already has most of it on the parent timeline. If
+    /// the transfer is interrupted, recovery reads the partial segment instead of the parent's complete one and cannot
+    /// continue. The cluster would then lose acknowledged WAL.
+    fn remove_partial_segment(&self, timeline: u32, branch_point: &BranchPoint) -> Result<(), DatabaseError> {
         let (new, old) = (
-            self.segment(timeline, origin.at),
-            self.segment(origin.parent, origin.at),
+            self.segment(timeline, branch_point.at),
+            self.segment(branch_point.parent, branch_point.at),
         );
         if !new.exists() || !old.exists() {
             return Ok(());
         }
         let read = |path: &Path| std::fs::read(path).map_err(DatabaseError::file("read", path));
-        if is_half(&read(&new)?, &read(&old)?, origin.at) {
+        if is_partial(&read(&new)?, &read(&old)?, branch_point.at) {
             tracing::info!(
                 timeline,
                 "removing a partial WAL segment that is complete on the parent timeline"
@@ -127,19 +132,19 @@ impl Timelines<'_> {
     }
 }
 
-/// The last line of a history that says where a timeline was left.
-fn origin(text: &str) -> Option<Origin> {
+/// Parses the last branch entry of a history file.
+fn branch_point(text: &str) -> Option<BranchPoint> {
     text.lines().rev().find_map(|line| {
         let mut fields = line.split('\t');
         let parent = fields.next()?.trim().parse().ok()?;
         let at = fields.next()?.parse().ok()?;
-        Some(Origin { parent, at })
+        Some(BranchPoint { parent, at })
     })
 }
 
-/// Whether a new timeline's segment ends before the point where it left its parent, and the parent's goes on. In doubt it does
-/// not: whatever was acknowledged on the new timeline is beyond that point.
-fn is_half(new: &[u8], old: &[u8], switch: Lsn) -> bool {
+/// Returns whether the new timeline's segment ends before the branch point while the parent's segment continues. In
+/// unclear cases it returns `false`. Anything acknowledged on the new timeline comes after the branch point.
+fn is_partial(new: &[u8], old: &[u8], switch: Lsn) -> bool {
     let within = usize::try_from(switch.0 % SEGMENT_BYTES).unwrap_or(0);
     let start = switch.0 - switch.0 % SEGMENT_BYTES;
     let pages = |segment: &[u8]| {
@@ -153,7 +158,7 @@ fn is_half(new: &[u8], old: &[u8], switch: Lsn) -> bool {
     if have < needed {
         return pages(old) > have;
     }
-    // All pages were begun; the last may be a part of its parent's.
+    // All required pages exist, but the last one may be a truncated copy of the parent's page.
     let from = (needed.max(1) - 1) * PAGE_BYTES;
     let (Some(new), Some(old)) = (new.get(from..within), old.get(from..within)) else {
         return false;
@@ -168,7 +173,7 @@ mod tests {
 
     const START: u64 = 3 * SEGMENT_BYTES;
 
-    /// A segment whose log ends after so many bytes.
+    /// Returns a segment that contains `bytes` bytes of WAL.
     fn segment(bytes: usize) -> Vec<u8> {
         let mut segment = vec![0; 4 * PAGE_BYTES];
         for (number, page) in segment.chunks_mut(PAGE_BYTES).enumerate() {
@@ -180,20 +185,32 @@ mod tests {
     }
 
     #[test]
-    fn a_half_segment_is_told_from_a_whole_one() {
+    fn detects_partial_segment() {
         let switch = 2 * PAGE_BYTES + 100;
-        let half = |new: usize, old: usize| is_half(&segment(new), &segment(old), Lsn(START + switch as u64));
-        assert!(half(PAGE_BYTES, switch), "a page is missing");
-        assert!(half(2 * PAGE_BYTES + 50, switch), "a part of the last page is missing");
-        assert!(half(0, switch), "nothing has come yet");
-        assert!(!half(switch, switch), "it ends where the parent does");
-        assert!(!half(switch + 40, switch), "it goes on");
-        assert!(!half(3 * PAGE_BYTES + 40, switch), "it goes on beyond the page");
-        assert!(!half(switch + 40, PAGE_BYTES), "the parent is the half");
+        let partial = |new: usize, old: usize| is_partial(&segment(new), &segment(old), Lsn(START + switch as u64));
+        assert!(partial(PAGE_BYTES, switch), "a page is missing");
+        assert!(
+            partial(2 * PAGE_BYTES + 50, switch),
+            "a part of the last page is missing"
+        );
+        assert!(partial(0, switch), "nothing has been received yet");
+        assert!(!partial(switch, switch), "the segment ends at the branch point");
+        assert!(
+            !partial(switch + 40, switch),
+            "the segment continues after the branch point"
+        );
+        assert!(
+            !partial(3 * PAGE_BYTES + 40, switch),
+            "the segment continues on the next page"
+        );
+        assert!(
+            !partial(switch + 40, PAGE_BYTES),
+            "the parent's segment is the partial one"
+        );
     }
 
     #[test]
-    fn histories_that_lead_nowhere_are_removed() {
+    fn trailing_placeholder_histories_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let account = Account::for_children("postgres").unwrap();
         let timelines = Timelines {
@@ -202,21 +219,21 @@ mod tests {
         };
         std::fs::write(timelines.history(2), "1\t0/3000060\tno recovery target specified\n").unwrap();
         timelines.reserve(2, 5).unwrap();
-        assert_eq!(timelines.known().unwrap(), [2, 3, 4]);
+        assert_eq!(timelines.list().unwrap(), [2, 3, 4]);
         timelines.make_startable().unwrap();
-        assert_eq!(timelines.known().unwrap(), [2]);
+        assert_eq!(timelines.list().unwrap(), [2]);
         assert_eq!(timelines.switch_point(2), Some(Lsn(0x300_0060)));
-        // One that was followed is needed to find the one that follows it.
+        // A placeholder below a real timeline is kept, because PostgreSQL needs it to find the later timeline.
         timelines.reserve(2, 4).unwrap();
         let text = "1\t0/3000060\tx\n\n2\t0/5000028\tno recovery target specified\n";
         std::fs::write(timelines.history(4), text).unwrap();
         timelines.make_startable().unwrap();
-        assert_eq!(timelines.known().unwrap(), [2, 3, 4]);
+        assert_eq!(timelines.list().unwrap(), [2, 3, 4]);
         assert_eq!(timelines.switch_point(4), Some(Lsn(0x500_0028)));
     }
 
     #[test]
-    fn segments_are_named_as_postgres_names_them() {
+    fn segment_names_match_postgres() {
         let account = Account::for_children("postgres").unwrap();
         let timelines = Timelines {
             wal: PathBuf::new(),

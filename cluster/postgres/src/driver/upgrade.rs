@@ -1,4 +1,4 @@
-//! Bringing the database to a newer major version (docs/decisions/0053-an-upgrade-is-a-promotion.md).
+//! Upgrades the database to a newer major version (docs/decisions/0053-an-upgrade-is-a-promotion.md).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,43 +7,48 @@ use std::time::Duration;
 use conclave_runtime::process::kill_all;
 
 use super::layout::Layout;
-use super::programs::{COPY_TIMEOUT, Programs, Stop, run};
-use super::settings::Acknowledgers;
-use super::task::{STOP_LIMIT, Task};
+use super::programs::{COPY_TIMEOUT, Programs, ShutdownMode, run};
+use super::server_settings::SyncQuorum;
+use super::task::{DriverTask, STOP_TIMEOUT};
 use crate::DatabaseError;
 
-/// Beside the data directory, from the beginning of an upgrade to its end.
-const FOLDER: &str = "upgrade";
-const LOOK_PERIOD: Duration = Duration::from_millis(50);
+/// Working directory of an upgrade, next to the data directory. It exists only during the upgrade.
+const UPGRADE_DIR: &str = "upgrade";
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-impl Task {
-    /// What a node that was just promoted does in place of serving. When it fails, the data are as they were, and the next look starts
-    /// them as a standby's: the coordinator has another promotion made.
+impl DriverTask {
+    /// Upgrades the database of a newly promoted node before it serves clients. If the upgrade fails, the data is
+    /// unchanged and the next iteration starts the server as a standby. The coordinator then starts another promotion.
     pub(super) async fn upgrade(
         &mut self,
         epoch: u64,
         timeline: u32,
         version: u32,
-        acknowledgers: &Acknowledgers,
+        quorum: &SyncQuorum,
     ) -> Result<(), DatabaseError> {
-        // The last that the coordinator hears until the end: it is patient with a candidate that is promoted.
-        let (facts, (goal, pledged), database) = (self.look().await, self.shared.goal(), self.shared.facts());
-        self.publish(&self.see(&goal, facts.as_ref(), &database), pledged);
+        // This is the last observation that the coordinator receives until the upgrade ends. It applies a longer
+        // timeout to a promoted candidate.
+        let (server_state, (goal, promised_epoch), database) =
+            (self.view().await, self.shared.goal(), self.shared.database_state());
+        self.publish_observation(
+            &self.build_view(&goal, server_state.as_ref(), &database),
+            promised_epoch,
+        );
         let shared = Arc::clone(&self.shared);
-        shared.outlook.send_modify(|outlook| outlook.upgrade_failure = None);
+        shared.details.send_modify(|details| details.upgrade_failure = None);
         let superseded = async {
             while shared.goal().0 == goal {
-                tokio::time::sleep(LOOK_PERIOD).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         let outcome = tokio::select! {
-            outcome = self.replace_data(epoch, timeline, version, acknowledgers) => outcome,
+            outcome = self.replace_data(epoch, timeline, version, quorum) => outcome,
             () = superseded => Err(DatabaseError::Unexpected("another node has become primary".into())),
         };
         if let Err(error) = &outcome {
             shared
-                .outlook
-                .send_modify(|outlook| outlook.upgrade_failure = Some(error.to_string()));
+                .details
+                .send_modify(|details| details.upgrade_failure = Some(error.to_string()));
             self.programs.abandon_upgrade().await?;
         }
         shared.wake.notify_one();
@@ -55,46 +60,52 @@ impl Task {
         epoch: u64,
         timeline: u32,
         version: u32,
-        acknowledgers: &Acknowledgers,
+        quorum: &SyncQuorum,
     ) -> Result<(), DatabaseError> {
         tracing::info!(version, "upgrading the database");
         self.session = None;
-        self.programs.stop(Stop::Fast, STOP_LIMIT).await?;
-        let new = self.programs.upgraded(version).await?;
+        self.programs.stop(ShutdownMode::Fast, STOP_TIMEOUT).await?;
+        let new = self.programs.create_upgraded_copy(version).await?;
         new.move_to_timeline(timeline, &self.programs).await?;
-        self.programs.adopt(&new.layout.data)?;
-        self.programs.forget_upgrade()?;
-        self.start(acknowledgers).await?;
+        self.programs.replace_data_dir(&new.layout.data)?;
+        self.programs.remove_upgrade_dir()?;
+        self.start(quorum).await?;
         self.programs.analyze().await?;
         tracing::info!(version, "the database has been upgraded; the standbys are cloning it");
-        self.feed(epoch);
-        // A marker that nobody acknowledges would hold a connection for each try.
+        self.allow_replication(epoch);
+        // Each unacknowledged probe commit would hold a connection, so the driver first waits until enough standbys are
+        // streaming.
         while self.programs.postmaster().is_some() {
-            let streaming = self.look().await.map(|facts| facts.standbys).unwrap_or_default();
-            if acknowledgers.are_among(&streaming) {
+            let streaming = self
+                .view()
+                .await
+                .map(|server_state| server_state.standbys)
+                .unwrap_or_default();
+            if quorum.is_satisfied_by(&streaming) {
                 break;
             }
-            tokio::time::sleep(LOOK_PERIOD).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 }
 
 impl Programs {
-    fn upgrade_folder(&self) -> PathBuf {
-        self.layout.base.join(FOLDER)
+    fn upgrade_dir(&self) -> PathBuf {
+        self.layout.base.join(UPGRADE_DIR)
     }
 
-    /// A copy of the stopped database for that major version, on timeline 1. This one stays usable.
-    pub(crate) async fn upgraded(&self, version: u32) -> Result<Self, DatabaseError> {
+    /// Creates an upgraded copy of the stopped database for the given major version, on timeline 1. The original stays
+    /// usable.
+    pub(crate) async fn create_upgraded_copy(&self, version: u32) -> Result<Self, DatabaseError> {
         if self.control_data("Database cluster state").await?.as_deref() != Some("shut down") {
-            let why = "the primary database was not shut down cleanly: start the node, wait until it is ready, and stop \
+            let reason = "the primary database was not shut down cleanly: start the node, wait until it is ready, and stop \
                  it again";
-            return Err(DatabaseError::Unexpected(why.into()));
+            return Err(DatabaseError::Unexpected(reason.into()));
         }
-        let base = self.side_directory(FOLDER)?;
+        let base = self.reset_staging_dir(UPGRADE_DIR)?;
         std::fs::create_dir(&base).map_err(DatabaseError::file("create", &base))?;
-        self.account.own(&base)?;
+        self.account.chown(&base)?;
         let new = Self {
             layout: Layout {
                 data: base.join("data"),
@@ -103,7 +114,7 @@ impl Programs {
                 installed: self.layout.installed.only(version)?,
             },
             account: self.account.clone(),
-            segment_age: None,
+            archive_timeout: None,
             password: self.password.clone(),
             replication_password: String::new(),
         };
@@ -119,7 +130,8 @@ impl Programs {
         Ok(new)
     }
 
-    /// Lets the log go on where that of `old` has ended, on the timeline that the rule knows it by.
+    /// Makes the WAL continue where the WAL of `old` ended, on the timeline that the replication configuration
+    /// specifies.
     async fn move_to_timeline(&self, timeline: u32, old: &Self) -> Result<(), DatabaseError> {
         let segment = self.control_data("Latest checkpoint's REDO WAL file").await?;
         let number = segment.as_deref().and_then(|name| name.get(8..));
@@ -132,7 +144,7 @@ impl Programs {
         run("pg_resetwal", command, COPY_TIMEOUT).await
     }
 
-    /// `pg_upgrade` leaves the planner without its figures.
+    /// Rebuilds the planner statistics, which `pg_upgrade` does not copy.
     async fn analyze(&self) -> Result<(), DatabaseError> {
         let mut command = self.command("vacuumdb");
         command.args([
@@ -147,24 +159,25 @@ impl Programs {
         run("vacuumdb", command, COPY_TIMEOUT).await
     }
 
-    /// Ends what an interrupted upgrade has left running, and removes its copy.
+    /// Kills the processes that an interrupted upgrade left running, and removes its copy.
     pub(crate) async fn abandon_upgrade(&self) -> Result<(), DatabaseError> {
-        let Ok(folder) = self.upgrade_folder().canonicalize() else {
+        let Ok(upgrade_dir) = self.upgrade_dir().canonicalize() else {
             return Ok(());
         };
-        // Not somebody's shell that looks at its logs.
-        let is_of_postgres = |name: String| name.starts_with("pg_") || ["postgres", "initdb"].contains(&name.as_str());
+        // The name check spares an operator's shell that is open in this directory to read the logs.
+        let is_postgres_program =
+            |name: String| name.starts_with("pg_") || ["postgres", "initdb"].contains(&name.as_str());
         kill_all(|process| {
-            process.working_dir().is_some_and(|dir| dir.starts_with(&folder))
-                && process.name().is_some_and(is_of_postgres)
+            process.working_dir().is_some_and(|dir| dir.starts_with(&upgrade_dir))
+                && process.name().is_some_and(is_postgres_program)
         })
         .await?;
-        // It was `pg_upgrade` that has started it.
-        self.stop(Stop::Fast, STOP_LIMIT).await?;
-        self.forget_upgrade()
+        // Any server that is running now was started by `pg_upgrade`.
+        self.stop(ShutdownMode::Fast, STOP_TIMEOUT).await?;
+        self.remove_upgrade_dir()
     }
 
-    pub(crate) fn forget_upgrade(&self) -> Result<(), DatabaseError> {
-        self.side_directory(FOLDER).map(drop)
+    pub(crate) fn remove_upgrade_dir(&self) -> Result<(), DatabaseError> {
+        self.reset_staging_dir(UPGRADE_DIR).map(drop)
     }
 }

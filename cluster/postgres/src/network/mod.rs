@@ -1,27 +1,27 @@
-//! The network of PostgreSQL, all of it in this process: the server itself listens on a Unix socket only.
+//! The network layer for PostgreSQL. It runs in this process, and the server itself listens only on a Unix socket.
 //!
-//! | listener | leads to | for |
+//! | Listener | Forwards to | Used by |
 //! | --- | --- | --- |
-//! | proxy, TCP on this machine, unless the operator wants it elsewhere | the primary of the rule in force | clients; from other machines over TLS |
-//! | relay, mutual TLS | this node's server | the other nodes' proxies and standbys |
-//! | upstream, Unix socket | the relay of the node that feeds this one | this node's WAL receiver |
-//! | copy, Unix socket | the same | base backup, rewind, the driver |
+//! | proxy (TCP, local by default) | the configured primary | clients; remote ones must use TLS |
+//! | relay (mutual TLS) | this node's server | the other nodes' proxies and standbys |
+//! | upstream (Unix socket) | the relay of this node's upstream | this node's WAL receiver |
+//! | copy (Unix socket) | the relay of this node's upstream | base backups, rewinds and the driver |
 //!
-//! Each connection lives as long as its gate is open: when the rule changes, when this node pledges, or when this process
-//! stops, it is cut. A manager that hangs takes its PostgreSQL off the network with it.
+//! A connection lasts only while its gate is open. A change of the replication configuration, an epoch promise by this
+//! node or the end of this process closes it. If the manager hangs, its PostgreSQL server becomes unreachable too.
 
-mod binding;
-mod greeting;
+mod channel_binding;
+mod forwarding;
 mod origin;
-mod passage;
-mod talk;
+mod protocol;
+mod startup;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_catalog::NodeId;
+use conclave_cluster_state::NodeId;
 use conclave_consensus::Consensus;
 use conclave_net::{PeerConnector, PeerIdentity, PeerStream, ServerTls, accept_peers};
 use conclave_runtime::{Shutdown, Tasks};
@@ -31,94 +31,99 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::DatabaseError;
-use crate::driver::{Driver, Gates, Layout, is_planned};
-pub(crate) use binding::begin_unbound;
-pub(crate) use greeting::Door;
-use passage::join;
-pub(crate) use passage::{Clients, STOPPING, Talk, farewell, serve, tell_refused};
+use crate::driver::{Driver, Gates, Layout, is_switchover_in_progress};
+pub(crate) use channel_binding::start_without_channel_binding;
+use forwarding::forward_bidirectional;
+pub(crate) use forwarding::{
+    Clients, ProtocolState, SHUTTING_DOWN_MESSAGE, forward_client, reject_client, send_termination_error,
+};
+pub(crate) use startup::Acceptor;
 
-/// How long a node that has lost touch with the majority goes on leading clients to the primary that it knows.
+/// How long a node that has lost contact with the majority keeps routing clients to the last known primary.
 const ROUTE_LEASE: Duration = Duration::from_millis(1500);
-/// A node that is out of touch for longer than any election takes is alone: its clients are better off elsewhere.
-const ALONE_AFTER: Duration = Duration::from_secs(3);
-const RETRY: Duration = Duration::from_millis(50);
-/// How long a server that asks for log waits for somebody to give it.
-const UPSTREAM_WAIT: Duration = Duration::from_secs(5);
-/// Between two tries to reach the one that feeds it.
-const UPSTREAM_RETRY: Duration = Duration::from_millis(15);
-/// A peer says at once what it wants.
-const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time without quorum contact after which a node counts as isolated and sends its clients elsewhere. It is longer than
+/// any election.
+const ISOLATION_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a WAL request from the local server waits for an upstream.
+const UPSTREAM_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between attempts to connect to the upstream.
+const UPSTREAM_RETRY_INTERVAL: Duration = Duration::from_millis(15);
+/// Timeout for each step of the relay handshake. Peers send these bytes immediately.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a client of a node that is alone is told.
-const ALONE: &str = "this node has no quorum and cannot route connections to the database: use another node";
+/// Error message for clients of an isolated node.
+const NO_QUORUM_MESSAGE: &str =
+    "this node has no quorum and cannot route connections to the database: use another node";
 
-/// What a peer connects for: the first byte on a relay connection. The answer is [`OPEN`] or the end.
+/// The first byte on a relay connection, which states its purpose. The relay responds with [`OPEN`] or closes the
+/// connection.
 const FOR_CLIENTS: u8 = b'C';
 const FOR_REPLICATION: u8 = b'R';
 const OPEN: u8 = b'O';
 
-/// Listeners and what they need.
+/// Dependencies of the listeners.
 pub(crate) struct Network {
     pub(crate) consensus: Consensus,
     pub(crate) driver: Driver,
     pub(crate) layout: Layout,
     pub(crate) connector: PeerConnector,
     pub(crate) tls: ServerTls,
-    pub(crate) door: Door,
-    /// How long a new client waits for a primary before it is told that there is none.
-    pub(crate) client_wait: Duration,
+    pub(crate) acceptor: Acceptor,
+    /// How long a new client waits for a primary before it receives an error.
+    pub(crate) primary_wait_timeout: Duration,
     pub(crate) clients: Clients,
 }
 
-/// Where clients are led.
+/// The current routing decision for clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Route {
     primary: Option<NodeId>,
     epoch: u64,
-    /// Whether new clients wait: the primary is about to be another, as planned.
-    hold: bool,
-    /// Whether this node has been out of touch with the majority for long: nobody is waited for then.
-    alone: bool,
+    /// Whether new clients must wait because a switchover is in progress.
+    paused: bool,
+    /// Whether this node has had no quorum contact for a long time. New clients are then rejected without waiting.
+    isolated: bool,
 }
 
 #[derive(Clone)]
-struct Paths {
+struct ListenerContext {
     consensus: Consensus,
     driver: Driver,
     connector: PeerConnector,
-    local: PathBuf,
-    door: Door,
-    client_wait: Duration,
+    local_socket: PathBuf,
+    acceptor: Acceptor,
+    primary_wait_timeout: Duration,
     clients: Clients,
 }
 
 impl Network {
-    /// Opens all. The TCP ports have been bound before.
+    /// Starts all listeners. The caller has already bound the TCP ports.
     pub(crate) fn start(self, proxy: TcpListener, relay: TcpListener, tasks: &Tasks) -> Result<(), DatabaseError> {
-        let paths = Paths {
+        let context = ListenerContext {
             consensus: self.consensus,
             driver: self.driver,
             connector: self.connector,
-            local: self.layout.local_socket(),
-            door: self.door,
-            client_wait: self.client_wait,
+            local_socket: self.layout.local_socket(),
+            acceptor: self.acceptor,
+            primary_wait_timeout: self.primary_wait_timeout,
             clients: self.clients,
         };
-        start_relay(&paths, relay, self.tls, tasks);
-        start_upstream(&paths, &self.layout.upstream_socket(), true, tasks)?;
-        start_upstream(&paths, &self.layout.copy_socket(), false, tasks)?;
-        start_proxy(paths, proxy, tasks);
+        start_relay(&context, relay, self.tls, tasks);
+        start_upstream(&context, &self.layout.upstream_socket(), true, tasks)?;
+        start_upstream(&context, &self.layout.copy_socket(), false, tasks)?;
+        start_proxy(context, proxy, tasks);
         Ok(())
     }
 }
 
-fn start_relay(paths: &Paths, listener: TcpListener, tls: ServerTls, tasks: &Tasks) {
-    let paths = paths.clone();
+fn start_relay(context: &ListenerContext, listener: TcpListener, tls: ServerTls, tasks: &Tasks) {
+    let context = context.clone();
     let shutdown = tasks.shutdown();
     accept_peers(tasks, "database relay", listener, tls, move |stream, peer| {
-        let (paths, shutdown) = (paths.clone(), shutdown.clone());
+        let (context, shutdown) = (context.clone(), shutdown.clone());
         async move {
-            if let Err(reason) = relay(&paths, stream, &peer, &shutdown).await {
+            if let Err(reason) = relay(&context, stream, &peer, &shutdown).await {
                 tracing::debug!(peer = peer.node_id, reason, "relay connection refused");
             }
         }
@@ -126,136 +131,145 @@ fn start_relay(paths: &Paths, listener: TcpListener, tls: ServerTls, tasks: &Tas
 }
 
 async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
-    paths: &Paths,
+    context: &ListenerContext,
     mut peer: S,
     identity: &PeerIdentity,
     shutdown: &Shutdown,
 ) -> Result<(), &'static str> {
     let id = NodeId(identity.node_id);
-    let mut members = paths.consensus.state();
+    let mut members = context.consensus.state();
     if !members.borrow_and_update().nodes().contains_key(&id) {
         return Err("the peer is not a member of this cluster");
     }
-    let purpose = tokio::time::timeout(FIRST_BYTES_TIMEOUT, peer.read_u8()).await;
+    let purpose = tokio::time::timeout(HANDSHAKE_TIMEOUT, peer.read_u8()).await;
     let Ok(Ok(purpose)) = purpose else {
         return Err("the peer did not send a connection request");
     };
     if purpose == FOR_CLIENTS {
-        let epoch = tokio::time::timeout(FIRST_BYTES_TIMEOUT, peer.read_u64()).await;
+        let epoch = tokio::time::timeout(HANDSHAKE_TIMEOUT, peer.read_u64()).await;
         let Ok(Ok(epoch)) = epoch else {
             return Err("the peer did not send its replication epoch");
         };
-        if epoch < members.borrow().database().primary_since(paths.consensus.me()) {
+        if epoch < members.borrow().database().primary_since(context.consensus.me()) {
             return Err("the peer's replication epoch is out of date");
         }
     }
-    let opens = move |gates: &Gates| match purpose {
+    let is_open = move |gates: &Gates| match purpose {
         FOR_REPLICATION => gates.replication,
         FOR_CLIENTS => gates.serving.is_some(),
         _ => false,
     };
-    let mut gates = paths.driver.gates();
+    let mut gates = context.driver.gates();
     let before = *gates.borrow_and_update();
-    if !opens(&before) {
+    if !is_open(&before) {
         return Err("this node's server does not accept that kind of connection");
     }
-    let admitted = (purpose == FOR_CLIENTS).then(|| paths.driver.admit());
+    let admitted = (purpose == FOR_CLIENTS).then(|| context.driver.admit());
     if matches!(admitted, Some(None)) {
         return Err("this node's server is about to stop for a planned change");
     }
-    let mut local = UnixStream::connect(&paths.local)
+    let mut local = UnixStream::connect(&context.local_socket)
         .await
         .map_err(|_| "the local server is not listening")?;
     peer.write_u8(OPEN).await.map_err(|_| "the peer has disconnected")?;
     let closed = async {
-        // A change of the serving epoch cuts nobody: it is the same primary.
-        let shut = async {
-            let _closed_or_stopping = gates.wait_for(|gates| !opens(gates)).await;
+        // A new serving epoch does not close connections, because the primary is the same.
+        let gate_closed = async {
+            let _closed_or_stopping = gates.wait_for(|gates| !is_open(gates)).await;
         };
-        // A node that is removed loses what it had open, too.
+        // Removing a node from the cluster also closes its open connections.
         let removed = async {
             let _removed_or_stopping = members.wait_for(|state| !state.nodes().contains_key(&id)).await;
         };
-        tokio::select! { () = shut => {}, () = removed => {} }
+        tokio::select! { () = gate_closed => {}, () = removed => {} }
     };
     if purpose != FOR_CLIENTS {
-        join(&mut peer, &mut local, closed, shutdown).await;
+        forward_bidirectional(&mut peer, &mut local, closed, shutdown).await;
         return Ok(());
     }
-    let _entered = paths.clients.enter();
-    let (client, closing) = ((&mut peer, Talk::default()), Some(paths.driver.closing()));
-    let leaves = serve(client, &mut local, &paths.clients, closing, closed, shutdown).await;
+    let _entered = context.clients.register();
+    let (client, closing) = ((&mut peer, ProtocolState::default()), Some(context.driver.closing()));
+    let termination = forward_client(client, &mut local, &context.clients, closing, closed, shutdown).await;
     drop((local, admitted));
-    if let Some(why) = leaves {
-        farewell(&mut peer, why).await;
+    if let Some(reason) = termination {
+        send_termination_error(&mut peer, reason).await;
     }
     Ok(())
 }
 
-/// `from_server`: whether only the local server comes there.
-fn start_upstream(paths: &Paths, socket: &Path, from_server: bool, tasks: &Tasks) -> Result<(), DatabaseError> {
+/// Starts a Unix socket listener that forwards to the upstream. `from_server` is true for the socket that only the
+/// local server uses.
+fn start_upstream(
+    context: &ListenerContext,
+    socket: &Path,
+    from_server: bool,
+    tasks: &Tasks,
+) -> Result<(), DatabaseError> {
     if socket.exists() {
         std::fs::remove_file(socket).map_err(DatabaseError::file("remove", socket))?;
     }
     let listener = UnixListener::bind(socket).map_err(DatabaseError::file("listen on", socket))?;
-    // The folder is closed to all but the server's account.
+    // Only the server's account can access the directory, so the socket itself needs no restriction.
     std::fs::set_permissions(socket, std::fs::Permissions::from_mode(0o777))
         .map_err(DatabaseError::file("open", socket))?;
-    let (paths, connections, shutdown) = (paths.clone(), tasks.clone(), tasks.shutdown());
+    let (context, connections, shutdown) = (context.clone(), tasks.clone(), tasks.shutdown());
     tasks.spawn("database upstream", async move {
         while let Some(accepted) = shutdown.run_until(listener.accept()).await {
             let Ok((stream, _)) = accepted else { continue };
             if from_server {
-                paths.driver.asks();
+                context.driver.record_wal_request();
             }
-            let (paths, shutdown) = (paths.clone(), shutdown.clone());
+            let (context, shutdown) = (context.clone(), shutdown.clone());
             connections.spawn("upstream connection", async move {
-                upstream(&paths, stream, from_server, &shutdown).await;
+                upstream(&context, stream, from_server, &shutdown).await;
             });
         }
     });
     Ok(())
 }
 
-async fn upstream(paths: &Paths, mut stream: UnixStream, waits: bool, shutdown: &Shutdown) {
-    let mut gates = paths.driver.gates();
-    let found = if waits {
-        let finding = tokio::time::timeout(UPSTREAM_WAIT, wait_for_feeder(paths, &mut gates));
-        shutdown.run_until(finding).await.and_then(Result::ok)
+async fn upstream(context: &ListenerContext, mut stream: UnixStream, wait_for_connection: bool, shutdown: &Shutdown) {
+    let mut gates = context.driver.gates();
+    let connection = if wait_for_connection {
+        let connecting = tokio::time::timeout(UPSTREAM_WAIT_TIMEOUT, retry_connect_upstream(context, &mut gates));
+        shutdown.run_until(connecting).await.and_then(Result::ok)
     } else {
-        feeder(paths, &mut gates).await
+        connect_upstream(context, &mut gates).await
     };
-    let Some((node, mut peer)) = found else {
+    let Some((node, mut peer)) = connection else {
         return;
     };
-    let moved = async {
+    let upstream_changed = async {
         let _closed_or_stopping = gates.wait_for(|gates| gates.upstream != Some(node)).await;
     };
-    join(&mut stream, &mut peer, moved, shutdown).await;
+    forward_bidirectional(&mut stream, &mut peer, upstream_changed, shutdown).await;
 }
 
-/// The node that feeds this one, if there is one and it can be reached.
-async fn feeder(paths: &Paths, gates: &mut watch::Receiver<Gates>) -> Option<(NodeId, PeerStream)> {
+/// Connects to this node's upstream. Returns `None` if there is none or it is unreachable.
+async fn connect_upstream(
+    context: &ListenerContext,
+    gates: &mut watch::Receiver<Gates>,
+) -> Option<(NodeId, PeerStream)> {
     let node = gates.borrow_and_update().upstream?;
-    let peer = reach(paths, node, &[FOR_REPLICATION]).await.ok()?;
+    let peer = connect_to_relay(context, node, &[FOR_REPLICATION]).await.ok()?;
     Some((node, peer))
 }
 
-/// The same, once it is so. A server that is turned away asks again only after a while, and a new primary can do nothing before its
-/// standbys have come to it.
-async fn wait_for_feeder(paths: &Paths, gates: &mut watch::Receiver<Gates>) -> (NodeId, PeerStream) {
+/// Retries until it is connected to the upstream. A server whose connection is rejected only reconnects after a delay,
+/// and a new primary cannot commit until its standbys have connected.
+async fn retry_connect_upstream(context: &ListenerContext, gates: &mut watch::Receiver<Gates>) -> (NodeId, PeerStream) {
     loop {
-        if let Some(found) = feeder(paths, gates).await {
-            return found;
+        if let Some(connection) = connect_upstream(context, gates).await {
+            return connection;
         }
-        let _changed_or_waited = tokio::time::timeout(UPSTREAM_RETRY, gates.changed()).await;
+        let _changed_or_waited = tokio::time::timeout(UPSTREAM_RETRY_INTERVAL, gates.changed()).await;
     }
 }
 
-fn start_proxy(paths: Paths, listener: TcpListener, tasks: &Tasks) {
+fn start_proxy(context: ListenerContext, listener: TcpListener, tasks: &Tasks) {
     let (route, routes) = watch::channel(Route::default());
-    let (consensus, shutdown) = (paths.consensus.clone(), tasks.shutdown());
-    tasks.spawn("database route", follow_rule(consensus, route, shutdown.clone()));
+    let (consensus, shutdown) = (context.consensus.clone(), tasks.shutdown());
+    tasks.spawn("database route", update_route(consensus, route, shutdown.clone()));
     let connections = tasks.clone();
     tasks.spawn("database proxy", async move {
         while let Some(accepted) = shutdown.run_until(listener.accept()).await {
@@ -263,68 +277,73 @@ fn start_proxy(paths: Paths, listener: TcpListener, tasks: &Tasks) {
             if stream.set_nodelay(true).is_err() {
                 continue;
             }
-            let (paths, routes, shutdown) = (paths.clone(), routes.clone(), shutdown.clone());
+            let (context, routes, shutdown) = (context.clone(), routes.clone(), shutdown.clone());
             connections.spawn("proxy connection", async move {
-                proxy(&paths, stream, routes, &shutdown).await;
+                proxy(&context, stream, routes, &shutdown).await;
             });
         }
     });
 }
 
-/// For how long this node has been out of touch with the majority.
-struct Touch {
-    until: Instant,
-    is_kept: bool,
+/// Tracks how long this node has been without contact with the majority.
+struct QuorumContact {
+    last_contact: Instant,
+    had_contact: bool,
 }
 
-impl Touch {
+impl QuorumContact {
     fn new(now: Instant) -> Self {
         Self {
-            until: now,
-            is_kept: true,
+            last_contact: now,
+            had_contact: true,
         }
     }
 
-    /// To be called whenever that changes, and in between as often as one likes.
-    fn silence(&mut self, in_touch: bool, now: Instant) -> Duration {
-        // Who was in touch when he looked last has been so until now, however long ago that was.
-        if in_touch || self.is_kept {
-            self.until = now;
+    /// Returns the time since contact was lost. Call this whenever `has_quorum` changes; additional calls are harmless.
+    fn time_without_contact(&mut self, has_quorum: bool, now: Instant) -> Duration {
+        // If the node had contact at the previous call, it had contact until now, however long ago that call was.
+        if has_quorum || self.had_contact {
+            self.last_contact = now;
         }
-        self.is_kept = in_touch;
-        now.duration_since(self.until)
+        self.had_contact = has_quorum;
+        now.duration_since(self.last_contact)
     }
 }
 
-/// The route is the primary of the rule in force, as long as this node may believe that it knows what is in force: while it is
-/// in touch with the majority, and for a lease after that. An election of the Raft leader, which takes less, cuts nobody. A
-/// lease that is too long can show an old row and no more: what a deposed primary is told to write is never acknowledged.
-async fn follow_rule(consensus: Consensus, route: watch::Sender<Route>, shutdown: Shutdown) {
+/// Keeps the route pointed at the configured primary, for as long as this node can trust its copy of the configuration:
+/// while it has quorum contact, and for a lease period after that.
+///
+/// A Raft election is shorter than the lease, so it disconnects no clients. A lease that is too long can only cause
+/// stale reads, because writes to a deposed primary are never acknowledged.
+async fn update_route(consensus: Consensus, route: watch::Sender<Route>, shutdown: Shutdown) {
     let (mut state, mut leadership) = (consensus.state(), consensus.leadership());
-    let mut touch = Touch::new(Instant::now());
+    let mut contact = QuorumContact::new(Instant::now());
     loop {
-        let known = leadership.borrow_and_update().has_quorum;
+        let has_quorum = leadership.borrow_and_update().has_quorum;
         let database = state.borrow_and_update().database().clone();
-        let silence = touch.silence(known, Instant::now());
-        let left = |limit: Duration| limit.saturating_sub(silence);
-        let (lease, company) = (left(ROUTE_LEASE), left(ALONE_AFTER));
-        let hold = is_planned(&database);
-        let rule = database.rule.filter(|_| !lease.is_zero());
+        let without_contact = contact.time_without_contact(has_quorum, Instant::now());
+        let remaining = |limit: Duration| limit.saturating_sub(without_contact);
+        let (lease, until_isolated) = (remaining(ROUTE_LEASE), remaining(ISOLATION_TIMEOUT));
+        let paused = is_switchover_in_progress(&database);
+        let config = database.replication_config.filter(|_| !lease.is_zero());
         let next = Route {
-            primary: rule.as_ref().map(|rule| rule.primary),
-            epoch: rule.map_or(0, |rule| rule.epoch),
-            hold,
-            alone: company.is_zero(),
+            primary: config.as_ref().map(|config| config.primary),
+            epoch: config.map_or(0, |config| config.epoch),
+            paused,
+            isolated: until_isolated.is_zero(),
         };
         route.send_if_modified(|old| {
-            // Another epoch of the same primary cuts nobody.
-            let changed = (old.primary, old.hold, old.alone) != (next.primary, next.hold, next.alone);
+            // A new epoch with the same primary does not disconnect clients.
+            let changed = (old.primary, old.paused, old.isolated) != (next.primary, next.paused, next.isolated);
             *old = next;
             changed
         });
         let lease_ends = async {
-            match [lease, company].into_iter().find(|left| !left.is_zero()) {
-                Some(left) if !known => tokio::time::sleep(left).await,
+            match [lease, until_isolated]
+                .into_iter()
+                .find(|remaining| !remaining.is_zero())
+            {
+                Some(remaining) if !has_quorum => tokio::time::sleep(remaining).await,
                 _ => std::future::pending().await,
             }
         };
@@ -337,38 +356,38 @@ async fn follow_rule(consensus: Consensus, route: watch::Sender<Route>, shutdown
     }
 }
 
-async fn proxy(paths: &Paths, client: TcpStream, mut routes: watch::Receiver<Route>, shutdown: &Shutdown) {
-    let Some(Some(mut client)) = shutdown.run_until(paths.door.receive(client)).await else {
+async fn proxy(context: &ListenerContext, client: TcpStream, mut routes: watch::Receiver<Route>, shutdown: &Shutdown) {
+    let Some(Some(mut client)) = shutdown.run_until(context.acceptor.accept(client)).await else {
         return;
     };
-    let _entered = paths.clients.enter();
-    let end = Instant::now() + paths.client_wait;
-    let mut last = "there is no primary: a failover is in progress".to_owned();
-    while Instant::now() < end && !shutdown.is_requested() {
+    let _entered = context.clients.register();
+    let deadline = Instant::now() + context.primary_wait_timeout;
+    let mut last_error = "there is no primary: a failover is in progress".to_owned();
+    while Instant::now() < deadline && !shutdown.is_requested() {
         let route = *routes.borrow_and_update();
-        if paths.clients.is_stopping() {
-            last = STOPPING.to_owned();
+        if context.clients.is_stopping() {
+            last_error = SHUTTING_DOWN_MESSAGE.to_owned();
             break;
         }
-        if route.alone {
-            last = ALONE.to_owned();
+        if route.isolated {
+            last_error = NO_QUORUM_MESSAGE.to_owned();
             break;
         }
-        if let (Some(primary), false) = (route.primary, route.hold) {
-            match lead(paths, &mut client, (primary, route.epoch), &mut routes, shutdown).await {
+        if let (Some(primary), false) = (route.primary, route.paused) {
+            match forward_to_primary(context, &mut client, (primary, route.epoch), &mut routes, shutdown).await {
                 Ok(()) => return,
-                Err(why) => last = why,
+                Err(reason) => last_error = reason,
             }
         }
-        let _changed_or_waited = tokio::time::timeout(RETRY, routes.changed()).await;
+        let _changed_or_waited = tokio::time::timeout(RETRY_INTERVAL, routes.changed()).await;
     }
-    tell_refused(&mut client, &last).await;
+    reject_client(&mut client, &last_error).await;
 }
 
-/// Leads a client to the primary of that epoch until one of them ends or the primary is another. An error means that nothing was
-/// exchanged, so that another try is harmless.
-async fn lead<S: AsyncRead + AsyncWrite + Unpin>(
-    paths: &Paths,
+/// Forwards a client to the primary of the given epoch until either side disconnects or the primary changes. An error
+/// means that no data was exchanged, so it is safe to retry.
+async fn forward_to_primary<S: AsyncRead + AsyncWrite + Unpin>(
+    context: &ListenerContext,
     client: &mut S,
     (primary, epoch): (NodeId, u64),
     routes: &mut watch::Receiver<Route>,
@@ -378,62 +397,63 @@ async fn lead<S: AsyncRead + AsyncWrite + Unpin>(
         let _closed_or_stopping = routes.wait_for(|route| route.primary != Some(primary)).await;
     };
     tokio::pin!(deposed);
-    if primary != paths.consensus.me() {
-        let wish = [&[FOR_CLIENTS], epoch.to_be_bytes().as_slice()].concat();
-        // A lost primary does not answer, and its successor must not be kept waiting for that.
-        let reached = tokio::select! {
-            reached = reach(paths, primary, &wish) => reached,
+    if primary != context.consensus.me() {
+        let handshake = [&[FOR_CLIENTS], epoch.to_be_bytes().as_slice()].concat();
+        // A lost primary does not respond, and waiting for it must not delay the switch to its successor.
+        let connected = tokio::select! {
+            connected = connect_to_relay(context, primary, &handshake) => connected,
             () = &mut deposed => Err("the target node is no longer the primary".into()),
         };
-        let mut peer = reached?;
-        let talk = (&mut *client, Talk::default());
-        let leaves = serve(talk, &mut peer, &paths.clients, None, deposed, shutdown).await;
+        let mut peer = connected?;
+        let connection = (&mut *client, ProtocolState::default());
+        let termination = forward_client(connection, &mut peer, &context.clients, None, deposed, shutdown).await;
         drop(peer);
-        if let Some(why) = leaves {
-            farewell(client, why).await;
+        if let Some(reason) = termination {
+            send_termination_error(client, reason).await;
         }
         return Ok(());
     }
-    let mut gates = paths.driver.gates();
+    let mut gates = context.driver.gates();
     if gates.borrow_and_update().serving.is_none() {
         return Err("this node is becoming primary and does not accept connections yet".into());
     }
-    let Some(admitted) = paths.driver.admit() else {
+    let Some(admitted) = context.driver.admit() else {
         return Err("the primary is about to stop for a planned change".into());
     };
-    let mut local = UnixStream::connect(&paths.local)
+    let mut local = UnixStream::connect(&context.local_socket)
         .await
         .map_err(|error| error.to_string())?;
     let closed = async {
-        let shut = async {
+        let gate_closed = async {
             let _closed_or_stopping = gates.wait_for(|gates| gates.serving.is_none()).await;
         };
-        tokio::select! { () = deposed => {}, () = shut => {} }
+        tokio::select! { () = deposed => {}, () = gate_closed => {} }
     };
-    let (talk, closing) = ((&mut *client, Talk::default()), Some(paths.driver.closing()));
-    let leaves = serve(talk, &mut local, &paths.clients, closing, closed, shutdown).await;
+    let (connection, closing) = ((&mut *client, ProtocolState::default()), Some(context.driver.closing()));
+    let termination = forward_client(connection, &mut local, &context.clients, closing, closed, shutdown).await;
     drop((local, admitted));
-    if let Some(why) = leaves {
-        farewell(client, why).await;
+    if let Some(reason) = termination {
+        send_termination_error(client, reason).await;
     }
     Ok(())
 }
 
-/// `wish`: the purpose and, for clients, the epoch of the rule by which they are led there.
-async fn reach(paths: &Paths, node: NodeId, wish: &[u8]) -> Result<PeerStream, String> {
-    let state = Arc::clone(&paths.consensus.state().borrow());
+/// Connects to a node's relay. `handshake` holds the purpose byte and, for clients, the epoch of the configuration that
+/// routed them there.
+async fn connect_to_relay(context: &ListenerContext, node: NodeId, handshake: &[u8]) -> Result<PeerStream, String> {
+    let state = Arc::clone(&context.consensus.state().borrow());
     let record = state
         .nodes()
         .get(&node)
         .ok_or_else(|| format!("node {node} is not in the cluster"))?;
-    let mut peer = paths
+    let mut peer = context
         .connector
         .connect(node.0, &record.address, record.ports.database)
         .await
         .map_err(|error| error.to_string())?;
-    let refused = |_| format!("{} is not accepting connections", record.name);
-    peer.write_all(wish).await.map_err(refused)?;
-    match tokio::time::timeout(FIRST_BYTES_TIMEOUT, peer.read_u8()).await {
+    let rejected = |_| format!("{} is not accepting connections", record.name);
+    peer.write_all(handshake).await.map_err(rejected)?;
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, peer.read_u8()).await {
         Ok(Ok(OPEN)) => Ok(peer),
         _ => Err(format!("{} is not accepting connections", record.name)),
     }
@@ -444,14 +464,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silence_begins_when_touch_is_lost_and_not_when_it_was_looked_at_last() {
-        let begun = Instant::now();
-        let at = |seconds| begun + Duration::from_secs(seconds);
-        let mut touch = Touch::new(begun);
-        assert_eq!(touch.silence(true, at(1)), Duration::ZERO);
-        assert_eq!(touch.silence(false, at(600)), Duration::ZERO, "it is lost just now");
-        assert_eq!(touch.silence(false, at(602)), Duration::from_secs(2));
-        assert_eq!(touch.silence(true, at(603)), Duration::ZERO);
-        assert_eq!(touch.silence(false, at(700)), Duration::ZERO);
+    fn time_without_contact_starts_at_loss_not_at_previous_check() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut contact = QuorumContact::new(start);
+        assert_eq!(contact.time_without_contact(true, at(1)), Duration::ZERO);
+        assert_eq!(
+            contact.time_without_contact(false, at(600)),
+            Duration::ZERO,
+            "contact has only just been lost"
+        );
+        assert_eq!(contact.time_without_contact(false, at(602)), Duration::from_secs(2));
+        assert_eq!(contact.time_without_contact(true, at(603)), Duration::ZERO);
+        assert_eq!(contact.time_without_contact(false, at(700)), Duration::ZERO);
     }
 }

@@ -1,80 +1,82 @@
-//! What must hold after every step.
+//! Invariants that must hold after every simulation step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_catalog::NodeId;
-use conclave_catalog::database::DatabaseState;
+use conclave_cluster_state::NodeId;
+use conclave_cluster_state::database::DatabaseState;
 
 use super::wal::{Record, Wal};
 
-/// What has been seen so far.
+/// The history that the invariants are checked against.
 pub(super) struct Checks {
-    /// The log that must survive: all that was acknowledged to a client or shown to one lies in it.
-    pub(super) must: Record,
-    /// Who acknowledged in an epoch.
+    /// The WAL that must survive. It contains every commit that was acknowledged or shown to a client.
+    pub(super) required_wal: Record,
+    /// The node that acknowledged commits in each epoch.
     owners: BTreeMap<u64, NodeId>,
-    /// The highest epoch of a committed rule whose primary has served, who that is, and the log that it had when it was first seen
-    /// to.
+    /// The highest committed epoch whose primary has served clients, that primary, and its WAL when it was first seen
+    /// serving.
     served: Option<(u64, NodeId, Record)>,
-    /// The record that began each timeline.
+    /// The first record of each timeline.
     timelines: BTreeMap<u32, Record>,
     epochs: BTreeSet<u64>,
-    /// Commits of the drivers themselves, by which they prove a quorum: nobody is told of them.
-    markers: BTreeSet<Record>,
-    /// How many commits were acknowledged.
+    /// The drivers' quorum probe commits, which are never reported to a client.
+    probe_commits: BTreeSet<Record>,
+    /// Number of acknowledged commits.
     pub(super) acknowledged: u64,
-    pub(super) broken: Option<String>,
+    pub(super) violation: Option<String>,
 }
 
 impl Checks {
     pub(super) fn new() -> Self {
         Self {
-            must: Wal::ROOT,
+            required_wal: Wal::ROOT,
             owners: BTreeMap::new(),
             served: None,
             timelines: BTreeMap::new(),
             epochs: BTreeSet::new(),
-            markers: BTreeSet::new(),
+            probe_commits: BTreeSet::new(),
             acknowledged: 0,
-            broken: None,
+            violation: None,
         }
     }
 
-    pub(super) fn fail(&mut self, what: String) {
-        self.broken.get_or_insert(what);
+    pub(super) fn fail(&mut self, message: String) {
+        self.violation.get_or_insert(message);
     }
 
-    pub(super) fn marker(&mut self, record: Record) {
-        self.markers.insert(record);
+    pub(super) fn record_probe_commit(&mut self, record: Record) {
+        self.probe_commits.insert(record);
     }
 
-    /// A primary has released a commit; a client may have been told.
-    pub(super) fn released(&mut self, wal: &Wal, node: NodeId, epoch: Option<u64>, record: Record) {
-        // Whoever waits behind a closed gate has been cut off and learns nothing.
-        let Some(epoch) = epoch.filter(|_| !self.markers.contains(&record)) else {
+    /// Checks a commit that a primary has released, and that may therefore have been acknowledged to a client.
+    pub(super) fn on_commit_released(&mut self, wal: &Wal, node: NodeId, epoch: Option<u64>, record: Record) {
+        // A client behind a closed gate has been disconnected and receives no acknowledgement.
+        let Some(epoch) = epoch.filter(|_| !self.probe_commits.contains(&record)) else {
             return;
         };
         self.acknowledged += 1;
-        if wal.holds(self.must, record) {
-            // What a manager had not yet relayed when it was stopped comes late, and is true: the commit survived.
+        if wal.contains(self.required_wal, record) {
+            // A manager that was paused relays acknowledgements late. This one is still correct, because the commit
+            // survived.
             return;
         }
-        if !wal.holds(record, self.must) {
+        if !wal.contains(record, self.required_wal) {
             return self.fail(format!(
                 "{node} acknowledges {record:?} in epoch {epoch}, and does not hold {:?}, which was acknowledged before",
-                self.must
+                self.required_wal
             ));
         }
-        self.must = record;
+        self.required_wal = record;
         let owner = *self.owners.entry(epoch).or_insert(node);
         if owner != node {
             self.fail(format!("both {owner} and {node} acknowledge in epoch {epoch}"));
         }
-        // A commit that was on its way when its primary was deposed may be told of late, too, if its successor began with it.
-        if let Some((served, by, log)) = self.served
+        // A commit that was in flight when its primary was deposed may also be acknowledged late, provided that the
+        // successor started with it.
+        if let Some((served, by, wal_end)) = self.served
             && epoch < served
             && by != node
-            && !wal.holds(log, record)
+            && !wal.contains(wal_end, record)
         {
             self.fail(format!(
                 "{node} acknowledges in epoch {epoch}, and {by} has served in {served}"
@@ -82,54 +84,56 @@ impl Checks {
         }
     }
 
-    /// A client has read from an open primary.
-    pub(super) fn shown(&mut self, wal: &Wal, node: NodeId, visible: Record) {
-        if wal.holds(visible, self.must) {
-            self.must = visible;
-        } else if !wal.holds(self.must, visible) {
+    /// Checks a client's read from a primary that accepts clients.
+    pub(super) fn on_read(&mut self, wal: &Wal, node: NodeId, visible: Record) {
+        if wal.contains(visible, self.required_wal) {
+            self.required_wal = visible;
+        } else if !wal.contains(self.required_wal, visible) {
             self.fail(format!(
-                "{node} shows {visible:?}, which was lost: {:?} is what must be",
-                self.must
+                "{node} shows {visible:?}, which was lost: {:?} is the required WAL",
+                self.required_wal
             ));
         }
     }
 
-    /// A client was led to the primary of a committed rule, and that was open.
-    pub(super) fn serves(&mut self, wal: &Wal, node: NodeId, epoch: u64, log: Record) {
+    /// Checks that the primary of a committed configuration has all required WAL when it serves a client.
+    pub(super) fn on_client_served(&mut self, wal: &Wal, node: NodeId, epoch: u64, wal_end: Record) {
         let served = self.served.map_or(0, |(served, ..)| served);
         if epoch < served {
             return;
         }
         if epoch > served {
-            self.served = Some((epoch, node, log));
+            self.served = Some((epoch, node, wal_end));
         }
-        if !wal.holds(log, self.must) {
+        if !wal.contains(wal_end, self.required_wal) {
             self.fail(format!(
                 "{node} serves in epoch {epoch} without {:?}, which was acknowledged",
-                self.must
+                self.required_wal
             ));
         }
     }
 
-    pub(super) fn began_timeline(&mut self, timeline: u32, record: Record) {
+    pub(super) fn on_timeline_started(&mut self, timeline: u32, record: Record) {
         if self.timelines.insert(timeline, record).is_some() {
-            self.fail(format!("timeline {timeline} was begun twice"));
+            self.fail(format!("timeline {timeline} was started twice"));
         }
     }
 
-    pub(super) fn committed(&mut self, before: &DatabaseState, after: &DatabaseState) {
-        let epoch = |state: &DatabaseState| state.rule.as_ref().map_or(0, |rule| rule.epoch);
+    pub(super) fn on_raft_commit(&mut self, before: &DatabaseState, after: &DatabaseState) {
+        let epoch = |state: &DatabaseState| state.replication_config.as_ref().map_or(0, |config| config.epoch);
         if epoch(after) != epoch(before) && (epoch(after) < epoch(before) || !self.epochs.insert(epoch(after))) {
             self.fail(format!("epoch {} was used twice", epoch(after)));
         }
         if after.last_epoch < before.last_epoch || after.last_timeline < before.last_timeline {
-            self.fail("a counter of the rule went back".into());
+            self.fail("the epoch or timeline counter decreased".into());
         }
     }
 
-    pub(super) fn pledged(&mut self, node: NodeId, before: u64, after: u64) {
+    pub(super) fn on_epoch_promised(&mut self, node: NodeId, before: u64, after: u64) {
         if after < before {
-            self.fail(format!("the pledge of {node} went back from {before} to {after}"));
+            self.fail(format!(
+                "the promised epoch of {node} decreased from {before} to {after}"
+            ));
         }
     }
 }

@@ -1,45 +1,50 @@
-//! How the servers of the simulation behave: recovery, streaming, commits, clients.
+//! Behaviour of the simulated servers: recovery, streaming, commits and clients.
 
-use conclave_catalog::NodeId;
+use conclave_cluster_state::NodeId;
 
-use super::node::Copy;
-use super::server::{Data, Primary, Receiver, Recovery, Server};
+use super::node::CopyJob;
+use super::server::{DataDirectory, Primary, Receiver, Recovery, Server};
 use super::wal::{Record, Wal};
 use super::world::{Message, World, note};
-use crate::driver::settings::Acknowledgers;
+use crate::driver::server_settings::SyncQuorum;
 
 impl World {
-    /// A server process starts on what lies in the data directory.
-    pub(super) fn start_server(&mut self, id: NodeId, acknowledgers: &Acknowledgers) {
+    /// Starts a server process on the node's data directory.
+    pub(super) fn start_server(&mut self, id: NodeId, quorum: &SyncQuorum) {
         let now = self.now;
-        let slow = self.hostile && self.rng.once_in(10);
+        let slow = self.faults_enabled && self.rng.once_in(10);
         let ready = now + self.rng.between(5, 60);
         let replay = self.rng.below(if slow { 80 } else { 12 }) as u32;
         let Some(data) = self.peek(id).data.clone() else { return };
-        if self.peek(id).server.is_on() || self.peek(id).disk_full {
+        if self.peek(id).server.is_running() || self.peek(id).disk_full {
             return;
         }
-        if data.signal && data.dead_end {
-            note!(self, "{id}: the server refuses to start: a history leads nowhere");
+        if data.standby_signal && data.has_placeholder_history {
+            note!(
+                self,
+                "{id}: the server fails to start because of a placeholder history file"
+            );
             self.count("dead end");
             return;
         }
-        // A server that did not end cleanly makes what it finds durable before it recovers.
+        // After an unclean shutdown, the server flushes its existing WAL before it recovers.
         if let Some(data) = &mut self.node(id).data {
             data.flushed = data.end;
         }
-        let server = if data.signal {
+        let server = if data.standby_signal {
             let depth = self.wal.lsn(data.end).0 / 10;
-            let replayed = self.wal.upto(data.end, (depth as u32).saturating_sub(replay).max(1));
+            let replayed = self
+                .wal
+                .truncate_to(data.end, (depth as u32).saturating_sub(replay).max(1));
             Server::Recovery(Recovery {
                 ready,
                 slow,
                 replayed,
-                read_all: false,
+                replayed_local_wal: false,
                 has_received: false,
                 receiver: None,
-                configured: acknowledgers.clone(),
-                effective: acknowledgers.clone(),
+                configured: quorum.clone(),
+                effective: quorum.clone(),
                 effective_at: now,
             })
         } else {
@@ -51,8 +56,8 @@ impl World {
             Server::Primary(Primary {
                 ready,
                 timeline,
-                configured: acknowledgers.clone(),
-                effective: acknowledgers.clone(),
+                configured: quorum.clone(),
+                effective: quorum.clone(),
                 effective_at: now,
                 visible: end,
                 waiting: Vec::new(),
@@ -70,16 +75,16 @@ impl World {
             }
         );
         let node = self.node(id);
-        node.life += 1;
+        node.incarnation += 1;
         node.server = server;
         if let Some(data) = &mut node.data {
             data.clean = false;
         }
     }
 
-    /// The settings are read anew: at once by whoever asks, later by the processes that matter.
-    pub(super) fn reload(&mut self, id: NodeId, acknowledgers: &Acknowledgers) {
-        let busy = self.hostile && self.rng.once_in(3);
+    /// Reloads the settings. A query shows the new value immediately, but the processes that enforce it apply it later.
+    pub(super) fn reload(&mut self, id: NodeId, quorum: &SyncQuorum) {
+        let busy = self.faults_enabled && self.rng.once_in(3);
         let at = self.now
             + if busy {
                 self.rng.between(100, 4000)
@@ -91,20 +96,24 @@ impl World {
             Server::Recovery(recovery) => (&mut recovery.configured, &mut recovery.effective_at),
             Server::Off => return,
         };
-        if configured != acknowledgers {
-            configured.clone_from(acknowledgers);
+        if configured != quorum {
+            configured.clone_from(quorum);
             *effective_at = at;
         }
     }
 
-    /// A server does what it does by itself.
-    pub(super) fn serve(&mut self, id: NodeId) {
+    /// Advances a server's background activity.
+    pub(super) fn run_server(&mut self, id: NodeId) {
         let now = self.now;
-        let feeds = |world: &Self, receiver: &Receiver| world.feeds(receiver.from, receiver.life, id);
+        let is_attached =
+            |world: &Self, receiver: &Receiver| world.is_attached(receiver.from, receiver.incarnation, id);
         match &self.peek(id).server {
             Server::Off => {}
             Server::Recovery(recovery) => {
-                let alive = recovery.receiver.as_ref().is_some_and(|receiver| feeds(self, receiver));
+                let alive = recovery
+                    .receiver
+                    .as_ref()
+                    .is_some_and(|receiver| is_attached(self, receiver));
                 self.recover(id, alive);
             }
             Server::Primary(primary) => {
@@ -113,24 +122,28 @@ impl World {
                 }
                 if self.peek(id).disk_full && self.rng.once_in(20) {
                     note!(self, "{id}: the primary finds the disk full and ends");
-                    self.node(id).end_server();
+                    self.node(id).stop_server();
                     return;
                 }
-                self.settle_commits(id);
+                self.release_commits(id);
             }
         }
     }
 
-    /// Whether a walreceiver of `to` still hangs on that server: both gates are open, and the processes behind them run.
-    fn feeds(&self, from: NodeId, life: u64, to: NodeId) -> bool {
+    /// Returns whether the WAL receiver on `to` is still attached to that incarnation of the server: both gates are
+    /// open and the server is running.
+    fn is_attached(&self, from: NodeId, incarnation: u64, to: NodeId) -> bool {
         let (source, sink) = (self.peek(from), self.peek(to));
-        source.life == life && source.server.is_on() && source.gates.replication && sink.gates.upstream == Some(from)
+        source.incarnation == incarnation
+            && source.server.is_running()
+            && source.gates.replication
+            && sink.gates.upstream == Some(from)
     }
 
     fn recover(&mut self, id: NodeId, alive: bool) {
         let now = self.now;
         let (steps, slowly) = (self.rng.below(6) as u32, self.rng.once_in(4));
-        let (closes, again) = (self.rng.once_in(3), self.rng.once_in(8));
+        let (closes, reconnects) = (self.rng.once_in(3), self.rng.once_in(8));
         let (wal, node) = (&self.wal, &mut self.nodes[id.0 as usize - 1]);
         let (Some(data), Server::Recovery(recovery)) = (&mut node.data, &mut node.server) else {
             return;
@@ -139,44 +152,46 @@ impl World {
             recovery.effective = recovery.configured.clone();
         }
         let steps = if recovery.slow { u32::from(slowly) } else { steps };
-        recovery.replayed = wal.after(recovery.replayed, data.end, steps);
+        recovery.replayed = wal.advance(recovery.replayed, data.end, steps);
         recovery.slow &= recovery.replayed != data.end;
-        // It comes to the upstream socket, which the manager's process listens on, and again whenever it got nothing there.
-        let asks = recovery.replayed == data.end && recovery.receiver.is_none() && now >= recovery.ready;
-        if asks && again && node.manager == super::node::Manager::Running {
-            recovery.read_all = true;
-            node.asked += 1;
+        // The server connects to the manager's upstream socket, and reconnects whenever it receives nothing there.
+        let wants_wal = recovery.replayed == data.end && recovery.receiver.is_none() && now >= recovery.ready;
+        if wants_wal && reconnects && node.manager == super::node::ManagerState::Running {
+            recovery.replayed_local_wal = true;
+            node.wal_requests += 1;
         }
         if let Some(receiver) = &mut recovery.receiver
-            && (!alive || receiver.cut)
+            && (!alive || receiver.disconnected)
         {
-            receiver.cut = true;
-            let left = receiver.sent == data.end;
-            if left && data.flushed == data.end && closes {
+            receiver.disconnected = true;
+            let received_all = receiver.sent == data.end;
+            if received_all && data.flushed == data.end && closes {
                 recovery.receiver = None;
             }
         }
     }
 
-    fn settle_commits(&mut self, id: NodeId) {
+    fn release_commits(&mut self, id: NodeId) {
         let now = self.now;
         let drops = self.rng.once_in(3);
-        let gone: Vec<NodeId> = match &self.peek(id).server {
+        let disconnected: Vec<NodeId> = match &self.peek(id).server {
             Server::Primary(primary) => {
-                let hangs = |standby: &NodeId| {
+                let is_connected = |standby: &NodeId| {
                     let receiver = match &self.peek(*standby).server {
                         Server::Recovery(recovery) => recovery.receiver.as_ref(),
                         _ => None,
                     };
                     receiver.is_some_and(|receiver| {
-                        receiver.from == id && receiver.life == self.peek(id).life && !receiver.cut
+                        receiver.from == id
+                            && receiver.incarnation == self.peek(id).incarnation
+                            && !receiver.disconnected
                     })
                 };
                 primary
                     .reported
                     .keys()
                     .copied()
-                    .filter(|standby| !hangs(standby))
+                    .filter(|standby| !is_connected(standby))
                     .collect()
             }
             _ => return,
@@ -186,7 +201,7 @@ impl World {
             return;
         };
         if drops {
-            for standby in gone {
+            for standby in disconnected {
                 primary.reported.remove(&standby);
             }
         }
@@ -209,11 +224,11 @@ impl World {
                 "{id}: releases {record:?} at {} in epoch {epoch:?}",
                 self.wal.lsn(record)
             );
-            self.checks.released(&self.wal, id, epoch, record);
+            self.checks.on_commit_released(&self.wal, id, epoch, record);
         }
     }
 
-    /// Log flows from upstreams to standbys, and what they have flushed is told back.
+    /// Streams WAL from upstreams to standbys, and reports the flushed positions back.
     pub(super) fn replicate(&mut self) {
         for index in 0..self.nodes.len() {
             let id = self.nodes[index].id;
@@ -233,7 +248,7 @@ impl World {
         let Some(from) = node
             .gates
             .upstream
-            .filter(|_| recovery.read_all && recovery.receiver.is_none())
+            .filter(|_| recovery.replayed_local_wal && recovery.receiver.is_none())
         else {
             return;
         };
@@ -243,43 +258,47 @@ impl World {
             _ => false,
         };
         let open = ready && source.gates.replication && self.connected(id, from) && !node.disk_full;
-        let Some(theirs) = source.data.as_ref().filter(|_| open) else {
+        let Some(upstream_data) = source.data.as_ref().filter(|_| open) else {
             return;
         };
-        // It compares timelines and positions, not contents.
+        // PostgreSQL compares timelines and positions, but not WAL contents.
         let timeline = self.wal.timeline(data.end);
-        let fits = self
+        let compatible = self
             .wal
-            .end_of(theirs.flushed, timeline)
+            .timeline_end(upstream_data.flushed, timeline)
             .is_some_and(|end| self.wal.lsn(data.end) <= self.wal.lsn(end));
-        let (life, same, end) = (source.life, self.wal.holds(theirs.flushed, data.end), data.end);
-        if !fits || !self.rng.once_in(8) {
+        let (incarnation, is_prefix, end) = (
+            source.incarnation,
+            self.wal.contains(upstream_data.flushed, data.end),
+            data.end,
+        );
+        if !compatible || !self.rng.once_in(8) {
             return;
         }
-        if !same {
+        if !is_prefix {
             self.checks
-                .fail(format!("{id} streams from {from} what does not go on from its own log"));
+                .fail(format!("{id} streams from {from} WAL that does not continue its own"));
         }
         note!(self, "{id}: receives from {from}");
-        let mut told = None;
+        let mut flushed = None;
         let node = self.node(id);
         if let (Some(recovery), Some(data)) = (node.server.recovery(), &mut node.data) {
             recovery.has_received = true;
             (data.torn, data.as_primary) = (false, false);
             recovery.receiver = Some(Receiver {
                 from,
-                life,
+                incarnation,
                 sent: end,
-                cut: false,
+                disconnected: false,
             });
-            told = Some(data.flushed);
+            flushed = Some(data.flushed);
         }
-        if let Some(at) = told {
+        if let Some(at) = flushed {
             let at = self.wal.lsn(at);
             self.send(Message::Flushed {
                 from: id,
                 to: from,
-                life,
+                incarnation,
                 at,
             });
         }
@@ -294,11 +313,12 @@ impl World {
         let Some(receiver) = recovery.receiver.clone() else {
             return;
         };
-        let flowing =
-            !receiver.cut && self.connected(id, receiver.from) && self.feeds(receiver.from, receiver.life, id);
-        let theirs = self.peek(receiver.from).data.as_ref().map(|data| data.flushed);
-        let sent = match theirs {
-            Some(theirs) if flowing => self.wal.after(receiver.sent, theirs, ships),
+        let flowing = !receiver.disconnected
+            && self.connected(id, receiver.from)
+            && self.is_attached(receiver.from, receiver.incarnation, id);
+        let upstream_end = self.peek(receiver.from).data.as_ref().map(|data| data.flushed);
+        let sent = match upstream_end {
+            Some(upstream_end) if flowing => self.wal.advance(receiver.sent, upstream_end, ships),
             _ => receiver.sent,
         };
         if self.peek(id).disk_full {
@@ -310,7 +330,7 @@ impl World {
         };
         let Some(receiver) = &mut recovery.receiver else { return };
         receiver.sent = sent;
-        data.end = wal.after(data.end, sent, takes.max(u32::from(receiver.cut)));
+        data.end = wal.advance(data.end, sent, takes.max(u32::from(receiver.disconnected)));
         data.torn = tears && data.end != sent;
         if !flushes || data.flushed == data.end {
             return;
@@ -319,30 +339,42 @@ impl World {
         if data.control_timeline < wal.timeline(data.end) && tears {
             data.control_timeline = wal.timeline(data.end);
         }
-        let (to, life, at) = (receiver.from, receiver.life, wal.lsn(data.flushed));
+        let (to, incarnation, at) = (receiver.from, receiver.incarnation, wal.lsn(data.flushed));
         if flowing {
-            self.send(Message::Flushed { from: id, to, life, at });
+            self.send(Message::Flushed {
+                from: id,
+                to,
+                incarnation,
+                at,
+            });
         }
     }
 
-    /// Clients read and write through any node's view of the rule.
-    pub(super) fn use_database(&mut self) {
+    /// Simulates a client read or write, routed by a random node's copy of the replication configuration.
+    pub(super) fn run_client(&mut self) {
         if !self.rng.once_in(2) {
             return;
         }
         let members = self.members();
-        let Some(client) = self.rng.pick(&members).filter(|id| self.peek(*id).runs()) else {
+        let Some(client) = self.rng.pick(&members).filter(|id| self.peek(*id).is_running()) else {
             return;
         };
         let state = self.raft.state(self.peek(client).applied);
-        let Some(rule) = &state.rule else { return };
-        let (primary, reads) = (rule.primary, self.rng.once_in(3));
-        let there = self.raft.state(self.peek(primary).applied);
-        let open = self.peek(primary).gates.serving.is_some() && rule.epoch >= there.primary_since(primary);
+        let Some(config) = &state.replication_config else {
+            return;
+        };
+        let (primary, reads) = (config.primary, self.rng.once_in(3));
+        let primary_state = self.raft.state(self.peek(primary).applied);
+        let open = self.peek(primary).gates.serving.is_some() && config.epoch >= primary_state.primary_since(primary);
         if !self.connected(client, primary) || !open {
             return;
         }
-        let latest = self.raft.latest().rule.as_ref().map(|rule| (rule.epoch, rule.primary));
+        let latest = self
+            .raft
+            .latest()
+            .replication_config
+            .as_ref()
+            .map(|config| (config.epoch, config.primary));
         let now = self.now;
         let node = self.peek(primary);
         let (Server::Primary(server), Some(data)) = (&node.server, &node.data) else {
@@ -353,17 +385,17 @@ impl World {
         }
         let (visible, end, timeline) = (server.visible, data.end, server.timeline);
         if let Some((epoch, _)) = latest.filter(|(_, node)| *node == primary) {
-            self.checks.serves(&self.wal, primary, epoch, end);
+            self.checks.on_client_served(&self.wal, primary, epoch, end);
         }
         if reads {
             note!(self, "{primary}: shows {visible:?} at {}", self.wal.lsn(visible));
-            self.checks.shown(&self.wal, primary, visible);
+            self.checks.on_read(&self.wal, primary, visible);
         } else if !self.peek(primary).disk_full {
             self.append(primary, timeline, true);
         }
     }
 
-    /// A primary writes a record; a commit waits for its quorum.
+    /// Appends a record to a primary's WAL. A commit record waits for the quorum.
     pub(super) fn append(&mut self, id: NodeId, timeline: u32, commits: bool) -> Option<Record> {
         let end = self.peek(id).data.as_ref()?.end;
         let record = self.wal.append(end, timeline);
@@ -375,10 +407,10 @@ impl World {
         Some(record)
     }
 
-    /// What a copy from another node would be now; `None` when that cannot be reached any more.
-    pub(super) fn source(&self, id: NodeId, copy: Copy) -> Option<Data> {
+    /// Returns the current data of the copy's source, or `None` if the source is no longer reachable.
+    pub(super) fn source(&self, id: NodeId, copy: CopyJob) -> Option<DataDirectory> {
         let source = self.peek(copy.from);
-        let fed = self.feeds(copy.from, copy.life, id) && self.connected(id, copy.from);
+        let fed = self.is_attached(copy.from, copy.incarnation, id) && self.connected(id, copy.from);
         let ready = match &source.server {
             Server::Primary(primary) => self.now >= primary.ready,
             _ => false,
@@ -386,46 +418,47 @@ impl World {
         source.data.clone().filter(|_| fed && ready && !self.peek(id).disk_full)
     }
 
-    /// What a rewind makes of a data directory. It looks at the control files alone to see whether there is anything to do.
-    pub(super) fn rewound(&mut self, target: &Data, source: &Data) -> Data {
+    /// Returns the data directory after a rewind. Like `pg_rewind`, it uses only the control files to decide whether
+    /// there is anything to do.
+    pub(super) fn rewind(&mut self, target: &DataDirectory, source: &DataDirectory) -> DataDirectory {
         let mut after = target.clone();
-        after.signal = true;
+        after.standby_signal = true;
         if target.control_timeline == source.control_timeline {
             self.count("rewind shortcut");
             return after;
         }
-        if self.wal.common(target.end, source.flushed) == target.end {
+        if self.wal.common_prefix(target.end, source.flushed) == target.end {
             return after;
         }
         self.count("rewind");
-        copied(source)
+        clone_data(source)
     }
 }
 
-/// A copy of a primary as it is now.
-pub(super) fn copied(source: &Data) -> Data {
-    Data {
+/// Returns a clone of a primary's current data directory.
+pub(super) fn clone_data(source: &DataDirectory) -> DataDirectory {
+    DataDirectory {
         end: source.flushed,
         flushed: source.flushed,
         torn: false,
         control_timeline: source.control_timeline,
         clean: false,
         as_primary: false,
-        signal: true,
-        dead_end: false,
+        standby_signal: true,
+        has_placeholder_history: false,
     }
 }
 
-/// The data directory of a new cluster.
-pub(super) fn fresh() -> Data {
-    Data {
+/// Returns the data directory of a new cluster.
+pub(super) fn initial_data() -> DataDirectory {
+    DataDirectory {
         end: Wal::ROOT,
         flushed: Wal::ROOT,
         torn: false,
         control_timeline: 1,
         clean: false,
         as_primary: true,
-        signal: false,
-        dead_end: false,
+        standby_signal: false,
+        has_placeholder_history: false,
     }
 }

@@ -1,58 +1,67 @@
-//! What goes wrong.
+//! Fault injection for the simulation.
 
 use std::collections::BTreeSet;
 
-use conclave_catalog::NodeId;
-use conclave_catalog::database::{ChangeKind, DatabaseCommand};
+use conclave_cluster_state::NodeId;
+use conclave_cluster_state::database::{ChangeKind, DatabaseCommand};
 
-use super::node::{Manager, Node};
-use super::world::{Blow, Mutant, World, note};
+use super::node::{ManagerState, Node};
+use super::world::{Mutant, ScheduledFault, World, note};
 
 impl World {
-    /// What was planned for now.
-    pub(super) fn blow(&mut self) {
+    /// Injects a scheduled fault if one is due.
+    pub(super) fn inject_scheduled_fault(&mut self) {
         let now = self.now;
-        let Some(due) = self.planned.iter().position(|(at, _)| *at <= now) else {
+        let Some(due) = self.scheduled_faults.iter().position(|(at, _)| *at <= now) else {
             return;
         };
-        let (_, blow) = self.planned.swap_remove(due);
-        let Some(primary) = self.raft.latest().rule.as_ref().map(|rule| rule.primary) else {
+        let (_, inject_scheduled_fault) = self.scheduled_faults.swap_remove(due);
+        let Some(primary) = self
+            .raft
+            .latest()
+            .replication_config
+            .as_ref()
+            .map(|config| config.primary)
+        else {
             return;
         };
-        match blow {
-            Blow::PrimaryAlone => self.alone(primary),
-            Blow::PrimaryInstead => {
-                note!(self, "fault: the primary {primary} loses power, and all else is mended");
-                self.cut.clear();
+        match inject_scheduled_fault {
+            ScheduledFault::IsolatePrimary => self.isolate(primary),
+            ScheduledFault::CrashPrimaryAndRepairOthers => {
+                note!(
+                    self,
+                    "fault: the primary {primary} loses power, and all other faults are repaired"
+                );
+                self.cut_links.clear();
                 for id in self.members() {
-                    self.mend(id);
+                    self.recover_manager(id);
                 }
                 self.node(primary).cut_power();
-                self.forget(primary);
+                self.maybe_lose_promise(primary);
             }
         }
     }
 
-    pub(super) fn plan(&mut self, soonest: u64, latest: u64, blow: Blow) {
-        let at = self.now + self.rng.between(soonest, latest);
-        self.planned.push((at, blow));
+    pub(super) fn schedule_fault(&mut self, min_delay: u64, max_delay: u64, fault: ScheduledFault) {
+        let at = self.now + self.rng.between(min_delay, max_delay);
+        self.scheduled_faults.push((at, fault));
     }
 
-    /// Perhaps something goes wrong now, or is mended.
-    pub(super) fn trouble(&mut self) {
+    /// Randomly injects or repairs a fault, or does nothing.
+    pub(super) fn inject_random_fault(&mut self) {
         let members = self.members();
         let Some(id) = self.rng.pick(&members) else { return };
         match self.rng.below(40) {
-            0..=3 => self.mend(id),
+            0..=3 => self.recover_manager(id),
             26..=33 => {
-                let broken: Vec<NodeId> = members.into_iter().filter(|id| !self.peek(*id).runs()).collect();
-                if let Some(id) = self.rng.pick(&broken) {
-                    self.mend(id);
+                let stopped: Vec<NodeId> = members.into_iter().filter(|id| !self.peek(*id).is_running()).collect();
+                if let Some(id) = self.rng.pick(&stopped) {
+                    self.recover_manager(id);
                 }
             }
             34..=37 => {
-                note!(self, "mended: the network, and the disks");
-                self.cut.clear();
+                note!(self, "repaired: the network and the disks");
+                self.cut_links.clear();
                 self.nodes
                     .iter_mut()
                     .for_each(|node| (node.disk_full, node.disk_slow) = (false, false));
@@ -62,13 +71,13 @@ impl World {
             6 | 7 => {
                 note!(self, "fault: {id} loses power");
                 self.node(id).cut_power();
-                self.forget(id);
+                self.maybe_lose_promise(id);
             }
             8 | 9 => self.pause(id),
             10..=12 => self.partition(id),
             13 => {
-                note!(self, "fault: the network is whole");
-                self.cut.clear();
+                note!(self, "repaired: the network");
+                self.cut_links.clear();
             }
             14 | 15 if self.has_majority(id) => self.elect(id),
             16 => {
@@ -82,14 +91,14 @@ impl World {
             18 | 19 => {
                 note!(self, "operator: switchover to {id}");
                 self.count("switchover");
-                self.command(DatabaseCommand::Switchover { to: id });
+                self.operator_command(DatabaseCommand::Switchover { to: id });
             }
             20 => self.change_members(),
             21 => {
                 note!(self, "fault: all lose power");
                 for id in members {
                     self.node(id).cut_power();
-                    self.forget(id);
+                    self.maybe_lose_promise(id);
                 }
             }
             38 => {
@@ -98,22 +107,28 @@ impl World {
             }
             39 => {
                 self.kill_server(id);
-                self.plan(5, 400, Blow::PrimaryInstead);
+                self.schedule_fault(5, 400, ScheduledFault::CrashPrimaryAndRepairOthers);
             }
-            // The primary, of all.
+            // These faults target the primary.
             22..=24 => {
-                if let Some(primary) = self.raft.latest().rule.as_ref().map(|rule| rule.primary) {
+                if let Some(primary) = self
+                    .raft
+                    .latest()
+                    .replication_config
+                    .as_ref()
+                    .map(|config| config.primary)
+                {
                     match self.rng.below(5) {
                         0 => self.kill_server(primary),
                         1 => self.pause(primary),
                         2 => {
-                            self.alone(primary);
-                            self.plan(800, 4000, Blow::PrimaryInstead);
+                            self.isolate(primary);
+                            self.schedule_fault(800, 4000, ScheduledFault::CrashPrimaryAndRepairOthers);
                         }
                         _ => {
                             note!(self, "fault: the primary {primary} loses power");
                             self.node(primary).cut_power();
-                            self.forget(primary);
+                            self.maybe_lose_promise(primary);
                         }
                     }
                 }
@@ -122,53 +137,53 @@ impl World {
         }
     }
 
-    fn forget(&mut self, id: NodeId) {
-        if self.mutant == Some(Mutant::ForgetPledge) {
-            self.node(id).pledge = crate::driver::pledge::Pledge::default();
+    fn maybe_lose_promise(&mut self, id: NodeId) {
+        if self.mutant == Some(Mutant::LosePromise) {
+            self.node(id).promise = crate::driver::epoch_promise::EpochPromise::default();
         }
     }
 
     fn kill_server(&mut self, id: NodeId) {
         note!(self, "fault: the server of {id} is killed");
-        self.node(id).end_server();
+        self.node(id).stop_server();
     }
 
     fn kill_manager(&mut self, id: NodeId) {
         note!(self, "fault: the manager of {id} is killed");
-        self.node(id).end_manager();
-        self.forget(id);
+        self.node(id).stop_manager();
+        self.maybe_lose_promise(id);
     }
 
     fn pause(&mut self, id: NodeId) {
-        if self.peek(id).runs() {
+        if self.peek(id).is_running() {
             note!(self, "fault: the manager of {id} is stopped");
-            self.node(id).manager = Manager::Paused;
+            self.node(id).manager = ManagerState::Paused;
         }
     }
 
-    fn mend(&mut self, id: NodeId) {
+    fn recover_manager(&mut self, id: NodeId) {
         let now = self.now;
         match self.peek(id).manager {
-            Manager::Down => {
-                note!(self, "mended: {id} starts");
+            ManagerState::Down => {
+                note!(self, "repaired: {id} starts");
                 self.node(id).start_manager(now);
             }
-            Manager::Paused => {
-                note!(self, "mended: {id} goes on");
-                self.node(id).manager = Manager::Running;
+            ManagerState::Paused => {
+                note!(self, "repaired: {id} resumes");
+                self.node(id).manager = ManagerState::Running;
             }
-            Manager::Running => {}
+            ManagerState::Running => {}
         }
     }
 
     fn cut_between(&mut self, a: NodeId, b: NodeId, both: bool) {
-        self.cut.insert((a, b));
+        self.cut_links.insert((a, b));
         if both {
-            self.cut.insert((b, a));
+            self.cut_links.insert((b, a));
         }
     }
 
-    fn alone(&mut self, id: NodeId) {
+    fn isolate(&mut self, id: NodeId) {
         note!(self, "fault: {id} is cut off");
         let both = !self.rng.once_in(3);
         for other in self.members() {
@@ -182,16 +197,16 @@ impl World {
         self.count("partition");
         let members = self.members();
         match self.rng.below(4) {
-            0 => self.alone(id),
+            0 => self.isolate(id),
             1 => {
-                // Halves, perhaps with one in the middle that sees both.
+                // The network splits in two, possibly with one node that reaches both sides.
                 let left: BTreeSet<NodeId> = members.iter().copied().filter(|_| self.rng.once_in(2)).collect();
                 let bridge = self.rng.pick(&members).filter(|_| self.rng.once_in(3));
                 note!(self, "fault: {left:?} are cut off, {bridge:?} sees both sides");
                 for a in &members {
                     for b in &members {
                         if left.contains(a) != left.contains(b) && Some(*a) != bridge && Some(*b) != bridge {
-                            self.cut.insert((*a, *b));
+                            self.cut_links.insert((*a, *b));
                         }
                     }
                 }
@@ -202,17 +217,17 @@ impl World {
                     self.cut_between(id, other, false);
                 }
             }
-            // It flaps.
+            // One link flaps.
             _ => {
                 let other = self.rng.pick(&members).filter(|other| *other != id);
-                if let Some(other) = other.filter(|other| !self.cut.remove(&(id, *other))) {
+                if let Some(other) = other.filter(|other| !self.cut_links.remove(&(id, *other))) {
                     self.cut_between(id, other, true);
                 }
             }
         }
     }
 
-    /// A node joins, or leaves, or takes the place of another: a step of one, as the group does it.
+    /// Adds, removes or replaces a node, one membership step at a time as in Raft.
     fn change_members(&mut self) {
         let members = self.members();
         if !self.has_majority(self.raft.leader) || members.len() < 3 {
@@ -223,7 +238,7 @@ impl World {
             let Some(id) = self.rng.pick(&members).filter(|id| *id != leader) else {
                 return;
             };
-            if !self.may_leave(id) {
+            if !self.may_remove(id) {
                 return;
             }
             if members.len() == 3 {
@@ -231,7 +246,7 @@ impl World {
             }
             note!(self, "operator: {id} is removed");
             self.raft.voters.remove(&id);
-            self.leave(id);
+            self.remove_node(id);
         } else {
             self.join();
             if self.rng.once_in(2) {
@@ -240,26 +255,29 @@ impl World {
         }
         self.count("members changed");
         if self.rng.once_in(2) {
-            self.plan(100, 2500, Blow::PrimaryAlone);
+            self.schedule_fault(100, 2500, ScheduledFault::IsolatePrimary);
         }
-        self.fit_voters();
+        self.update_voters();
     }
 
-    /// An operator who removes nodes makes sure that the rest hold the data: more than half of each cohort, with whole disks.
-    fn may_leave(&self, id: NodeId) -> bool {
+    /// Returns whether an operator may remove the node: a majority of both the current and the claimed quorum members
+    /// must be left with usable data.
+    fn may_remove(&self, id: NodeId) -> bool {
         let state = self.raft.latest();
-        let Some(rule) = &state.rule else { return false };
+        let Some(config) = &state.replication_config else {
+            return false;
+        };
         let claimed = match state.change.as_ref().map(|change| &change.kind) {
-            Some(ChangeKind::Cohort(cohort)) => cohort,
-            _ => &rule.cohort,
+            Some(ChangeKind::QuorumMembers(quorum_members)) => quorum_members,
+            _ => &config.quorum_members,
         };
-        let whole = |other: &&NodeId| {
+        let has_data = |other: &&NodeId| {
             let node = self.peek(**other);
-            **other != id && node.member && node.data.is_some() && !node.half_rewound
+            **other != id && node.member && node.data.is_some() && !node.rewind_incomplete
         };
-        [&rule.cohort, claimed]
+        [&config.quorum_members, claimed]
             .iter()
-            .all(|cohort| cohort.iter().filter(whole).count() > cohort.len() / 2)
+            .all(|quorum_members| quorum_members.iter().filter(has_data).count() > quorum_members.len() / 2)
     }
 
     fn join(&mut self) {
@@ -270,8 +288,8 @@ impl World {
         self.nodes.push(node);
     }
 
-    /// An odd number of members votes; the leader stays.
-    fn fit_voters(&mut self) {
+    /// Selects an odd number of members as voters, including the leader.
+    fn update_voters(&mut self) {
         let mut voters: BTreeSet<NodeId> = self.members().into_iter().collect();
         if voters.len().is_multiple_of(2) {
             let leader = self.raft.leader;
@@ -282,14 +300,14 @@ impl World {
         self.raft.voters = voters;
     }
 
-    /// All faults end.
+    /// Repairs all faults and stops injecting new ones.
     pub(super) fn heal_all(&mut self) {
         note!(self, "all faults end");
-        self.hostile = false;
-        self.cut.clear();
+        self.faults_enabled = false;
+        self.cut_links.clear();
         for id in self.members() {
             (self.node(id).disk_full, self.node(id).disk_slow) = (false, false);
-            self.mend(id);
+            self.recover_manager(id);
         }
     }
 }

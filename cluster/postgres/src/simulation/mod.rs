@@ -1,20 +1,23 @@
-//! The coordinator and the driver's core against a model of PostgreSQL, Raft and the network, with everything going wrong.
+//! Deterministic simulation that runs the coordinator's and driver's decision logic against a model of PostgreSQL, Raft
+//! and the network, with fault injection.
 //!
-//! The real pure code runs here: `coordinator::decide`, `tracking`, `DatabaseState::apply` and `lineage`, `Pledge`,
-//! `Memory::observe` and `step`, `Acknowledgers::of`. One seed gives everything. A run has two parts: faults, with the invariants
-//! of `checks` after every step; then none, in which the cluster must come to one primary that serves, all others streaming, and
-//! equal logs that hold all that was acknowledged.
+//! The production code under test is `coordinator::decide`, `tracking`, `DatabaseState::apply` and `lineage`,
+//! `EpochPromise`, `DriverState::observe` and `step`, and `SyncQuorum::compute`. One seed determines the whole run. A
+//! run has two phases. The first injects faults and verifies the invariants in `checks` after every step. The second
+//! has no faults, and the cluster must converge to one serving primary, streaming standbys, and identical WAL that
+//! contains every acknowledged commit.
 //!
-//! `CONCLAVE_SIM_SEED=7` replays a seed and prints its trace; `CONCLAVE_SIM_SEEDS=100000` sets how many are run.
+//! `CONCLAVE_SIM_SEED=7` replays a seed and prints its trace. `CONCLAVE_SIM_SEEDS=100000` sets the number of seeds to
+//! run.
 
 mod checks;
-mod coordinating;
+mod coordinator_task;
 mod database;
-mod driving;
+mod driver_task;
 mod faults;
 mod mutants;
 mod node;
-mod proving;
+mod quorum_probe;
 mod raft;
 mod rng;
 mod server;
@@ -28,55 +31,55 @@ use server::Server;
 use wal::Record;
 use world::{Mutant, World};
 
-/// How long everything goes wrong, in simulated milliseconds.
-const HOSTILE_MS: u64 = 16_000;
-/// How long the cluster may take to be well again.
-const RECOVERY_MS: u64 = 120_000;
-/// How long it may take to be founded.
-const FOUNDING_MS: u64 = 60_000;
+/// Duration of the fault injection phase, in simulated milliseconds.
+const FAULT_PHASE_MS: u64 = 16_000;
+/// Timeout for the cluster to recover after the faults end.
+const RECOVERY_TIMEOUT_MS: u64 = 120_000;
+/// Timeout for the cluster to bootstrap.
+const BOOTSTRAP_TIMEOUT_MS: u64 = 60_000;
 
-/// What came of a run.
+/// The result of a run.
 struct Outcome {
-    broken: Option<String>,
+    violation: Option<String>,
     trace: Vec<String>,
-    reached: BTreeMap<&'static str, u64>,
+    coverage: BTreeMap<&'static str, u64>,
     acknowledged: u64,
 }
 
 fn run(seed: u64, mutant: Option<Mutant>, traced: bool) -> Outcome {
     let mut world = World::new(seed, mutant, traced);
-    // It is founded by one node, and grows while all is well or while things go wrong already.
-    while world.raft.latest().rule.is_none() {
+    // One node bootstraps the cluster, which then grows either before or during fault injection.
+    while world.raft.latest().replication_config.is_none() {
         world.step();
     }
-    let calm = !world.rng.once_in(5);
-    if calm && !world.until_well(FOUNDING_MS) {
+    let grows_before_faults = !world.rng.once_in(5);
+    if grows_before_faults && !world.run_until_healthy(BOOTSTRAP_TIMEOUT_MS) {
         world
             .checks
-            .fail(format!("the cluster was not founded: {}", world.summary()));
+            .fail(format!("the cluster did not bootstrap: {}", world.summary()));
     }
-    world.hostile = true;
-    let (end, pace) = (world.now + HOSTILE_MS, world.rng.between(8, 60));
-    while world.now < end && world.checks.broken.is_none() {
-        world.blow();
-        if world.rng.once_in(pace) {
-            world.trouble();
+    world.faults_enabled = true;
+    let (end, fault_odds) = (world.now + FAULT_PHASE_MS, world.rng.between(8, 60));
+    while world.now < end && world.checks.violation.is_none() {
+        world.inject_scheduled_fault();
+        if world.rng.once_in(fault_odds) {
+            world.inject_random_fault();
         }
         world.step();
     }
     world.heal_all();
-    let well = world.until_well(RECOVERY_MS);
-    if !well && world.has_lost_majority() {
+    let healthy = world.run_until_healthy(RECOVERY_TIMEOUT_MS);
+    if !healthy && world.has_lost_majority() {
         world.count("majority lost");
         return world.outcome();
     }
-    if !well {
+    if !healthy {
         world
             .checks
             .fail(format!("the cluster does not recover: {}", world.summary()));
     }
     let acknowledged = world.checks.acknowledged;
-    if world.checks.broken.is_none() && !world.takes_writes(acknowledged) {
+    if world.checks.violation.is_none() && !world.accepts_writes(acknowledged) {
         world
             .checks
             .fail(format!("the cluster takes no writes: {}", world.summary()));
@@ -87,80 +90,84 @@ fn run(seed: u64, mutant: Option<Mutant>, traced: bool) -> Outcome {
 impl World {
     fn outcome(self) -> Outcome {
         Outcome {
-            broken: self.checks.broken,
+            violation: self.checks.violation,
             trace: self.trace.unwrap_or_default(),
-            reached: self.reached,
+            coverage: self.coverage,
             acknowledged: self.checks.acknowledged,
         }
     }
 
-    /// Whether an operator has removed a node and a rewind was interrupted on another, so that no majority of the cohort is left
-    /// that holds data. Nothing can be done then but to say so.
+    /// Returns whether no majority of the quorum members has usable data, because an operator removed one node and a
+    /// rewind was interrupted on another. The cluster cannot recover from that and can only report it.
     fn has_lost_majority(&self) -> bool {
-        let Some(rule) = &self.raft.latest().rule else {
+        let Some(config) = &self.raft.latest().replication_config else {
             return false;
         };
-        let nodes = || rule.cohort.iter().map(|id| self.peek(*id));
-        let whole = nodes()
-            .filter(|node| node.member && node.data.is_some() && !node.half_rewound)
+        let nodes = || config.quorum_members.iter().map(|id| self.peek(*id));
+        let with_data = nodes()
+            .filter(|node| node.member && node.data.is_some() && !node.rewind_incomplete)
             .count();
-        whole < rule.majority() && nodes().any(|node| !node.member)
+        with_data < config.majority() && nodes().any(|node| !node.member)
     }
 
-    /// Steps until all is well; `false` when it does not become so in time. Something broken ends it as well.
-    fn until_well(&mut self, limit: u64) -> bool {
-        let end = self.now + limit;
+    /// Steps until the cluster is healthy or an invariant is violated. Returns `false` on timeout.
+    fn run_until_healthy(&mut self, timeout: u64) -> bool {
+        let end = self.now + timeout;
         self.writing = false;
-        while self.now < end && self.checks.broken.is_none() {
+        while self.now < end && self.checks.violation.is_none() {
             self.step();
-            if self.is_well() {
+            if self.is_healthy() {
                 self.writing = true;
                 return true;
             }
         }
         self.writing = true;
-        self.checks.broken.is_some()
+        self.checks.violation.is_some()
     }
 
-    fn takes_writes(&mut self, before: u64) -> bool {
+    fn accepts_writes(&mut self, before: u64) -> bool {
         let end = self.now + 20_000;
-        while self.now < end && self.checks.broken.is_none() {
+        while self.now < end && self.checks.violation.is_none() {
             self.step();
             if self.checks.acknowledged > before + 3 {
                 return true;
             }
         }
-        self.checks.broken.is_some()
+        self.checks.violation.is_some()
     }
 
-    /// One primary serves in the rule in force, all others stream from it, and all logs are equal.
-    fn is_well(&self) -> bool {
+    /// Returns whether the configured primary serves clients, all other nodes stream from it, and all nodes have
+    /// identical WAL.
+    fn is_healthy(&self) -> bool {
         let state = self.raft.latest();
-        let (Some(rule), None) = (&state.rule, &state.change) else {
+        let (Some(config), None) = (&state.replication_config, &state.change) else {
             return false;
         };
-        if self.raft.voters.contains(&rule.primary) && rule.cohort != self.raft.voters {
+        if self.raft.voters.contains(&config.primary) && config.quorum_members != self.raft.voters {
             return false;
         }
-        let primary = self.peek(rule.primary);
-        if primary.gates.serving != Some(rule.epoch) || !matches!(primary.server, Server::Primary(_)) {
+        let primary = self.peek(config.primary);
+        if primary.gates.serving != Some(config.epoch) || !matches!(primary.server, Server::Primary(_)) {
             return false;
         }
-        let log = |node: &node::Node| -> Option<Record> { node.data.as_ref().map(|data| data.flushed) };
-        let end = log(primary);
+        let wal_end = |node: &node::Node| -> Option<Record> { node.data.as_ref().map(|data| data.flushed) };
+        let end = wal_end(primary);
         let follows = |node: &node::Node| match &node.server {
             Server::Recovery(recovery) => recovery
                 .receiver
                 .as_ref()
-                .is_some_and(|receiver| receiver.from == rule.primary && !receiver.cut),
+                .is_some_and(|receiver| receiver.from == config.primary && !receiver.disconnected),
             _ => false,
         };
-        let holds = end.is_some_and(|end| self.wal.holds(end, self.checks.must));
-        let others = self.nodes.iter().filter(|node| node.member && node.id != rule.primary);
-        holds && others.into_iter().all(|node| follows(node) && log(node) == end)
+        let has_all_commits = end.is_some_and(|end| self.wal.contains(end, self.checks.required_wal));
+        let others = self
+            .nodes
+            .iter()
+            .filter(|node| node.member && node.id != config.primary);
+        has_all_commits && others.into_iter().all(|node| follows(node) && wal_end(node) == end)
     }
 
-    /// What the cluster looks like, for a failure.
+    /// Describes the cluster's state for a failure message.
     fn summary(&self) -> String {
         let state = self.raft.latest();
         let nodes: Vec<String> = self
@@ -168,7 +175,7 @@ impl World {
             .iter()
             .filter(|node| node.member)
             .map(|node| {
-                let log = node
+                let wal_end = node
                     .data
                     .as_ref()
                     .map(|data| (self.wal.timeline(data.end), self.wal.lsn(data.end)));
@@ -178,14 +185,14 @@ impl World {
                     Server::Primary(_) => "primary",
                 };
                 format!(
-                    "{} {:?} {server} log {log:?} gates {:?} pledge {:?} task {:?} half {}",
-                    node.id, node.manager, node.gates, node.pledge, node.task, node.half_rewound
+                    "{} {:?} {server} log {wal_end:?} gates {:?} pledge {:?} task {:?} half {}",
+                    node.id, node.manager, node.gates, node.promise, node.task, node.rewind_incomplete
                 )
             })
             .collect();
         format!(
             "rule {:?} change {:?}\n  {}",
-            state.rule,
+            state.replication_config,
             state.change,
             nodes.join("\n  ")
         )

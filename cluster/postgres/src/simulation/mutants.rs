@@ -1,45 +1,60 @@
-//! Faults in the code under test that the simulation has to find.
+//! Deliberate bugs in the code under test, which the simulation must detect.
 
 use std::cmp::Reverse;
 
-use conclave_catalog::database::DatabaseCommand;
+use conclave_cluster_state::database::DatabaseCommand;
 
 use super::world::Mutant;
-use crate::coordinator::{Action, Observation, Role, View};
-use conclave_catalog::NodeId;
+use crate::coordinator::{Action, CoordinatorView, Observation, Role};
+use conclave_cluster_state::NodeId;
 
-/// Makes of a right decision the one that a faulty coordinator would take.
-pub(super) fn corrupt(mutant: Option<Mutant>, view: &View<'_>, actions: &mut [Action]) {
+/// Replaces a correct decision with the one that a buggy coordinator would make.
+pub(super) fn corrupt(mutant: Option<Mutant>, view: &CoordinatorView<'_>, actions: &mut [Action]) {
     let Some(mutant) = mutant else { return };
-    let Some((rule, change)) = view.facts.rule.as_ref().zip(view.facts.change.as_ref()) else {
+    let Some((config, change)) = view
+        .database
+        .replication_config
+        .as_ref()
+        .zip(view.database.change.as_ref())
+    else {
         return;
     };
-    let pledged: Vec<(NodeId, &Observation)> = view
+    let promised: Vec<(NodeId, &Observation)> = view
         .nodes
         .iter()
-        .filter(|(id, seen)| rule.cohort.contains(*id) && seen.silent_ms == 0)
-        .filter_map(|(id, seen)| seen.last.as_ref().map(|last| (*id, last)))
-        .filter(|(_, seen)| seen.pledge == change.epoch && seen.settled && seen.role == Role::Standby)
+        .filter(|(id, observed)| config.quorum_members.contains(*id) && observed.unresponsive_ms == 0)
+        .filter_map(|(id, observed)| observed.last.as_ref().map(|last| (*id, last)))
+        .filter(|(_, observed)| {
+            observed.promised_epoch == change.epoch && observed.settled && observed.role == Role::Standby
+        })
         .collect();
     let choose = |chosen: Option<&(NodeId, &Observation)>| {
-        chosen.map(|(node, seen)| {
+        chosen.map(|(node, observed)| {
             Action::Propose(DatabaseCommand::Choose {
                 epoch: change.epoch,
                 node: *node,
-                parent: seen.timeline,
-                at: seen.lsn,
+                parent: observed.timeline,
+                at: observed.lsn,
             })
         })
     };
-    let chooses = |action: &Action| matches!(action, Action::Propose(DatabaseCommand::Choose { .. }));
+    let is_choice = |action: &Action| matches!(action, Action::Propose(DatabaseCommand::Choose { .. }));
     let wrong = match mutant {
-        Mutant::LeastAdvanced => choose(pledged.iter().min_by_key(|(_, seen)| (seen.timeline, seen.lsn))),
-        Mutant::IgnoreTimeline => choose(pledged.iter().max_by_key(|(id, seen)| (seen.lsn, Reverse(*id)))),
-        Mutant::PledgesOfMinority if change.candidate.is_none() => {
-            let orders = |action: &Action| matches!(action, Action::Order(..));
+        Mutant::LeastAdvanced => choose(
+            promised
+                .iter()
+                .min_by_key(|(_, observed)| (observed.timeline, observed.lsn)),
+        ),
+        Mutant::IgnoreTimeline => choose(
+            promised
+                .iter()
+                .max_by_key(|(id, observed)| (observed.lsn, Reverse(*id))),
+        ),
+        Mutant::MinorityPromises if change.candidate.is_none() => {
+            let is_command = |action: &Action| matches!(action, Action::SendCommand(..));
             if let (Some(first), Some(wrong)) = (
-                actions.iter_mut().find(|action| orders(action)),
-                choose(pledged.first()),
+                actions.iter_mut().find(|action| is_command(action)),
+                choose(promised.first()),
             ) {
                 *first = wrong;
             }
@@ -47,7 +62,7 @@ pub(super) fn corrupt(mutant: Option<Mutant>, view: &View<'_>, actions: &mut [Ac
         }
         _ => return,
     };
-    if let (Some(action), Some(wrong)) = (actions.iter_mut().find(|action| chooses(action)), wrong) {
+    if let (Some(action), Some(wrong)) = (actions.iter_mut().find(|action| is_choice(action)), wrong) {
         *action = wrong;
     }
 }

@@ -1,112 +1,112 @@
-//! A node of the simulation: its manager with the real driver's core, its disk and its server.
+//! A simulated node: its manager with the production driver logic, its disk and its server.
 
 use std::collections::BTreeMap;
 
-use conclave_catalog::NodeId;
-use conclave_catalog::database::Lsn;
+use conclave_cluster_state::NodeId;
+use conclave_cluster_state::database::Lsn;
 
-use super::server::{Data, Server};
+use super::server::{DataDirectory, Server};
 use super::wal::Record;
 use crate::coordinator::{Observation, Role};
-use crate::driver::decide::{Gates, Memory};
-use crate::driver::pledge::{Goal, Pledge};
-use crate::driver::settings::Acknowledgers;
-use crate::tracking::Tracking;
+use crate::driver::decide::{DriverState, Gates};
+use crate::driver::epoch_promise::{EpochPromise, Goal};
+use crate::driver::server_settings::SyncQuorum;
+use crate::tracking::NodeTracker;
 
-/// The manager's process.
+/// State of the manager process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Manager {
+pub(super) enum ManagerState {
     Running,
-    /// Stopped by a signal: it answers nothing, relays nothing, and goes on with what it knew.
+    /// Suspended by a signal. The process does not respond or relay, and later resumes with its old state.
     Paused,
     Down,
 }
 
 pub(super) struct Node {
     pub(super) id: NodeId,
-    /// Whether it belongs to the cluster.
+    /// Whether the node is a cluster member.
     pub(super) member: bool,
-    pub(super) manager: Manager,
-    // On disk.
-    pub(super) pledge: Pledge,
-    pub(super) data: Option<Data>,
-    pub(super) half_rewound: bool,
+    pub(super) manager: ManagerState,
+    // State on disk.
+    pub(super) promise: EpochPromise,
+    pub(super) data: Option<DataDirectory>,
+    pub(super) rewind_incomplete: bool,
     pub(super) disk_full: bool,
     pub(super) disk_slow: bool,
-    // The server's process.
+    // State of the server process.
     pub(super) server: Server,
-    /// Which of its lives the server is in.
-    pub(super) life: u64,
-    // In the manager's memory.
+    /// Counter that increases whenever the server starts or stops.
+    pub(super) incarnation: u64,
+    // State in the manager's memory.
     pub(super) applied: usize,
     pub(super) confirmed: bool,
-    pub(super) memory: Memory,
+    pub(super) driver_state: DriverState,
     pub(super) gates: Gates,
     pub(super) observation: Observation,
-    pub(super) asked: u64,
-    pub(super) task: Task,
+    pub(super) wal_requests: u64,
+    pub(super) task: TaskState,
     pub(super) coordinator: Coordinator,
 }
 
-/// What the driver's task is at.
+/// State of the driver task.
 #[derive(Debug, Clone)]
-pub(super) enum Task {
+pub(super) enum TaskState {
     Idle { at: u64 },
-    Looking { at: u64, goal: Goal, pledged: u64 },
+    Observing { at: u64, goal: Goal, promised_epoch: u64 },
     Working { at: u64, job: Job },
 }
 
-/// A step under way.
+/// A driver step in progress.
 #[derive(Debug, Clone)]
 pub(super) enum Job {
     Initialize,
     Start {
-        acknowledgers: Acknowledgers,
+        quorum: SyncQuorum,
     },
     StartStandby,
     Demote,
     Stop,
-    Rewind(Copy),
-    Clone(Copy),
-    /// The signal has been given, and the new log is being begun.
+    Rewind(CopyJob),
+    Clone(CopyJob),
+    /// The promotion has been requested, and the server is starting the new timeline.
     Promote {
         epoch: u64,
         timeline: u32,
-        acknowledgers: Acknowledgers,
+        quorum: SyncQuorum,
     },
-    Prove {
+    VerifyQuorum {
         epoch: u64,
-        acknowledgers: Acknowledgers,
-        marker: Option<(u64, Record)>,
+        quorum: SyncQuorum,
+        probe: Option<(u64, Record)>,
         until: u64,
     },
 }
 
-/// A copy from another node that is under way.
+/// A clone or rewind from another node that is in progress.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Copy {
+pub(super) struct CopyJob {
     pub(super) from: NodeId,
-    pub(super) life: u64,
+    pub(super) incarnation: u64,
 }
 
-/// What the coordinator on this node is at.
+/// State of the coordinator on this node.
 pub(super) struct Coordinator {
-    pub(super) tracking: Tracking,
+    pub(super) tracker: NodeTracker,
     pub(super) round: u64,
     pub(super) at: u64,
-    /// The questions without an answer: their number, and when they were asked.
-    pub(super) asked: BTreeMap<NodeId, (u64, u64)>,
-    /// Whether it waits for answers before it decides.
+    /// The requests in flight, each with its sequence number and the time at which it was sent.
+    pub(super) in_flight: BTreeMap<NodeId, (u64, u64)>,
+    /// Whether the coordinator is waiting for responses before it decides.
     pub(super) observing: bool,
 }
 
 impl Coordinator {
     pub(super) fn idle(at: u64) -> Self {
         Self {
-            tracking: Tracking::default(),
+            tracker: NodeTracker::default(),
             round: 0,
             at,
-            asked: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             observing: false,
         }
     }
@@ -117,69 +117,69 @@ impl Node {
         Self {
             id,
             member: true,
-            manager: Manager::Running,
-            pledge: Pledge::default(),
+            manager: ManagerState::Running,
+            promise: EpochPromise::default(),
             data: None,
-            half_rewound: false,
+            rewind_incomplete: false,
             disk_full: false,
             disk_slow: false,
             server: Server::Off,
-            life: 0,
+            incarnation: 0,
             applied: 0,
             confirmed: false,
-            memory: Memory::default(),
+            driver_state: DriverState::default(),
             gates: Gates::default(),
-            observation: nothing(0),
-            asked: 0,
-            task: Task::Idle { at: 0 },
+            observation: empty_observation(0),
+            wal_requests: 0,
+            task: TaskState::Idle { at: 0 },
             coordinator: Coordinator::idle(0),
         }
     }
 
-    pub(super) fn runs(&self) -> bool {
-        self.manager == Manager::Running
+    pub(super) fn is_running(&self) -> bool {
+        self.manager == ManagerState::Running
     }
 
-    /// The manager's process ends: all that it knew is gone, and its network with it.
-    pub(super) fn end_manager(&mut self) {
-        self.manager = Manager::Down;
+    /// Stops the manager process, which loses its in-memory state and its connections.
+    pub(super) fn stop_manager(&mut self) {
+        self.manager = ManagerState::Down;
         self.confirmed = false;
-        self.memory = Memory::default();
+        self.driver_state = DriverState::default();
         self.gates = Gates::default();
-        self.asked = 0;
-        self.task = Task::Idle { at: 0 };
+        self.wal_requests = 0;
+        self.task = TaskState::Idle { at: 0 };
     }
 
     pub(super) fn start_manager(&mut self, now: u64) {
-        self.manager = Manager::Running;
-        self.observation = nothing(self.pledge.epoch);
-        self.task = Task::Idle { at: now };
+        self.manager = ManagerState::Running;
+        self.observation = empty_observation(self.promise.epoch);
+        self.task = TaskState::Idle { at: now };
         self.coordinator = Coordinator::idle(now);
     }
 
-    /// The server's process ends. What it wrote is there, as long as the power is.
-    pub(super) fn end_server(&mut self) {
+    /// Stops the server process. Unflushed WAL survives unless the power fails.
+    pub(super) fn stop_server(&mut self) {
         self.server = Server::Off;
-        self.life += 1;
+        self.incarnation += 1;
         if let Some(data) = &mut self.data {
             data.torn = false;
         }
     }
 
-    /// The power is cut.
+    /// Simulates a power failure.
     pub(super) fn cut_power(&mut self) {
-        self.end_manager();
-        self.end_server();
+        self.stop_manager();
+        self.stop_server();
         if let Some(data) = &mut self.data {
             data.end = data.flushed;
         }
     }
 }
 
-fn nothing(pledge: u64) -> Observation {
+fn empty_observation(promised_epoch: u64) -> Observation {
     Observation {
         role: Role::Empty,
-        pledge,
+        promised_epoch,
         settled: false,
         timeline: 0,
         lsn: Lsn(0),

@@ -1,37 +1,38 @@
-//! The model of Raft: one log, committed only by a leader that reaches a majority, applied on each node with its own lag.
+//! A model of Raft with a single log. Only a leader that reaches a majority can commit, and each node applies entries
+//! with its own lag.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use conclave_catalog::NodeId;
-use conclave_catalog::database::{DatabaseCommand, DatabaseState};
+use conclave_cluster_state::NodeId;
+use conclave_cluster_state::database::{DatabaseCommand, DatabaseState};
 
-/// The group.
+/// The simulated Raft group.
 pub(super) struct Raft {
     /// The state after each committed entry that changed it.
     states: Vec<Rc<DatabaseState>>,
     pub(super) leader: NodeId,
-    /// Who believes to lead: the leader, and deposed ones that have not heard of it.
-    pub(super) believers: BTreeSet<NodeId>,
+    /// The nodes that consider themselves leader: the real leader, and deposed leaders that have not noticed yet.
+    pub(super) presumed_leaders: BTreeSet<NodeId>,
     pub(super) voters: BTreeSet<NodeId>,
 }
 
 impl Raft {
-    pub(super) fn new(founder: NodeId) -> Self {
+    pub(super) fn new(first_node: NodeId) -> Self {
         Self {
             states: vec![Rc::new(DatabaseState::default())],
-            leader: founder,
-            believers: BTreeSet::from([founder]),
-            voters: BTreeSet::from([founder]),
+            leader: first_node,
+            presumed_leaders: BTreeSet::from([first_node]),
+            voters: BTreeSet::from([first_node]),
         }
     }
 
-    /// How many entries there are.
-    pub(super) fn end(&self) -> usize {
+    /// Returns the number of committed entries.
+    pub(super) fn last_index(&self) -> usize {
         self.states.len() - 1
     }
 
-    /// The state after so many entries.
+    /// Returns the state after `applied` entries.
     pub(super) fn state(&self, applied: usize) -> Rc<DatabaseState> {
         Rc::clone(&self.states[applied])
     }
@@ -40,13 +41,13 @@ impl Raft {
         &self.states[self.states.len() - 1]
     }
 
-    /// Commits an entry: `true` when it was not refused.
+    /// Commits an entry. Returns `false` if the state machine rejects it.
     pub(super) fn commit(&mut self, command: DatabaseCommand) -> bool {
         let mut next = self.latest().clone();
-        let taken = next.apply(command).is_ok();
-        if taken {
+        let accepted = next.apply(command).is_ok();
+        if accepted {
             self.states.push(Rc::new(next));
         }
-        taken
+        accepted
     }
 }

@@ -1,4 +1,4 @@
-//! Chance from one seed, and nothing else.
+//! A deterministic random number generator that depends only on its seed.
 
 /// SplitMix64.
 #[derive(Debug, Clone)]
@@ -17,17 +17,17 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// Below `limit`; zero when that is zero.
+    /// Returns a number below `limit`, or zero if `limit` is zero.
     pub(super) fn below(&mut self, limit: u64) -> u64 {
         if limit == 0 { 0 } else { self.next() % limit }
     }
 
-    /// From `low` to `high`, both included.
+    /// Returns a number from `low` to `high`, inclusive.
     pub(super) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// True once in `times`.
+    /// Returns `true` with a probability of one in `times`.
     pub(super) fn once_in(&mut self, times: u64) -> bool {
         self.below(times) == 0
     }

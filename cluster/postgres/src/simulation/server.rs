@@ -1,40 +1,40 @@
-//! The model of one PostgreSQL: its data directory, and its server in recovery or as primary.
+//! A model of one PostgreSQL instance: its data directory, and its server in recovery or as primary.
 
 use std::collections::BTreeMap;
 
-use conclave_catalog::NodeId;
-use conclave_catalog::database::Lsn;
+use conclave_cluster_state::NodeId;
+use conclave_cluster_state::database::Lsn;
 
 use super::wal::{Record, Wal};
-use crate::driver::session::Facts;
-use crate::driver::settings::Acknowledgers;
+use crate::driver::server_settings::SyncQuorum;
+use crate::driver::session::ServerState;
 
-/// A data directory. It survives the server; what is not flushed does not survive a power cut.
+/// A data directory. It outlives the server process, but unflushed WAL is lost in a power failure.
 #[derive(Debug, Clone)]
-pub(super) struct Data {
-    /// The end of the log that was written.
+pub(super) struct DataDirectory {
+    /// The end of the written WAL.
     pub(super) end: Record,
-    /// The end of the log that is durable.
+    /// The end of the flushed WAL.
     pub(super) flushed: Record,
-    /// Whether the beginning of another record is there.
+    /// Whether a partial record follows the end of the WAL.
     pub(super) torn: bool,
-    /// The timeline that the control file knows: that of the last checkpoint.
+    /// The timeline in the control file, which is that of the last checkpoint.
     pub(super) control_timeline: u32,
-    /// Whether the control file says that it ended as a primary.
+    /// Whether the control file shows that the server ended as a primary.
     pub(super) as_primary: bool,
-    /// Whether it was ended cleanly, so that no recovery of its own comes before a rewind.
+    /// Whether the server was shut down cleanly, so that a rewind does not run crash recovery first.
     pub(super) clean: bool,
-    /// `standby.signal`.
-    pub(super) signal: bool,
-    /// A history that leads nowhere and that no later one follows: the server refuses to recover.
-    pub(super) dead_end: bool,
+    /// Whether `standby.signal` exists.
+    pub(super) standby_signal: bool,
+    /// Whether the highest history file is a placeholder, which makes recovery fail.
+    pub(super) has_placeholder_history: bool,
 }
 
-/// What the server does.
+/// State of the server process.
 #[derive(Debug, Clone)]
 pub(super) enum Server {
     Off,
-    /// It accepts connections only from `ready` on.
+    /// The server accepts connections only from the time `ready` onwards.
     Recovery(Recovery),
     Primary(Primary),
 }
@@ -42,52 +42,53 @@ pub(super) enum Server {
 #[derive(Debug, Clone)]
 pub(super) struct Recovery {
     pub(super) ready: u64,
-    /// Whether it has much to replay, and accepts connections long before it is done.
+    /// Whether the server has a lot of WAL to replay, and accepts connections long before it has finished.
     pub(super) slow: bool,
-    /// The end of what has been replayed. Before all of the local log is, the true end is not known.
+    /// The end of the replayed WAL. The real end is unknown until all local WAL has been replayed.
     pub(super) replayed: Record,
-    /// Whether all of the local log has been replayed, and log was asked for.
-    pub(super) read_all: bool,
+    /// Whether the server has replayed all local WAL and requested more.
+    pub(super) replayed_local_wal: bool,
     pub(super) has_received: bool,
     pub(super) receiver: Option<Receiver>,
-    pub(super) configured: Acknowledgers,
-    pub(super) effective: Acknowledgers,
+    pub(super) configured: SyncQuorum,
+    pub(super) effective: SyncQuorum,
     pub(super) effective_at: u64,
 }
 
-/// A walreceiver.
+/// A WAL receiver process.
 #[derive(Debug, Clone)]
 pub(super) struct Receiver {
     pub(super) from: NodeId,
-    /// The upstream's start, so that its next life is another server.
-    pub(super) life: u64,
-    /// What is on the way here already.
+    /// The upstream's incarnation. A restarted upstream counts as a different server.
+    pub(super) incarnation: u64,
+    /// The end of the WAL that the upstream has already sent.
     pub(super) sent: Record,
-    /// The gate was closed: it reads what is on the way and ends.
-    pub(super) cut: bool,
+    /// Whether the gate has closed. The receiver then reads the WAL that is in flight and exits.
+    pub(super) disconnected: bool,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct Primary {
     pub(super) ready: u64,
     pub(super) timeline: u32,
-    /// The quorum by the settings.
-    pub(super) configured: Acknowledgers,
-    /// The quorum that waiting commits obey, which follows the settings when the server's processes have read them.
-    pub(super) effective: Acknowledgers,
+    /// The quorum in the settings file.
+    pub(super) configured: SyncQuorum,
+    /// The quorum that applies to waiting commits. It follows `configured` once the server processes have reloaded the
+    /// settings.
+    pub(super) effective: SyncQuorum,
     pub(super) effective_at: u64,
-    /// What others see: commits become visible when they are released.
+    /// The end of the WAL that other sessions can see. Commits become visible when they are released.
     pub(super) visible: Record,
-    /// Commits that wait.
+    /// Commits that are waiting for the quorum.
     pub(super) waiting: Vec<Record>,
-    /// What standbys say that they have flushed.
+    /// The flush position that each standby has reported.
     pub(super) reported: BTreeMap<NodeId, Lsn>,
-    /// When the checkpoint after the promotion is done.
+    /// The time at which the checkpoint after the promotion finishes.
     pub(super) checkpoint: Option<u64>,
 }
 
 impl Server {
-    pub(super) fn is_on(&self) -> bool {
+    pub(super) fn is_running(&self) -> bool {
         !matches!(self, Self::Off)
     }
 
@@ -105,8 +106,8 @@ impl Server {
         }
     }
 
-    /// What the driver's query shows.
-    pub(super) fn facts(&self, wal: &Wal, data: Option<&Data>, now: u64) -> Option<Facts> {
+    /// Returns the result of the driver's status query.
+    pub(super) fn server_state(&self, wal: &Wal, data: Option<&DataDirectory>, now: u64) -> Option<ServerState> {
         let data = data?;
         let (in_recovery, ready) = match self {
             Self::Off => return None,
@@ -116,13 +117,13 @@ impl Server {
         if now < ready {
             return None;
         }
-        let mut facts = Facts {
+        let mut server_state = ServerState {
             in_recovery,
             lsn: wal.lsn(data.flushed),
             timeline: wal.timeline(data.end),
             replayed: Lsn(0),
             receiving: false,
-            receiver: false,
+            has_receiver: false,
             has_received: false,
             system_id: "7".into(),
             standbys: std::collections::BTreeSet::new(),
@@ -135,29 +136,32 @@ impl Server {
                 } else {
                     recovery.replayed
                 };
-                facts.lsn = Lsn(wal.lsn(received).0.max(wal.lsn(recovery.replayed).0) + torn);
-                facts.replayed = wal.lsn(recovery.replayed);
-                facts.receiver = recovery.receiver.is_some();
-                facts.receiving = recovery.receiver.as_ref().is_some_and(|receiver| !receiver.cut);
-                facts.has_received = recovery.has_received;
+                server_state.lsn = Lsn(wal.lsn(received).0.max(wal.lsn(recovery.replayed).0) + torn);
+                server_state.replayed = wal.lsn(recovery.replayed);
+                server_state.has_receiver = recovery.receiver.is_some();
+                server_state.receiving = recovery
+                    .receiver
+                    .as_ref()
+                    .is_some_and(|receiver| !receiver.disconnected);
+                server_state.has_received = recovery.has_received;
             }
             Self::Primary(primary) => {
-                facts.timeline = primary.timeline;
-                facts.standbys = primary.reported.keys().map(|id| name(*id)).collect();
+                server_state.timeline = primary.timeline;
+                server_state.standbys = primary.reported.keys().map(|id| name(*id)).collect();
             }
             Self::Off => {}
         }
-        Some(facts)
+        Some(server_state)
     }
 }
 
-/// The name under which a node's standby connects.
+/// Returns the name under which a node's standby connects.
 pub(super) fn name(id: NodeId) -> String {
     format!("n{id}")
 }
 
 impl Primary {
-    /// How many commits the quorum has released, at their records: the oldest first.
+    /// Removes and returns the waiting commits that the quorum has acknowledged, oldest first.
     pub(super) fn release(&mut self, wal: &Wal, flushed: Record) -> Vec<Record> {
         let end = if self.effective.count == 0 {
             wal.lsn(flushed)

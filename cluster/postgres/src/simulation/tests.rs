@@ -1,4 +1,4 @@
-//! Seeds, replays, mutants.
+//! Simulation tests: random seeds, regression seeds and mutants.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,8 @@ use super::world::Mutant;
 
 const SEEDS: u64 = 1000;
 const TRACE_TAIL: usize = 150;
-/// What must happen somewhere in so many seeds, or they prove nothing.
-const REACHED: [&str; 11] = [
+/// Events that must occur at least once across the seeds. Otherwise the runs prove nothing.
+const REQUIRED_COVERAGE: [&str; 11] = [
     "choice",
     "clone",
     "election",
@@ -22,7 +22,7 @@ const REACHED: [&str; 11] = [
     "switchover",
 ];
 
-fn variable(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name)
         .ok()
         .map(|text| text.parse().expect("the variable is a number"))
@@ -33,136 +33,142 @@ fn explain(seed: u64, mutant: Option<Mutant>, lines: usize) -> String {
     let from = outcome.trace.len().saturating_sub(lines);
     format!(
         "seed {seed}: {}\n{}\nreplay: CONCLAVE_SIM_SEED={seed} cargo test -p conclave-postgres simulation",
-        outcome.broken.unwrap_or_else(|| "all is well".into()),
+        outcome.violation.unwrap_or_else(|| "no violation".into()),
         outcome.trace[from..].join("\n"),
     )
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_whatever_goes_wrong() {
-    if let Some(seed) = variable("CONCLAVE_SIM_SEED") {
+fn acknowledged_commits_survive_random_faults() {
+    if let Some(seed) = env_number("CONCLAVE_SIM_SEED") {
         let text = explain(seed, None, usize::MAX);
-        assert!(run(seed, None, false).broken.is_none(), "{text}");
+        assert!(run(seed, None, false).violation.is_none(), "{text}");
         println!("{text}");
         return;
     }
-    let mut reached: BTreeMap<&str, u64> = BTreeMap::new();
-    let (mut acknowledged, mut broken) = (0, Vec::new());
-    let seeds = variable("CONCLAVE_SIM_SEEDS").unwrap_or(SEEDS);
+    let mut coverage: BTreeMap<&str, u64> = BTreeMap::new();
+    let (mut acknowledged, mut violations) = (0, Vec::new());
+    let seeds = env_number("CONCLAVE_SIM_SEEDS").unwrap_or(SEEDS);
     for seed in 0..seeds {
         let outcome = run(seed, None, false);
         acknowledged += outcome.acknowledged;
-        for (what, count) in outcome.reached {
-            *reached.entry(what).or_default() += count;
+        for (description, count) in outcome.coverage {
+            *coverage.entry(description).or_default() += count;
         }
-        if let Some(what) = outcome.broken {
-            broken.push((seed, what));
+        if let Some(description) = outcome.violation {
+            violations.push((seed, description));
         }
     }
-    let never: Vec<_> = REACHED.iter().filter(|what| !reached.contains_key(*what)).collect();
+    let missing: Vec<_> = REQUIRED_COVERAGE
+        .iter()
+        .filter(|description| !coverage.contains_key(*description))
+        .collect();
     assert!(
-        seeds < SEEDS || never.is_empty(),
-        "{never:?} did not happen in {seeds} seeds"
+        seeds < SEEDS || missing.is_empty(),
+        "{missing:?} did not happen in {seeds} seeds"
     );
-    println!("{seeds} seeds, {acknowledged} commits acknowledged, reached: {reached:?}");
-    if let Some((first, _)) = broken.first() {
-        for (seed, what) in broken.iter().take(30) {
-            println!("{seed}: {}", what.lines().next().unwrap_or_default());
+    println!("{seeds} seeds, {acknowledged} commits acknowledged, reached: {coverage:?}");
+    if let Some((first, _)) = violations.first() {
+        for (seed, description) in violations.iter().take(30) {
+            println!("{seed}: {}", description.lines().next().unwrap_or_default());
         }
         panic!(
             "{} of {seeds} seeds fail; the first: {}",
-            broken.len(),
+            violations.len(),
             explain(*first, None, TRACE_TAIL)
         );
     }
 }
 
-/// Seeds that found something once.
+/// Seeds that exposed a bug in the past.
 const REGRESSIONS: [(u64, &str); 7] = [
     (
         24388,
-        "a claim that was decided on before a candidate was chosen took the change from it",
+        "a claim decided before a candidate was chosen replaced that candidate's change",
     ),
     (
         26143,
-        "a rewind on the timeline of its source, chosen before the server followed",
+        "a rewind chosen before the server caught up ran on its source's timeline",
     ),
     (
         30820,
-        "the checks took an acknowledgement that came late, of what had survived, for one of a deposed primary",
+        "the checks blamed a deposed primary for the late acknowledgement of a commit that survived",
     ),
-    (61203, "as in 26143, and the log that it left was chosen from later"),
+    (61203, "as in 26143, and a later failover chose from the resulting WAL"),
     (
         77903,
-        "log of a promotion that the rule did not show yet was taken for diverged",
+        "WAL from a promotion that the configuration did not show yet was treated as diverged",
     ),
     (
         138_019,
-        "what a crashed server had written was lost by the model after its recovery, which makes it durable",
+        "the model lost a crashed server's WAL after recovery, although recovery flushes it",
     ),
     (
         212_521,
-        "clients that knew a rule of long ago came to its primary, which was about to become primary again",
+        "clients with a stale configuration reached its primary while that node was being promoted again",
     ),
 ];
 
 #[test]
-fn what_was_found_once_stays_mended() {
-    for (seed, what) in REGRESSIONS {
+fn regression_seeds_pass() {
+    for (seed, description) in REGRESSIONS {
         assert!(
-            run(seed, None, false).broken.is_none(),
-            "{what}: {}",
+            run(seed, None, false).violation.is_none(),
+            "{description}: {}",
             explain(seed, None, TRACE_TAIL)
         );
     }
 }
 
 #[test]
-fn a_seed_gives_the_same_every_time() {
+fn same_seed_produces_same_trace() {
     for seed in 0..20 {
-        let (once, again) = (run(seed, None, true), run(seed, None, true));
-        assert!(!once.trace.is_empty());
-        assert_eq!(once.trace, again.trace, "seed {seed}");
+        let (first, second) = (run(seed, None, true), run(seed, None, true));
+        assert!(!first.trace.is_empty());
+        assert_eq!(first.trace, second.trace, "seed {seed}");
         assert_eq!(
-            once.acknowledged,
+            first.acknowledged,
             run(seed, None, false).acknowledged,
             "a trace changes nothing"
         );
     }
 }
 
-/// What the simulation needs at most to find a fault of that kind: by something lost or done twice, as a cluster that only
-/// stands still could have other reasons.
-fn is_caught(mutant: Mutant, seeds: u64) {
+/// Asserts that the simulation detects `mutant` within `seeds` seeds. Only a safety violation, such as lost or
+/// duplicated work, counts, because a stalled cluster could have other causes.
+fn assert_caught(mutant: Mutant, seeds: u64) {
     let unsafe_run = |seed| {
-        let broken = run(seed, Some(mutant), false).broken?;
-        (!broken.starts_with("the cluster")).then_some((seed, broken))
+        let violation = run(seed, Some(mutant), false).violation?;
+        (!violation.starts_with("the cluster")).then_some((seed, violation))
     };
     let caught = (0..seeds).find_map(unsafe_run);
-    let Some((seed, what)) = caught else {
+    let Some((seed, description)) = caught else {
         panic!("{mutant:?} is not caught in {seeds} seeds");
     };
-    println!("{mutant:?}: seed {seed}: {}", what.lines().next().unwrap_or_default());
+    println!(
+        "{mutant:?}: seed {seed}: {}",
+        description.lines().next().unwrap_or_default()
+    );
 }
 
 macro_rules! mutants {
     ($($name:ident: $mutant:ident in $seeds:literal;)*) => {
         $(#[test]
         fn $name() {
-            is_caught(Mutant::$mutant, $seeds);
+            assert_caught(Mutant::$mutant, $seeds);
         })*
     };
 }
 
 mutants! {
     catches_the_choice_of_the_least_advanced: LeastAdvanced in 2000;
-    catches_the_pledges_of_a_minority: PledgesOfMinority in 2000;
+    catches_the_pledges_of_a_minority: MinorityPromises in 2000;
     catches_positions_that_are_not_settled: IgnoreSettled in 6000;
     catches_an_acknowledgement_too_few: FewerAcks in 2000;
-    catches_forgotten_pledges: ForgetPledge in 6000;
-    catches_a_pledged_standby_that_is_fed: FeedPledged in 2000;
-    catches_clients_before_the_marker: OpenUnproven in 2000;
-    catches_a_forgotten_cohort: ForgetLeaving in 6000;
+    catches_forgotten_pledges: LosePromise in 6000;
+    catches_a_pledged_standby_that_is_fed: StreamAfterPromise in 2000;
+    catches_clients_before_the_marker: ServeBeforeProbe in 2000;
+    catches_a_forgotten_cohort: IgnoreOldMembers in 6000;
     catches_a_rule_before_its_primary_serves: CommitEarly in 2000;
     catches_a_marker_under_the_old_quorum: TrustReload in 6000;
     catches_what_a_crashed_server_shows: OpenAfterCrash in 2000;

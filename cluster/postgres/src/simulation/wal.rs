@@ -1,30 +1,30 @@
-//! The write-ahead logs of all nodes: one tree of records, in which each log is the way from a record to the root.
+//! Models the WAL of all nodes as one tree of records. Each node's WAL is the path from one record to the root.
 
-use conclave_catalog::database::Lsn;
+use conclave_cluster_state::database::Lsn;
 
-/// Bytes of a record, so that a torn one has a length as well.
-const LENGTH: u64 = 10;
+/// Size of a record in bytes. It is greater than one so that a torn record also has a length.
+const RECORD_BYTES: u64 = 10;
 
-/// A record; the number of its place in the tree. A log is named by its last one.
+/// A WAL record, identified by its index in the tree. A node's WAL is identified by its last record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Record(u32);
 
 struct Entry {
-    before: Record,
+    parent: Record,
     depth: u32,
     timeline: u32,
 }
 
-/// The tree.
+/// The tree of all records.
 pub(super) struct Wal(Vec<Entry>);
 
 impl Wal {
-    /// With the root, which every log starts at.
+    /// The root record, at which every WAL starts.
     pub(super) const ROOT: Record = Record(0);
 
     pub(super) fn new() -> Self {
         Self(vec![Entry {
-            before: Self::ROOT,
+            parent: Self::ROOT,
             depth: 1,
             timeline: 1,
         }])
@@ -37,7 +37,7 @@ impl Wal {
     pub(super) fn append(&mut self, log: Record, timeline: u32) -> Record {
         let depth = self.entry(log).depth + 1;
         self.0.push(Entry {
-            before: log,
+            parent: log,
             depth,
             timeline,
         });
@@ -45,47 +45,48 @@ impl Wal {
     }
 
     pub(super) fn lsn(&self, log: Record) -> Lsn {
-        Lsn(u64::from(self.entry(log).depth) * LENGTH)
+        Lsn(u64::from(self.entry(log).depth) * RECORD_BYTES)
     }
 
     pub(super) fn timeline(&self, log: Record) -> u32 {
         self.entry(log).timeline
     }
 
-    /// The log that ends at or before that position.
-    pub(super) fn upto(&self, log: Record, depth: u32) -> Record {
+    /// Returns the prefix of `log` that has at most `depth` records.
+    pub(super) fn truncate_to(&self, log: Record, depth: u32) -> Record {
         let mut at = log;
         while self.entry(at).depth > depth {
-            at = self.entry(at).before;
+            at = self.entry(at).parent;
         }
         at
     }
 
-    /// Whether `log` holds the record.
-    pub(super) fn holds(&self, log: Record, record: Record) -> bool {
-        self.upto(log, self.entry(record).depth) == record
+    /// Returns whether `log` contains the record.
+    pub(super) fn contains(&self, log: Record, record: Record) -> bool {
+        self.truncate_to(log, self.entry(record).depth) == record
     }
 
-    /// What `log` begins with and `other` as well.
-    pub(super) fn common(&self, log: Record, other: Record) -> Record {
+    /// Returns the longest common prefix of `log` and `other`.
+    pub(super) fn common_prefix(&self, log: Record, other: Record) -> Record {
         let depth = self.entry(log).depth.min(self.entry(other).depth);
-        let (mut a, mut b) = (self.upto(log, depth), self.upto(other, depth));
+        let (mut a, mut b) = (self.truncate_to(log, depth), self.truncate_to(other, depth));
         while a != b {
-            (a, b) = (self.entry(a).before, self.entry(b).before);
+            (a, b) = (self.entry(a).parent, self.entry(b).parent);
         }
         a
     }
 
-    /// The record of `log` that comes `count` after the end of `prefix`, or the last.
-    pub(super) fn after(&self, prefix: Record, log: Record, count: u32) -> Record {
-        self.upto(log, self.entry(prefix).depth + count)
+    /// Returns the record of `log` that is `count` records after the end of `prefix`, or its last record if it is
+    /// shorter.
+    pub(super) fn advance(&self, prefix: Record, log: Record, count: u32) -> Record {
+        self.truncate_to(log, self.entry(prefix).depth + count)
     }
 
-    /// Where in `log` a timeline ends: the last record of it, if `log` knows the timeline.
-    pub(super) fn end_of(&self, log: Record, timeline: u32) -> Option<Record> {
+    /// Returns the last record of `log` on the given timeline, if `log` includes that timeline.
+    pub(super) fn timeline_end(&self, log: Record, timeline: u32) -> Option<Record> {
         let mut at = log;
         while self.entry(at).timeline > timeline && at != Self::ROOT {
-            at = self.entry(at).before;
+            at = self.entry(at).parent;
         }
         (self.entry(at).timeline == timeline).then_some(at)
     }

@@ -1,58 +1,58 @@
-//! The simulated cluster: nodes, network, Raft group and clients under one virtual clock and one seed.
+//! The simulated cluster: nodes, network, Raft group and clients, driven by one virtual clock and one seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use conclave_catalog::NodeId;
-use conclave_catalog::database::{DatabaseCommand, Lsn};
+use conclave_cluster_state::NodeId;
+use conclave_cluster_state::database::{DatabaseCommand, Lsn};
 
 use super::checks::Checks;
-use super::node::{Manager, Node};
+use super::node::{ManagerState, Node};
 use super::raft::Raft;
 use super::rng::Rng;
 use super::wal::Wal;
-use crate::coordinator::{Observation, Order};
-use crate::tracking::Silence;
+use crate::coordinator::{DriverCommand, Observation};
+use crate::tracking::ObserveError;
 
-/// A fault in the code under test, to prove that the simulation finds it.
+/// A deliberate bug in the code under test, which shows that the simulation can detect it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mutant {
-    /// The least advanced of the pledged is chosen.
+    /// The least advanced of the nodes that promised is chosen.
     LeastAdvanced,
-    /// One pledge is taken for a majority.
-    PledgesOfMinority,
-    /// A position counts before it stands still.
+    /// A single epoch promise is treated as a majority.
+    MinorityPromises,
+    /// A WAL position is used before it has settled.
     IgnoreSettled,
-    /// A commit is acknowledged by one standby too few.
+    /// A commit needs one acknowledgement too few.
     FewerAcks,
-    /// A pledge is lost by a restart.
-    ForgetPledge,
-    /// A pledged standby goes on receiving.
-    FeedPledged,
-    /// Clients are let in before the marker is acknowledged.
-    OpenUnproven,
-    /// A change of the cohort forgets the cohort that it replaces.
-    ForgetLeaving,
-    /// The rule is committed when the candidate has been promoted, before it serves.
+    /// A restart loses the epoch promise.
+    LosePromise,
+    /// A standby keeps receiving WAL after its epoch promise.
+    StreamAfterPromise,
+    /// Clients are accepted before the probe commit is acknowledged.
+    ServeBeforeProbe,
+    /// A change of quorum members ignores the old members.
+    IgnoreOldMembers,
+    /// The configuration is committed as soon as the candidate is promoted, before it serves clients.
     CommitEarly,
     /// Positions are compared without the timeline.
     IgnoreTimeline,
-    /// The marker is written before the server is seen to obey its quorum.
+    /// The probe commit is written before all server processes are known to have loaded the quorum.
     TrustReload,
-    /// Clients stay connected to a server that crashed and was started again.
+    /// Clients keep their access to a server that crashed and was restarted.
     OpenAfterCrash,
 }
 
-/// A fault that follows another.
+/// A fault that is scheduled to follow another event.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Blow {
-    /// The primary loses power, and all others are there again.
-    PrimaryInstead,
-    /// The primary is cut off.
-    PrimaryAlone,
+pub(super) enum ScheduledFault {
+    /// The primary loses power, and all other nodes and the network recover.
+    CrashPrimaryAndRepairOthers,
+    /// The primary is partitioned from all other nodes.
+    IsolatePrimary,
 }
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Debug, Clone)]
 pub(super) enum Message {
     Observe {
@@ -64,51 +64,51 @@ pub(super) enum Message {
         from: NodeId,
         to: NodeId,
         round: u64,
-        answer: Result<Observation, Silence>,
+        response: Result<Observation, ObserveError>,
     },
-    Order {
+    Command {
         from: NodeId,
         to: NodeId,
-        order: Order,
+        driver_command: DriverCommand,
     },
     Propose {
         from: NodeId,
         command: DatabaseCommand,
     },
-    /// A standby tells its primary what it has flushed.
+    /// A standby reports its flush position to its primary.
     Flushed {
         from: NodeId,
         to: NodeId,
-        life: u64,
+        incarnation: u64,
         at: Lsn,
     },
 }
 
 pub(super) struct World {
     pub(super) rng: Rng,
-    /// Milliseconds.
+    /// Virtual time in milliseconds.
     pub(super) now: u64,
     pub(super) wal: Wal,
     pub(super) nodes: Vec<Node>,
     pub(super) raft: Raft,
-    /// Directions that are cut.
-    pub(super) cut: BTreeSet<(NodeId, NodeId)>,
+    /// The directed links that are down.
+    pub(super) cut_links: BTreeSet<(NodeId, NodeId)>,
     messages: BTreeMap<(u64, u64), Message>,
     sent: u64,
     pub(super) checks: Checks,
     pub(super) mutant: Option<Mutant>,
-    /// Whether anything goes wrong by chance.
-    pub(super) hostile: bool,
+    /// Whether random faults are injected.
+    pub(super) faults_enabled: bool,
     pub(super) writing: bool,
-    /// What goes wrong later: when, and whether all else is mended then.
-    pub(super) planned: Vec<(u64, Blow)>,
-    /// What happened, when it is wanted.
+    /// Scheduled faults and the times at which they are due.
+    pub(super) scheduled_faults: Vec<(u64, ScheduledFault)>,
+    /// The event trace, if tracing is enabled.
     pub(super) trace: Option<Vec<String>>,
-    /// How often the rare has happened: a simulation in which it never does proves nothing.
-    pub(super) reached: BTreeMap<&'static str, u64>,
+    /// How often each rare event has occurred. A simulation that never reaches them proves nothing.
+    pub(super) coverage: BTreeMap<&'static str, u64>,
 }
 
-/// Writes a line of the trace, when there is one.
+/// Appends a line to the trace if tracing is enabled.
 macro_rules! note {
     ($world:expr, $($text:tt)*) => {
         if $world.trace.is_some() {
@@ -132,16 +132,16 @@ impl World {
             wal: Wal::new(),
             nodes,
             raft,
-            cut: BTreeSet::new(),
+            cut_links: BTreeSet::new(),
             messages: BTreeMap::new(),
             sent: 0,
             checks: Checks::new(),
             mutant,
-            hostile: false,
+            faults_enabled: false,
             writing: true,
-            planned: Vec::new(),
+            scheduled_faults: Vec::new(),
             trace: traced.then(Vec::new),
-            reached: BTreeMap::new(),
+            coverage: BTreeMap::new(),
         }
     }
 
@@ -165,49 +165,49 @@ impl World {
             .collect()
     }
 
-    pub(super) fn count(&mut self, what: &'static str) {
-        *self.reached.entry(what).or_default() += 1;
+    pub(super) fn count(&mut self, event: &'static str) {
+        *self.coverage.entry(event).or_default() += 1;
     }
 
-    /// Whether a message of one gets to the other now.
-    pub(super) fn passes(&self, from: NodeId, to: NodeId) -> bool {
-        from == to || !self.cut.contains(&(from, to))
+    /// Returns whether a message from `from` can currently reach `to`.
+    pub(super) fn can_reach(&self, from: NodeId, to: NodeId) -> bool {
+        from == to || !self.cut_links.contains(&(from, to))
     }
 
-    /// Whether two processes can talk.
+    /// Returns whether both managers are running and can reach each other.
     pub(super) fn connected(&self, a: NodeId, b: NodeId) -> bool {
-        self.peek(a).runs() && self.peek(b).runs() && self.passes(a, b) && self.passes(b, a)
+        self.peek(a).is_running() && self.peek(b).is_running() && self.can_reach(a, b) && self.can_reach(b, a)
     }
 
     pub(super) fn has_majority(&self, node: NodeId) -> bool {
         let voters = &self.raft.voters;
-        let reached = voters.iter().filter(|id| self.connected(node, **id)).count();
-        voters.contains(&node) && reached > voters.len() / 2
+        let reachable = voters.iter().filter(|id| self.connected(node, **id)).count();
+        voters.contains(&node) && reachable > voters.len() / 2
     }
 
     pub(super) fn send(&mut self, message: Message) {
-        let late = self.hostile && self.rng.once_in(20);
+        let late = self.faults_enabled && self.rng.once_in(20);
         let delay = if late {
             self.rng.between(50, 2500)
         } else {
             self.rng.between(1, 8)
         };
-        if self.hostile && self.rng.once_in(40) {
+        if self.faults_enabled && self.rng.once_in(40) {
             return;
         }
-        if self.hostile && self.rng.once_in(40) {
-            let again = self.rng.between(1, 1500);
-            self.post(again, message.clone());
+        if self.faults_enabled && self.rng.once_in(40) {
+            let duplicate_delay = self.rng.between(1, 1500);
+            self.enqueue(duplicate_delay, message.clone());
         }
-        self.post(delay, message);
+        self.enqueue(delay, message);
     }
 
-    pub(super) fn post(&mut self, delay: u64, message: Message) {
+    pub(super) fn enqueue(&mut self, delay: u64, message: Message) {
         self.sent += 1;
         self.messages.insert((self.now + delay, self.sent), message);
     }
 
-    /// A while passes.
+    /// Advances the simulation by a few milliseconds.
     pub(super) fn step(&mut self) {
         self.now += self.rng.between(1, 12);
         while let Some(entry) = self.messages.first_entry() {
@@ -217,19 +217,19 @@ impl World {
             let message = entry.remove();
             self.deliver(message);
         }
-        self.vote();
+        self.run_election();
         for index in 0..self.nodes.len() {
             let id = self.nodes[index].id;
-            self.serve(id);
-            if self.nodes[index].runs() && self.nodes[index].member {
-                self.learn(id);
-                self.drive(id);
-                self.coordinate(id);
+            self.run_server(id);
+            if self.nodes[index].is_running() && self.nodes[index].member {
+                self.apply_entries(id);
+                self.run_driver(id);
+                self.run_coordinator(id);
             }
         }
         self.replicate();
         if self.writing {
-            self.use_database();
+            self.run_client();
         }
     }
 
@@ -237,46 +237,46 @@ impl World {
         let (from, to) = match &message {
             Message::Observe { from, to, .. }
             | Message::Observed { from, to, .. }
-            | Message::Order { from, to, .. }
+            | Message::Command { from, to, .. }
             | Message::Flushed { from, to, .. } => (*from, *to),
             Message::Propose { from, .. } => (*from, *from),
         };
-        if !self.passes(from, to) {
+        if !self.can_reach(from, to) {
             return;
         }
         match self.peek(to).manager {
-            // The system keeps it until the process goes on.
-            Manager::Paused => return self.post(40, message),
-            Manager::Down => {
+            // The operating system buffers the message until the process resumes.
+            ManagerState::Paused => return self.enqueue(40, message),
+            ManagerState::Down => {
                 if let Message::Observe { round, .. } = message {
-                    let answer = Err(Silence::Gone);
+                    let response = Err(ObserveError::NotRunning);
                     self.send(Message::Observed {
                         from: to,
                         to: from,
                         round,
-                        answer,
+                        response,
                     });
                 }
                 return;
             }
-            Manager::Running => {}
+            ManagerState::Running => {}
         }
         match message {
             Message::Observe { round, .. } => {
-                let answer = Ok(self.peek(to).observation.clone());
+                let response = Ok(self.peek(to).observation.clone());
                 self.send(Message::Observed {
                     from: to,
                     to: from,
                     round,
-                    answer,
+                    response,
                 });
             }
-            Message::Observed { round, answer, .. } => self.answered(to, from, round, answer),
-            Message::Order { order, .. } => self.take_order(to, &order),
+            Message::Observed { round, response, .. } => self.record_response(to, from, round, response),
+            Message::Command { driver_command, .. } => self.accept_command(to, &driver_command),
             Message::Propose { command, .. } => self.propose(from, command),
-            Message::Flushed { life, at, .. } => {
+            Message::Flushed { incarnation, at, .. } => {
                 let node = self.node(to);
-                if node.life == life
+                if node.incarnation == incarnation
                     && let Some(primary) = node.server.primary()
                 {
                     let known = primary.reported.entry(from).or_default();
@@ -291,49 +291,50 @@ impl World {
             note!(self, "raft: {from} cannot commit {command:?}");
             return;
         }
-        let before = self.raft.state(self.raft.end());
+        let before = self.raft.state(self.raft.last_index());
         if !self.raft.commit(command.clone()) {
             note!(self, "raft: refused {command:?}");
             return;
         }
         note!(self, "raft: {from} commits {command:?}");
-        if self.hostile && matches!(command, DatabaseCommand::Commit { .. }) && self.rng.once_in(4) {
-            self.plan(20, 1500, Blow::PrimaryInstead);
+        if self.faults_enabled && matches!(command, DatabaseCommand::Commit { .. }) && self.rng.once_in(4) {
+            self.schedule_fault(20, 1500, ScheduledFault::CrashPrimaryAndRepairOthers);
         }
-        let after = self.raft.state(self.raft.end());
-        self.checks.committed(&before, &after);
-        let end = self.raft.end();
+        let after = self.raft.state(self.raft.last_index());
+        self.checks.on_raft_commit(&before, &after);
+        let end = self.raft.last_index();
         self.node(from).applied = end;
     }
 
-    /// An operator's wish, through any node.
-    pub(super) fn command(&mut self, command: DatabaseCommand) {
+    /// Proposes an operator's command through the current leader.
+    pub(super) fn operator_command(&mut self, operator_command: DatabaseCommand) {
         let leader = self.raft.leader;
-        self.propose(leader, command);
+        self.propose(leader, operator_command);
     }
 
-    /// Elects a leader when there is none that reaches a majority.
-    fn vote(&mut self) {
+    /// May elect a new leader if the current one cannot reach a majority, and lets deposed leaders step down.
+    fn run_election(&mut self) {
         let leader = self.raft.leader;
         if !self.has_majority(leader) && self.rng.once_in(20) {
-            let able: Vec<NodeId> = self.members().into_iter().filter(|id| self.has_majority(*id)).collect();
-            if let Some(next) = self.rng.pick(&able) {
+            let eligible: Vec<NodeId> = self.members().into_iter().filter(|id| self.has_majority(*id)).collect();
+            if let Some(next) = self.rng.pick(&eligible) {
                 self.elect(next);
             }
         }
         let stale: Vec<NodeId> = self
             .raft
-            .believers
+            .presumed_leaders
             .iter()
             .copied()
             .filter(|id| *id != self.raft.leader)
             .collect();
         for id in stale {
-            let hears = self.connected(id, self.raft.leader);
-            let odds = if hears { 3 } else { 60 };
-            let ends = self.peek(id).manager == Manager::Down || (self.peek(id).runs() && self.rng.once_in(odds));
-            if ends {
-                self.raft.believers.remove(&id);
+            let reaches_leader = self.connected(id, self.raft.leader);
+            let odds = if reaches_leader { 3 } else { 60 };
+            let steps_down =
+                self.peek(id).manager == ManagerState::Down || (self.peek(id).is_running() && self.rng.once_in(odds));
+            if steps_down {
+                self.raft.presumed_leaders.remove(&id);
             }
         }
     }
@@ -342,19 +343,19 @@ impl World {
         note!(self, "raft: {next} leads");
         self.count("election");
         self.raft.leader = next;
-        self.raft.believers.insert(next);
-        let end = self.raft.end();
+        self.raft.presumed_leaders.insert(next);
+        let end = self.raft.last_index();
         self.node(next).applied = end;
     }
 
-    /// Committed entries come to a node.
-    fn learn(&mut self, id: NodeId) {
+    /// Applies committed entries on a node.
+    fn apply_entries(&mut self, id: NodeId) {
         let leader = self.raft.leader;
         if !self.has_majority(leader) || !self.connected(id, leader) {
             return;
         }
-        let (applied, end) = (self.peek(id).applied, self.raft.end());
-        let odds = if self.hostile { 8 } else { 2 };
+        let (applied, end) = (self.peek(id).applied, self.raft.last_index());
+        let odds = if self.faults_enabled { 8 } else { 2 };
         if applied < end && self.rng.once_in(odds) {
             let more = self.rng.between(1, (end - applied) as u64) as usize;
             self.node(id).applied = applied + more;

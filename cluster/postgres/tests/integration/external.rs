@@ -1,12 +1,12 @@
-//! A PostgreSQL that the test starts and looks after: the cluster only leads to it and says how it is.
+//! Tests the proxy and status monitoring for an external PostgreSQL, which the test itself starts and manages.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use conclave_catalog::NodePorts;
-use conclave_consensus::{FoundOptions, found, identity_dir};
+use conclave_cluster_state::NodePorts;
+use conclave_consensus::{BootstrapOptions, bootstrap_cluster, identity_dir};
 use conclave_net::{CertificateAuthority, NodeIdentity, bind, new_key_and_request};
 use conclave_postgres::{ExternalDatabase, ExternalOptions, ExternalStatus};
 use conclave_runtime::Tasks;
@@ -14,26 +14,26 @@ use conclave_runtime::account::Account;
 use conclave_testkit::{TestPostgres, wait_until};
 use tokio_postgres::{Client, NoTls};
 
-/// Has the server speak TLS with a certificate of its own authority; the authority's file.
-async fn encrypt(postgres: &TestPostgres, folder: &Path) -> std::path::PathBuf {
-    let authority = CertificateAuthority::create("elsewhere").unwrap();
+/// Enables TLS on the server with a certificate from a new CA. Returns the path of the CA certificate.
+async fn enable_tls(postgres: &TestPostgres, dir: &Path) -> std::path::PathBuf {
+    let ca = CertificateAuthority::create("elsewhere").unwrap();
     let (key, request) = new_key_and_request("db").unwrap();
-    let certificate = authority.sign(&request, "elsewhere", 1, "db", "127.0.0.1").unwrap();
+    let certificate = ca.sign(&request, "elsewhere", 1, "db", "127.0.0.1").unwrap();
     let account = Account::for_children("postgres").unwrap();
     for (name, text) in [("server.crt", &certificate), ("server.key", &key)] {
         let path = postgres.data_dir().join(name);
         std::fs::write(&path, text).unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
-        account.own(&path).unwrap();
+        account.chown(&path).unwrap();
     }
     let direct = connect(postgres.port).await.unwrap();
     direct.batch_execute("ALTER SYSTEM SET ssl = on").await.unwrap();
-    // Whoever comes without TLS is refused from now on.
+    // From now on the server rejects connections without TLS.
     let access = postgres.data_dir().join("pg_hba.conf");
     std::fs::write(&access, "hostssl all all 127.0.0.1/32 scram-sha-256\n").unwrap();
     direct.batch_execute("SELECT pg_reload_conf()").await.unwrap();
-    let file = folder.join("ca.pem");
-    std::fs::write(&file, authority.certificate_pem()).unwrap();
+    let file = dir.join("ca.pem");
+    std::fs::write(&file, ca.certificate_pem()).unwrap();
     file
 }
 
@@ -52,19 +52,19 @@ async fn connect(port: u16) -> Result<Client, tokio_postgres::Error> {
     Ok(client)
 }
 
-fn identity(folder: &Path) -> NodeIdentity {
-    let options = FoundOptions {
-        data_dir: folder.to_owned(),
+fn identity(dir: &Path) -> NodeIdentity {
+    let options = BootstrapOptions {
+        data_dir: dir.to_owned(),
         node_name: "node1".into(),
         address: "127.0.0.1".into(),
         ports: NodePorts::default(),
         settings: BTreeMap::new(),
     };
-    found(&options).unwrap();
-    NodeIdentity::load(&identity_dir(folder)).unwrap()
+    bootstrap_cluster(&options).unwrap();
+    NodeIdentity::load(&identity_dir(dir)).unwrap()
 }
 
-async fn watch(
+async fn start_external(
     postgres: &TestPostgres,
     identity: &NodeIdentity,
     ca_file: Option<&Path>,
@@ -83,20 +83,24 @@ async fn watch(
     (ExternalDatabase::start(options, identity, proxy, tasks).unwrap(), port)
 }
 
-fn seen(database: &ExternalDatabase, what: &str, is: impl Fn(&ExternalStatus) -> bool) -> ExternalStatus {
-    wait_until(what, || is(&database.status()));
+fn wait_for_status(
+    database: &ExternalDatabase,
+    description: &str,
+    condition: impl Fn(&ExternalStatus) -> bool,
+) -> ExternalStatus {
+    wait_until(description, || condition(&database.status()));
     database.status()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_ones_database_is_led_to_and_watched() {
+async fn external_database_is_proxied_and_monitored() {
     conclave_net::install_crypto_provider();
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let postgres = TestPostgres::start().await;
-    let ca_file = encrypt(&postgres, folder.path()).await;
-    let (tasks, identity) = (Tasks::new("test"), identity(folder.path()));
-    let (database, port) = watch(&postgres, &identity, Some(&ca_file), &tasks).await;
-    let status = seen(&database, "the first look", |status| status.cause.is_none());
+    let ca_file = enable_tls(&postgres, dir.path()).await;
+    let (tasks, identity) = (Tasks::new("test"), identity(dir.path()));
+    let (database, port) = start_external(&postgres, &identity, Some(&ca_file), &tasks).await;
+    let status = wait_for_status(&database, "the first health check", |status| status.cause.is_none());
     assert!(
         status.writable && status.tls && status.latency_ms.is_some(),
         "{status:?}"
@@ -112,9 +116,9 @@ async fn another_ones_database_is_led_to_and_watched() {
     let row = client.query_one(sql, &[]).await.unwrap();
     assert!(
         row.get::<_, bool>(0),
-        "the way there is encrypted, although the client is not"
+        "the server connection uses TLS although the client does not"
     );
-    // libpq asks for TLS first, and would bind its login to it.
+    // libpq requests TLS first, and would use channel binding for its login.
     let mut psql = tokio::process::Command::new("psql");
     psql.args([
         "-h",
@@ -126,36 +130,36 @@ async fn another_ones_database_is_led_to_and_watched() {
         TestPostgres::DATABASE,
         TestPostgres::USER,
     ]);
-    let asked = psql.env("PGPASSWORD", TestPostgres::PASSWORD).output().await.unwrap();
-    assert_eq!(asked.stdout, b"t\n", "{asked:?}");
+    let output = psql.env("PGPASSWORD", TestPostgres::PASSWORD).output().await.unwrap();
+    assert_eq!(output.stdout, b"t\n", "{output:?}");
 
-    // One that is read-only is of no use, and is noticed.
+    // A read-only database is unusable, and the watcher detects that.
     let set = "ALTER SYSTEM SET default_transaction_read_only = on";
     client.batch_execute(set).await.unwrap();
     client.batch_execute("SELECT pg_reload_conf()").await.unwrap();
-    let status = seen(&database, "the read-only database", |status| !status.writable);
+    let status = wait_for_status(&database, "the read-only database", |status| !status.writable);
     assert!(
         status.cause.as_ref().unwrap().contains("does not accept writes"),
         "{status:?}"
     );
 
-    // With the wrong authority, and without TLS where it is asked for, nobody gets there.
-    let other = folder.path().join("other.pem");
-    let authority = CertificateAuthority::create("another").unwrap();
-    std::fs::write(&other, authority.certificate_pem()).unwrap();
-    let (stranger, _) = watch(&postgres, &identity, Some(&other), &tasks).await;
-    let (plain, _) = watch(&postgres, &identity, None, &tasks).await;
-    let refused = |status: &ExternalStatus| {
+    // Connections fail with the wrong CA, and without TLS when the server requires it.
+    let other = dir.path().join("other.pem");
+    let ca = CertificateAuthority::create("another").unwrap();
+    std::fs::write(&other, ca.certificate_pem()).unwrap();
+    let (wrong_ca, _) = start_external(&postgres, &identity, Some(&other), &tasks).await;
+    let (plain, _) = start_external(&postgres, &identity, None, &tasks).await;
+    let rejected = |status: &ExternalStatus| {
         status
             .cause
             .as_ref()
             .is_some_and(|cause| !cause.contains("not been checked"))
     };
-    assert!(!seen(&stranger, "the refused certificate", refused).writable);
-    assert!(!seen(&plain, "the refused plain connection", refused).writable);
+    assert!(!wait_for_status(&wrong_ca, "the refused certificate", rejected).writable);
+    assert!(!wait_for_status(&plain, "the refused plain connection", rejected).writable);
 
     drop(postgres);
-    let status = seen(&database, "the loss of the database", |status| {
+    let status = wait_for_status(&database, "the loss of the database", |status| {
         status.latency_ms.is_none()
     });
     assert!(!status.writable && status.cause.is_some(), "{status:?}");

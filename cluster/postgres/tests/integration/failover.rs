@@ -1,13 +1,14 @@
-//! Three real PostgreSQLs under a real Raft group: growing, losing the primary, taking it back.
+//! Tests three real PostgreSQL servers under a real Raft group: adding nodes, losing the primary, and rejoining it.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use conclave_catalog::{NodeId, NodePorts};
+use conclave_cluster_state::{NodeId, NodePorts};
 use conclave_consensus::{
-    AdminClient, Consensus, FoundOptions, JoinOptions, Profile, StartOptions, found, identity_dir, join, start,
+    AdminClient, BootstrapOptions, Consensus, JoinOptions, Profile, StartOptions, bootstrap_cluster, identity_dir,
+    join, start,
 };
 use conclave_net::{NodeIdentity, ServerTls, bind, serve};
 use conclave_postgres::coordinator::Role;
@@ -16,7 +17,7 @@ use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
 use tokio_postgres::NoTls;
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Node {
     runtime: Option<tokio::runtime::Runtime>,
@@ -51,7 +52,7 @@ impl Ports {
         }
     }
 
-    fn told(self) -> NodePorts {
+    fn to_node_ports(self) -> NodePorts {
         NodePorts {
             peer: self.peer,
             database: self.relay,
@@ -68,7 +69,7 @@ impl Node {
             .build()
             .unwrap();
         let identity = NodeIdentity::load(&identity_dir(&dir)).unwrap();
-        let (data_dir, shown) = (dir.clone(), password(&identity));
+        let (data_dir, manager_password) = (dir.clone(), password(&identity));
         let (consensus, database) = runtime.block_on(async move {
             let tasks = Tasks::new("node");
             let tls = ServerTls::for_peers_and_joiners(&identity).unwrap();
@@ -92,10 +93,10 @@ impl Node {
                 bin_dir: None,
                 account,
                 identity,
-                segment_age: None,
+                archive_timeout: None,
                 proxy,
                 relay,
-                client_wait: Duration::from_secs(15),
+                primary_wait_timeout: Duration::from_secs(15),
             };
             let (database, router) = Database::start(options, &consensus, &tasks).unwrap();
             serve(&tasks, "peers", listener, tls, routes.merge(router).into_router());
@@ -108,7 +109,7 @@ impl Node {
             database,
             dir,
             ports,
-            password: shown,
+            password: manager_password,
         }
     }
 
@@ -116,7 +117,7 @@ impl Node {
         self.runtime.as_ref().unwrap()
     }
 
-    /// Ends manager and PostgreSQL without a word.
+    /// Kills the manager and PostgreSQL without a clean shutdown.
     fn kill(&mut self) {
         self.runtime.take().unwrap().shutdown_timeout(Duration::from_secs(1));
         self.kill_postgres();
@@ -128,15 +129,15 @@ impl Node {
             return;
         };
         let pid: i32 = text.lines().next().unwrap().parse().unwrap();
-        let _gone = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL);
+        let _already_gone = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL);
     }
 
-    /// Runs a statement through this node's proxy on a new connection; an error is an unknown outcome.
+    /// Runs a statement through this node's proxy on a new connection. An error means that the outcome is unknown.
     fn execute(&self, statement: &str) -> Result<Vec<i64>, String> {
         self.execute_within(statement, Duration::from_secs(20))
     }
 
-    fn execute_within(&self, statement: &str, limit: Duration) -> Result<Vec<i64>, String> {
+    fn execute_within(&self, statement: &str, timeout: Duration) -> Result<Vec<i64>, String> {
         self.runtime().block_on(async {
             let mut config = tokio_postgres::Config::new();
             config
@@ -163,9 +164,10 @@ impl Node {
             tokio::pin!(work);
             tokio::select! {
                 result = &mut work => result,
-                // The answer may have come with the end, and stands then: without one, this says so at once.
+                // The response may have arrived just before the connection closed, and is then still valid. Otherwise
+                // the query fails immediately.
                 _ = connection => work.await,
-                () = tokio::time::sleep(limit) => Err("no answer".into()),
+                () = tokio::time::sleep(timeout) => Err("no answer".into()),
             }
         })
     }
@@ -180,10 +182,10 @@ impl Drop for Node {
     }
 }
 
-fn wait(what: &str, condition: impl Fn() -> bool) {
-    let end = Instant::now() + DEADLINE;
+fn wait(description: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < end, "{what} did not happen in time");
+        assert!(Instant::now() < deadline, "{description} did not happen in time");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -192,20 +194,20 @@ fn name(number: usize) -> String {
     format!("node{number}")
 }
 
-fn founded(root: &Path) -> Node {
+fn bootstrap_node(root: &Path) -> Node {
     let (dir, ports) = (root.join(name(1)), Ports::free());
-    let options = FoundOptions {
+    let options = BootstrapOptions {
         data_dir: dir.clone(),
         node_name: name(1),
         address: "127.0.0.1".into(),
-        ports: ports.told(),
+        ports: ports.to_node_ports(),
         settings: std::collections::BTreeMap::new(),
     };
-    found(&options).unwrap();
+    bootstrap_cluster(&options).unwrap();
     Node::start(dir, ports)
 }
 
-fn joined(root: &Path, member: &Node, number: usize) -> Node {
+fn join_node(root: &Path, member: &Node, number: usize) -> Node {
     let (dir, ports) = (root.join(name(number)), Ports::free());
     let identity = NodeIdentity::load(&identity_dir(&member.dir)).unwrap();
     let joining = async {
@@ -215,7 +217,7 @@ fn joined(root: &Path, member: &Node, number: usize) -> Node {
             data_dir: dir.clone(),
             node_name: name(number),
             address: "127.0.0.1".into(),
-            ports: ports.told(),
+            ports: ports.to_node_ports(),
             token,
             peer: format!("127.0.0.1:{}", member.ports.peer),
         };
@@ -225,14 +227,14 @@ fn joined(root: &Path, member: &Node, number: usize) -> Node {
     Node::start(dir, ports)
 }
 
-fn cohort_of(node: &Node) -> usize {
+fn quorum_size(node: &Node) -> usize {
     node.consensus
         .state()
         .borrow()
         .database()
-        .rule
+        .replication_config
         .as_ref()
-        .map_or(0, |rule| rule.cohort.len())
+        .map_or(0, |config| config.quorum_members.len())
 }
 
 fn primary_of(node: &Node) -> Option<NodeId> {
@@ -240,13 +242,13 @@ fn primary_of(node: &Node) -> Option<NodeId> {
         .state()
         .borrow()
         .database()
-        .rule
+        .replication_config
         .as_ref()
-        .map(|rule| rule.primary)
+        .map(|config| config.primary)
 }
 
 #[test]
-fn lost_primaries_are_replaced_lose_nothing_and_come_back() {
+fn failover_keeps_acknowledged_commits_and_old_primary_rejoins() {
     let log = std::env::var("CONCLAVE_LOG").unwrap_or_else(|_| "warn,openraft=off".into());
     tracing_subscriber::fmt()
         .with_env_filter(log)
@@ -254,17 +256,19 @@ fn lost_primaries_are_replaced_lose_nothing_and_come_back() {
         .init();
     let root = tempfile::Builder::new().prefix("cpg").tempdir().unwrap();
     std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-    let mut one = founded(root.path());
+    let mut one = bootstrap_node(root.path());
     wait("the manager's role", || {
-        one.runtime().block_on(one.database.admit_manager()).is_ok()
+        one.runtime().block_on(one.database.set_up_manager_role()).is_ok()
     });
     wait("the first write", || {
         one.execute("CREATE TABLE IF NOT EXISTS t (n bigint PRIMARY KEY)")
             .is_ok()
     });
-    let mut two = joined(root.path(), &one, 2);
-    let mut three = joined(root.path(), &one, 3);
-    wait("a cohort of three", || cohort_of(&one) == 3 && cohort_of(&two) == 3);
+    let mut two = join_node(root.path(), &one, 2);
+    let mut three = join_node(root.path(), &one, 3);
+    wait("three quorum members", || {
+        quorum_size(&one) == 3 && quorum_size(&two) == 3
+    });
 
     let mut acknowledged = Vec::new();
     let put = |node: &Node, n: i64| node.execute(&format!("INSERT INTO t VALUES ({n}) RETURNING n")).is_ok();
@@ -296,7 +300,7 @@ fn lost_primaries_are_replaced_lose_nothing_and_come_back() {
     let missing: Vec<_> = acknowledged.iter().filter(|n| !rows.contains(n)).collect();
     assert!(missing.is_empty(), "acknowledged and lost: {missing:?}");
 
-    // A primary that is left alone writes what nobody acknowledges. It is undone when it comes back.
+    // An isolated primary writes commits that no standby acknowledges. They are discarded when it rejoins.
     let mut one = one;
     let old = primary_of(&one).unwrap();
     for node in [&mut one, &mut two, &mut three] {
@@ -304,15 +308,15 @@ fn lost_primaries_are_replaced_lose_nothing_and_come_back() {
             node.kill();
         }
     }
-    let alone = [&one, &two, &three]
+    let isolated = [&one, &two, &three]
         .into_iter()
         .find(|node| node.consensus.me() == old)
         .unwrap();
     for n in 5000..5003 {
         let statement = format!("INSERT INTO t VALUES ({n})");
         assert!(
-            alone.execute_within(&statement, Duration::from_millis(700)).is_err(),
-            "nobody can acknowledge {n}"
+            isolated.execute_within(&statement, Duration::from_millis(700)).is_err(),
+            "no standby can acknowledge {n}"
         );
     }
     for node in [&mut one, &mut two, &mut three] {
@@ -320,13 +324,13 @@ fn lost_primaries_are_replaced_lose_nothing_and_come_back() {
             node.kill();
         }
     }
-    let again = |node: &mut Node| {
+    let restart = |node: &mut Node| {
         let (dir, ports) = (node.dir.clone(), node.ports);
         *node = Node::start(dir, ports);
     };
     for node in [&mut one, &mut two, &mut three] {
         if node.consensus.me() != old {
-            again(node);
+            restart(node);
         }
     }
     let survivor = if old == NodeId(2) { &three } else { &two };
@@ -334,7 +338,7 @@ fn lost_primaries_are_replaced_lose_nothing_and_come_back() {
     acknowledged.push(6000);
     for node in [&mut one, &mut two, &mut three] {
         if node.consensus.me() == old {
-            again(node);
+            restart(node);
         }
     }
     let returned = [&one, &two, &three]
@@ -350,6 +354,6 @@ fn lost_primaries_are_replaced_lose_nothing_and_come_back() {
     assert!(missing.is_empty(), "acknowledged and lost: {missing:?}");
     assert!(
         rows.iter().all(|n| !(5000..6000).contains(n)),
-        "what nobody acknowledged was undone"
+        "unacknowledged commits were discarded"
     );
 }

@@ -1,0 +1,233 @@
+//! Runs the coordinator on the Raft leader: collects its inputs and performs the actions that it returns.
+//!
+//! The coordinator keeps one long poll open to each node's driver, which responds when its observation changes. The
+//! coordinator therefore learns of changes immediately, and an idle cluster only sends one response per node every
+//! [`LONG_POLL_WAIT`]. When a node's process exits, the long poll fails.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use conclave_cluster_state::{Command, NodeId};
+use conclave_consensus::{Consensus, ConsensusError};
+use conclave_runtime::Shutdown;
+use futures::future::{BoxFuture, FutureExt, join_all};
+use futures::stream::{FuturesUnordered, StreamExt};
+use tokio::time::Instant;
+
+use crate::coordinator::{Action, CoordinatorView, Observation, decide};
+use crate::service::DriverClients;
+use crate::tracking::{NodeTracker, ObserveError};
+
+/// How long a driver keeps a long poll open if nothing changes.
+const LONG_POLL_WAIT: Duration = Duration::from_millis(250);
+/// Interval between requests to an unresponsive node, and between decisions while a node is unresponsive.
+const DEGRADED_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between decisions while the cluster is idle. A response triggers a decision earlier.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between decisions while a change is in progress.
+const CHANGE_INTERVAL: Duration = Duration::from_millis(15);
+/// Maximum duration of an election. It caps how much of the previous leader's silence counts towards its timeout,
+/// because earlier silence is not meaningful.
+const MAX_PREDECESSOR_SILENCE: Duration = Duration::from_millis(600);
+
+/// The result of a long poll: the node, the time at which the request was sent, and the response.
+type PollResult = (NodeId, Duration, Result<Observation, ObserveError>);
+type LongPoll = BoxFuture<'static, PollResult>;
+
+pub(crate) struct CoordinatorTask {
+    drivers: DriverClients,
+    consensus: Consensus,
+    tracker: NodeTracker,
+    /// The reference point for the times passed to the tracker.
+    started: Instant,
+    polls: FuturesUnordered<LongPoll>,
+    in_flight: BTreeSet<NodeId>,
+    is_leader: bool,
+    /// The leader that this node follows.
+    followed: Option<NodeId>,
+    /// While this node is leader, the previous leader and the time since which it has been silent.
+    predecessor: Option<(NodeId, Duration)>,
+}
+
+impl CoordinatorTask {
+    pub(crate) fn new(drivers: DriverClients) -> Self {
+        let consensus = drivers.consensus.clone();
+        Self {
+            drivers,
+            consensus,
+            tracker: NodeTracker::default(),
+            started: Instant::now(),
+            polls: FuturesUnordered::new(),
+            in_flight: BTreeSet::new(),
+            is_leader: false,
+            followed: None,
+            predecessor: None,
+        }
+    }
+
+    pub(crate) async fn run(mut self, shutdown: Shutdown) {
+        let (mut leadership, mut state) = (self.consensus.leadership(), self.consensus.state());
+        let mut local = self.drivers.local.observation_changes();
+        while !shutdown.is_requested() {
+            let (is_leader, leader) = {
+                let leadership = leadership.borrow_and_update();
+                (leadership.is_leader, leadership.leader)
+            };
+            state.mark_unchanged();
+            let bootstrapped = state.borrow().facts().is_some();
+            self.track_leader(is_leader, leader);
+            let pause = if is_leader && bootstrapped {
+                self.start_polls();
+                self.decide_and_act().await
+            } else {
+                // Observations from an earlier period as leader are no longer valid.
+                self.tracker = NodeTracker::default();
+                self.polls.clear();
+                self.in_flight.clear();
+                // Only a change on one of the channels below can create new work.
+                Duration::MAX
+            };
+            tokio::select! {
+                () = shutdown.requested() => return,
+                changed = leadership.changed() => if changed.is_err() { return },
+                changed = state.changed() => if changed.is_err() { return },
+                changed = local.changed() => if changed.is_err() { return },
+                Some(response) = self.polls.next() => self.handle_poll_result(response),
+                () = tokio::time::sleep(pause) => {}
+            }
+            // The next decision uses all responses that have arrived by now.
+            while let Some(Some(response)) = self.polls.next().now_or_never() {
+                self.handle_poll_result(response);
+            }
+        }
+    }
+
+    /// Records which leader this node follows. A leader that was replaced because it stopped responding has been
+    /// unresponsive since before its successor sent the first request, and that time counts towards its timeout.
+    fn track_leader(&mut self, is_leader: bool, leader: Option<NodeId>) {
+        if is_leader != self.is_leader {
+            self.is_leader = is_leader;
+            let silence = self.consensus.since_leader_contact().unwrap_or_default();
+            let since = self
+                .started
+                .elapsed()
+                .saturating_sub(silence.min(MAX_PREDECESSOR_SILENCE));
+            self.predecessor = self.followed.take().filter(|_| is_leader).map(|id| (id, since));
+        }
+        if !is_leader && let Some(leader) = leader.filter(|leader| *leader != self.consensus.me()) {
+            self.followed = Some(leader);
+        }
+    }
+
+    /// Starts a long poll to each node that has none in flight. The local driver is read directly before every
+    /// decision.
+    fn start_polls(&mut self) {
+        let state = Arc::clone(&self.consensus.state().borrow());
+        self.tracker.retain(|id| state.nodes().contains_key(&id));
+        let me = self.consensus.me();
+        for id in state.nodes().keys().filter(|id| **id != me) {
+            if self.in_flight.insert(*id) {
+                self.polls.push(self.long_poll(*id));
+            }
+        }
+        let local = self.drivers.local.observation();
+        self.record_response(me, self.started.elapsed(), Ok(local));
+    }
+
+    fn long_poll(&self, id: NodeId) -> LongPoll {
+        let (drivers, known) = (self.drivers.clone(), self.tracker.last_observation(id).cloned());
+        // The first failure may only be a closed connection. An immediate retry shows whether it was.
+        let pause = (self.tracker.failures(id) > 1).then_some(DEGRADED_INTERVAL);
+        let started = self.started;
+        let wait = known.as_ref().map_or(Duration::ZERO, |_| LONG_POLL_WAIT);
+        async move {
+            if let Some(pause) = pause {
+                tokio::time::sleep(pause).await;
+            }
+            let sent_at = started.elapsed();
+            let response = drivers.observe(id, known.as_ref(), wait).await;
+            (id, sent_at, response)
+        }
+        .boxed()
+    }
+
+    fn handle_poll_result(&mut self, (id, sent_at, response): PollResult) {
+        self.in_flight.remove(&id);
+        let sent_at = match self.predecessor.filter(|(predecessor, _)| *predecessor == id) {
+            // After its first response, the previous leader is treated like any other node.
+            Some(_) if response.is_ok() => {
+                self.predecessor = None;
+                sent_at
+            }
+            Some((_, silent_since)) => sent_at.min(silent_since),
+            None => sent_at,
+        };
+        self.record_response(id, sent_at, response);
+    }
+
+    fn record_response(&mut self, id: NodeId, sent_at: Duration, response: Result<Observation, ObserveError>) {
+        let state = self.consensus.state();
+        let state = state.borrow();
+        if state.nodes().contains_key(&id) {
+            let primary = state
+                .database()
+                .replication_config
+                .as_ref()
+                .map(|config| config.primary);
+            self.tracker
+                .record(self.started.elapsed(), sent_at, primary, id, response);
+        }
+    }
+
+    /// Decides and performs the actions, once every node has responded or failed to respond. Returns the delay until
+    /// the next decision if nothing changes.
+    async fn decide_and_act(&mut self) -> Duration {
+        let state = Arc::clone(&self.consensus.state().borrow());
+        if !state.nodes().keys().all(|id| self.tracker.has_result(*id)) {
+            return LONG_POLL_WAIT;
+        }
+        let now = self.started.elapsed();
+        let database = state.database();
+        let change_age_ms = self.tracker.change_age_ms(now, database.change.as_ref());
+        let nodes = self.tracker.snapshot(now);
+        let voters = self.consensus.voters();
+        let view = CoordinatorView {
+            me: self.consensus.me(),
+            database,
+            voters: voters.as_ref(),
+            nodes: &nodes,
+            change_age_ms,
+        };
+        let actions = decide(&view);
+        let drivers = self.drivers.clone();
+        join_all(actions.iter().map(|action| perform_action(&drivers, action))).await;
+        let changing = database.replication_config.is_none() || database.change.is_some() || !actions.is_empty();
+        match (changing, self.tracker.is_healthy()) {
+            (true, _) => CHANGE_INTERVAL,
+            (false, false) => DEGRADED_INTERVAL,
+            (false, true) => IDLE_INTERVAL,
+        }
+    }
+}
+
+async fn perform_action(drivers: &DriverClients, action: &Action) {
+    match action {
+        Action::Propose(command) => {
+            tracing::info!(?command, "replication change step");
+            match drivers.consensus.propose(Command::Database(command.clone())).await {
+                Ok(_) => {}
+                // Another proposer committed this step or a different one first. The next decision sees the new state.
+                Err(ConsensusError::Rejected(rejection)) => {
+                    tracing::info!(%rejection, "a replication change step was outdated")
+                }
+                Err(error) => tracing::warn!(%error, "a replication change step failed; retrying"),
+            }
+        }
+        Action::SendCommand(node, order) => {
+            if let Err(error) = drivers.command(*node, order).await {
+                tracing::debug!(%node, ?order, error, "a node did not accept a database command; retrying");
+            }
+        }
+    }
+}

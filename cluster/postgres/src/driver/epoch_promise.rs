@@ -1,0 +1,246 @@
+//! This node's epoch promise: a durable promise to reject older epochs, as in Paxos. It is written to disk before the
+//! driver responds to the coordinator.
+
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use conclave_cluster_state::NodeId;
+use conclave_cluster_state::database::ReplicationConfig;
+use serde::{Deserialize, Serialize};
+
+use crate::DatabaseError;
+use crate::coordinator::DriverCommand;
+
+/// The highest epoch that this node has promised, and the latest command in that epoch.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct EpochPromise {
+    pub(crate) epoch: u64,
+    pub(crate) order: Option<DriverCommand>,
+}
+
+/// The desired state of this node's server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Goal {
+    /// The desired state is not known yet.
+    Wait,
+    /// A new database cluster.
+    Initialize,
+    /// A primary that lets its clients finish and accepts no new ones.
+    Drain { epoch: u64 },
+    /// A standby that streams from `upstream`, or receives no WAL if that is `None`.
+    Standby { epoch: u64, upstream: Option<NodeId> },
+    /// A primary on a new timeline.
+    Promote {
+        epoch: u64,
+        timeline: u32,
+        quorum_members: BTreeSet<NodeId>,
+    },
+    /// A primary on its current timeline. While the quorum members change, the old members must also acknowledge
+    /// commits.
+    Primary {
+        epoch: u64,
+        quorum_members: BTreeSet<NodeId>,
+        old_members: Option<BTreeSet<NodeId>>,
+    },
+}
+
+impl EpochPromise {
+    /// Applies a command. Returns `true` if it changes what this node has to do, and `false` if it is outdated or a
+    /// duplicate.
+    pub(crate) fn accept(&mut self, command: &DriverCommand) -> bool {
+        let epoch = match command {
+            // `Hold` is not an epoch promise.
+            DriverCommand::Hold { .. } => return false,
+            DriverCommand::Initialize => 0,
+            DriverCommand::PromiseEpoch { epoch }
+            | DriverCommand::Drain { epoch }
+            | DriverCommand::Follow { epoch, .. }
+            | DriverCommand::Promote { epoch, .. }
+            | DriverCommand::ChangeQuorum { epoch, .. } => *epoch,
+        };
+        // Within an epoch, the sequence of commands is drain, promise, then follow or promote. A delayed earlier
+        // command must not undo a later one.
+        let stage = |command: &DriverCommand| match command {
+            DriverCommand::Drain { .. } => 0,
+            DriverCommand::PromiseEpoch { .. } => 1,
+            _ => 2,
+        };
+        let late = epoch == self.epoch && self.order.as_ref().is_some_and(|known| stage(command) < stage(known));
+        if epoch < self.epoch || late || self.order.as_ref() == Some(command) {
+            return false;
+        }
+        *self = Self {
+            epoch,
+            order: Some(command.clone()),
+        };
+        true
+    }
+
+    /// Derives the goal from the epoch promise or the committed configuration, whichever is newer.
+    pub(crate) fn goal(&self, config: Option<&ReplicationConfig>, me: NodeId) -> Goal {
+        let committed_epoch = config.map_or(0, |config| config.epoch);
+        let command = self
+            .order
+            .as_ref()
+            .filter(|_| self.epoch > committed_epoch || config.is_none());
+        match (command, config) {
+            (Some(DriverCommand::Initialize), _) => Goal::Initialize,
+            (Some(DriverCommand::PromiseEpoch { epoch }), _) => Goal::Standby {
+                epoch: *epoch,
+                upstream: None,
+            },
+            (Some(DriverCommand::Drain { epoch }), Some(config)) if config.primary == me => {
+                Goal::Drain { epoch: *epoch }
+            }
+            (Some(DriverCommand::Follow { epoch, upstream }), _) => Goal::Standby {
+                epoch: *epoch,
+                upstream: Some(*upstream),
+            },
+            (
+                Some(DriverCommand::Promote {
+                    epoch,
+                    timeline,
+                    quorum_members,
+                }),
+                _,
+            ) => Goal::Promote {
+                epoch: *epoch,
+                timeline: *timeline,
+                quorum_members: quorum_members.clone(),
+            },
+            (
+                Some(DriverCommand::ChangeQuorum {
+                    epoch,
+                    quorum_members,
+                    old_members,
+                }),
+                _,
+            ) => Goal::Primary {
+                epoch: *epoch,
+                quorum_members: quorum_members.clone(),
+                old_members: Some(old_members.clone()),
+            },
+            (None, Some(config)) if config.primary == me => Goal::Primary {
+                epoch: config.epoch,
+                quorum_members: config.quorum_members.clone(),
+                old_members: None,
+            },
+            (None | Some(DriverCommand::Drain { .. } | DriverCommand::Hold { .. }), Some(config)) => Goal::Standby {
+                epoch: config.epoch,
+                upstream: Some(config.primary),
+            },
+            (None | Some(DriverCommand::Drain { .. } | DriverCommand::Hold { .. }), None) => Goal::Wait,
+        }
+    }
+}
+
+/// The file that stores the epoch promise.
+#[derive(Debug, Clone)]
+pub(crate) struct EpochPromiseFile(pub(crate) PathBuf);
+
+impl EpochPromiseFile {
+    pub(crate) fn read(&self) -> Result<EpochPromise, DatabaseError> {
+        match std::fs::read(&self.0) {
+            Ok(text) => serde_json::from_slice(&text)
+                .map_err(|error| DatabaseError::file("read", &self.0)(std::io::Error::other(error))),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(EpochPromise::default()),
+            Err(error) => Err(DatabaseError::file("read", &self.0)(error)),
+        }
+    }
+
+    /// Writes the promise and returns once it would survive a power failure.
+    pub(crate) fn write(&self, promise: &EpochPromise) -> Result<(), DatabaseError> {
+        let write = || {
+            let temporary = self.0.with_extension("new");
+            let mut file = std::fs::File::create(&temporary)?;
+            file.write_all(&serde_json::to_vec(promise)?)?;
+            file.sync_all()?;
+            std::fs::rename(&temporary, &self.0)?;
+            std::fs::File::open(self.0.parent().unwrap_or(Path::new("/")))?.sync_all()
+        };
+        write().map_err(DatabaseError::file("write", &self.0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_cluster_state::database::Lsn;
+
+    use super::*;
+
+    fn config(epoch: u64, primary: u64) -> ReplicationConfig {
+        let quorum_members = BTreeSet::from([NodeId(1), NodeId(2), NodeId(3)]);
+        ReplicationConfig {
+            epoch,
+            primary: NodeId(primary),
+            quorum_members,
+            acks: 1,
+            timeline: 1,
+            switch_lsn: Lsn(0),
+        }
+    }
+
+    #[test]
+    fn outdated_command_is_ignored() {
+        let mut promise = EpochPromise::default();
+        assert!(promise.accept(&DriverCommand::PromiseEpoch { epoch: 5 }));
+        assert!(!promise.accept(&DriverCommand::PromiseEpoch { epoch: 5 }));
+        assert!(!promise.accept(&DriverCommand::Follow {
+            epoch: 4,
+            upstream: NodeId(2)
+        }));
+        assert!(promise.accept(&DriverCommand::Follow {
+            epoch: 5,
+            upstream: NodeId(2)
+        }));
+        assert!(
+            !promise.accept(&DriverCommand::PromiseEpoch { epoch: 5 }),
+            "a delayed duplicate must not undo a later command"
+        );
+        assert_eq!(promise.epoch, 5);
+        assert!(promise.accept(&DriverCommand::Drain { epoch: 6 }));
+        assert!(promise.accept(&DriverCommand::PromiseEpoch { epoch: 6 }));
+        assert!(!promise.accept(&DriverCommand::Drain { epoch: 6 }));
+    }
+
+    #[test]
+    fn goal_follows_newer_of_promise_and_config() {
+        let mut promise = EpochPromise::default();
+        let me = NodeId(1);
+        assert_eq!(promise.goal(None, me), Goal::Wait);
+        assert!(matches!(
+            promise.goal(Some(&config(1, 1)), me),
+            Goal::Primary { epoch: 1, .. }
+        ));
+        promise.accept(&DriverCommand::PromiseEpoch { epoch: 2 });
+        assert_eq!(
+            promise.goal(Some(&config(1, 1)), me),
+            Goal::Standby {
+                epoch: 2,
+                upstream: None
+            }
+        );
+        assert_eq!(
+            promise.goal(Some(&config(2, 3)), me),
+            Goal::Standby {
+                epoch: 2,
+                upstream: Some(NodeId(3))
+            }
+        );
+    }
+
+    #[test]
+    fn promise_round_trips_through_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = EpochPromiseFile(dir.path().join("pledge.json"));
+        assert_eq!(file.read().unwrap(), EpochPromise::default());
+        let mut promise = EpochPromise::default();
+        promise.accept(&DriverCommand::Follow {
+            epoch: 9,
+            upstream: NodeId(2),
+        });
+        file.write(&promise).unwrap();
+        assert_eq!(file.read().unwrap(), promise);
+    }
+}

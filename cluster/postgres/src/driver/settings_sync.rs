@@ -1,0 +1,199 @@
+//! Keeps the server's settings in sync with the cluster-wide parameters, and restarts the server on request.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::decide::DriverView;
+use super::epoch_promise::Goal;
+use super::programs::ShutdownMode;
+use super::server_settings::{self, SyncQuorum};
+use super::task::{DriverTask, STOP_TIMEOUT};
+use crate::DatabaseError;
+use crate::parameters::{Parameters, PendingParameter, StartupRole, constrained_names, parse_control_data};
+
+/// Interval between queries for the server's running parameters.
+const PARAMETER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Time that clients get to finish before an in-place restart disconnects them. New clients wait at the proxies for
+/// longer than this.
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(5);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The cluster-wide parameters, and the values that this node's server runs with.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub(crate) struct ParameterStatus {
+    /// The desired values.
+    pub(crate) wanted: Parameters,
+    /// The running values of the parameters that constrain standbys.
+    pub(crate) running: BTreeMap<String, u64>,
+    /// The standby-constraining parameters whose running value differs from the desired one.
+    pub(crate) pending: Vec<PendingParameter>,
+    /// Other parameters that are pending a restart.
+    pub(crate) pending_restart: Vec<String>,
+}
+
+/// State for syncing settings and handling restart requests.
+#[derive(Debug, Default)]
+pub(crate) struct SettingsSync {
+    /// The cluster-wide parameters from which the settings file was last written. `effective` holds the resulting
+    /// values.
+    parameters: Option<Parameters>,
+    effective: BTreeMap<String, String>,
+    /// The quorum in the settings file.
+    quorum: Option<SyncQuorum>,
+    /// Number of restart requests that have been handled.
+    restarts_handled: u64,
+    last_check: Option<Instant>,
+}
+
+impl DriverTask {
+    fn startup_role(&self) -> StartupRole {
+        let (goal, _) = self.shared.goal();
+        match goal {
+            Goal::Standby { .. } | Goal::Drain { .. } | Goal::Wait => StartupRole::Standby,
+            _ if self.shared.state.borrow().nodes().len() <= 1 => StartupRole::Standalone,
+            Goal::Initialize | Goal::Primary { .. } => StartupRole::Primary,
+            // A candidate is started in recovery.
+            Goal::Promote { .. } => StartupRole::Standby,
+        }
+    }
+
+    /// Writes the settings for a server that is about to start.
+    pub(super) async fn write_settings_to_start(&mut self, quorum: &SyncQuorum) -> Result<(), DatabaseError> {
+        let control = if self.programs.layout.has_data() {
+            parse_control_data(&self.programs.control_text().await?)
+        } else {
+            BTreeMap::new()
+        };
+        let parameters = Parameters::from_state(&self.shared.state.borrow());
+        self.settings_sync.effective = parameters.effective(self.startup_role(), &control);
+        self.settings_sync.parameters = Some(parameters);
+        self.write_settings(quorum)
+    }
+
+    /// Writes the settings for a running server.
+    pub(super) fn write_settings(&mut self, quorum: &SyncQuorum) -> Result<(), DatabaseError> {
+        self.settings_sync.quorum = Some(quorum.clone());
+        server_settings::write(&self.programs, &self.node_name, quorum, &self.settings_sync.effective)
+    }
+
+    /// Applies changed parameters and handles restart requests. Returns `true` if the server was stopped or restarted,
+    /// in which case the caller must observe it again.
+    pub(super) async fn sync_settings(&mut self, view: &DriverView<'_>) -> Result<bool, DatabaseError> {
+        let Some(server_state) = view.server else {
+            return Ok(false);
+        };
+        let parameters = Parameters::from_state(&self.shared.state.borrow());
+        if self.settings_sync.parameters.as_ref() != Some(&parameters)
+            && let Some(quorum) = self.settings_sync.quorum.clone()
+        {
+            self.write_settings_to_start(&quorum).await?;
+            if let Some(session) = &self.session {
+                session.reload().await?;
+            }
+            self.settings_sync.last_check = None;
+        }
+        let paused = self.check_parameters(&parameters, server_state.in_recovery).await?;
+        let restart_requests = *self.shared.restarts.borrow();
+        let restart_requested = restart_requests > self.settings_sync.restarts_handled;
+        if !restart_requested && !paused {
+            return Ok(false);
+        }
+        match view.goal {
+            Goal::Standby { upstream: Some(_), .. } if server_state.in_recovery => {
+                tracing::info!(ordered = restart_requested, paused, "restarting the standby");
+                self.settings_sync.restarts_handled = restart_requests;
+                self.settings_sync.last_check = None;
+                self.session = None;
+                self.programs.stop(ShutdownMode::Fast, STOP_TIMEOUT).await?;
+                self.shared.wake.notify_one();
+                Ok(true)
+            }
+            Goal::Primary {
+                epoch,
+                quorum_members,
+                old_members,
+            } if restart_requested && self.driver_state.serving == Some(*epoch) => {
+                let quorum = self.quorum(view, quorum_members, old_members.as_ref());
+                self.settings_sync.restarts_handled = restart_requests;
+                // The restart changes the running parameters.
+                self.settings_sync.last_check = None;
+                self.restart_primary(*epoch, &quorum).await?;
+                Ok(true)
+            }
+            // A replication change is in progress, so the restart waits until it is over.
+            _ => Ok(false),
+        }
+    }
+
+    /// Queries the server's running parameters. Returns `true` if it is a standby that has paused WAL replay because
+    /// its primary was started with a higher value.
+    async fn check_parameters(&mut self, wanted: &Parameters, in_recovery: bool) -> Result<bool, DatabaseError> {
+        let is_first_check = self.settings_sync.last_check.is_none();
+        if self
+            .settings_sync
+            .last_check
+            .is_some_and(|last_check| last_check.elapsed() < PARAMETER_CHECK_INTERVAL)
+        {
+            return Ok(false);
+        }
+        let Some(session) = &self.session else {
+            return Ok(false);
+        };
+        self.settings_sync.last_check = Some(Instant::now());
+        self.update_health_warnings(in_recovery).await?;
+        let (running, pending_restart, paused) = session.parameters(&constrained_names(), in_recovery).await?;
+        let status = ParameterStatus {
+            wanted: wanted.clone(),
+            pending: wanted.pending(&running),
+            running,
+            pending_restart,
+        };
+        self.shared.parameters.send_if_modified(|old| {
+            let changed = *old != status;
+            *old = status;
+            changed
+        });
+        // A pause seen on the first check may be caused by the server's startup.
+        Ok(paused && !is_first_check)
+    }
+
+    /// Restarts the primary in place. Connected clients finish first or are disconnected after a grace period, and new
+    /// clients wait at the proxies.
+    ///
+    /// No observation is published in the meantime, because the coordinator would start a failover. If the server does
+    /// not come back, the next iteration reports that.
+    async fn restart_primary(&mut self, epoch: u64, quorum: &SyncQuorum) -> Result<(), DatabaseError> {
+        tracing::info!("restarting the primary in place");
+        let session = self
+            .session
+            .as_ref()
+            .ok_or(DatabaseError::Timeout("connecting to the primary"))?;
+        // A checkpoint now leaves less to write while clients are waiting.
+        session.checkpoint().await?;
+        // The next iteration resumes admission.
+        self.shared.admission.set_closing(true);
+        let since = Instant::now();
+        loop {
+            let (_, busy) = session.count_clients().await?;
+            if (busy == 0 && self.shared.admission.admitted() == 0) || since.elapsed() >= RESTART_GRACE_PERIOD {
+                break;
+            }
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+        }
+        self.shared
+            .gates
+            .send_if_modified(|gates| gates.serving.take().is_some());
+        self.driver_state.record_closed();
+        self.session = None;
+        self.programs.stop(ShutdownMode::Fast, STOP_TIMEOUT).await?;
+        self.start(quorum).await?;
+        if self.session.is_none() {
+            // The server does not respond yet. The next iteration continues from here.
+            return Ok(());
+        }
+        self.verify_quorum(epoch, quorum).await
+    }
+}

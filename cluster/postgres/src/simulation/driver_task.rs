@@ -1,0 +1,482 @@
+//! The simulated driver task, which wraps the production decision logic.
+
+use std::collections::BTreeMap;
+
+use conclave_cluster_state::NodeId;
+
+use super::database::{clone_data, initial_data};
+use super::node::{CopyJob, Job, Node, TaskState};
+use super::server::{Primary, Server, name};
+use super::world::{Mutant, World, note};
+use crate::coordinator::{DriverCommand, Role};
+use crate::driver::decide::{DriverView, Gates, ShutdownState, Step};
+use crate::driver::epoch_promise::Goal;
+use crate::driver::server_settings::SyncQuorum;
+
+const PROBE_TIMEOUT_MS: u64 = 5000;
+
+impl World {
+    /// Accepts a command. The driver persists it and closes the gates before it responds.
+    pub(super) fn accept_command(&mut self, id: NodeId, command: &DriverCommand) {
+        let state = self.raft.state(self.peek(id).applied);
+        let streams_after_promise = self.mutant == Some(Mutant::StreamAfterPromise);
+        let node = self.node(id);
+        let before = node.promise.epoch;
+        let mut next = node.promise.clone();
+        if node.disk_full || !next.accept(command) {
+            return;
+        }
+        node.promise = next;
+        let after = node.promise.epoch;
+        let goal = node.promise.goal(state.replication_config.as_ref(), id);
+        if !(streams_after_promise && matches!(goal, Goal::Standby { upstream: None, .. })) {
+            node.gates.close(&goal);
+        }
+        if let TaskState::Idle { at } = &mut node.task {
+            *at = 0;
+        }
+        self.checks.on_epoch_promised(id, before, after);
+        note!(self, "{id}: takes {command:?}");
+    }
+
+    fn goal(&self, node: &Node) -> (Goal, u64) {
+        let state = self.raft.state(node.applied);
+        let goal = node.promise.goal(state.replication_config.as_ref(), node.id);
+        let stale = !node.confirmed && matches!(goal, Goal::Primary { .. } | Goal::Promote { .. } | Goal::Drain { .. });
+        (if stale { Goal::Wait } else { goal }, node.promise.epoch)
+    }
+
+    /// Advances the driver task by one step.
+    pub(super) fn run_driver(&mut self, id: NodeId) {
+        let now = self.now;
+        match self.peek(id).task.clone() {
+            TaskState::Idle { at } if now >= at => {
+                let (goal, promised_epoch) = self.goal(self.peek(id));
+                let streams_after_promise = self.mutant == Some(Mutant::StreamAfterPromise);
+                let delay = if self.faults_enabled && self.rng.once_in(30) {
+                    self.rng.between(50, 1500)
+                } else {
+                    self.rng.below(8)
+                };
+                let node = self.node(id);
+                if !(streams_after_promise && matches!(goal, Goal::Standby { upstream: None, .. })) {
+                    node.gates.close(&goal);
+                    node.gates.open_upstream(&goal);
+                }
+                node.task = TaskState::Observing {
+                    at: now + delay,
+                    goal,
+                    promised_epoch,
+                };
+            }
+            TaskState::Observing {
+                at,
+                goal,
+                promised_epoch,
+            } if now >= at => self.view(id, &goal, promised_epoch),
+            TaskState::Working { at, job } if now >= at => self.run_job(id, job),
+            _ => {}
+        }
+    }
+
+    fn view(&mut self, id: NodeId, goal: &Goal, promised_epoch: u64) {
+        let node = &self.nodes[id.0 as usize - 1];
+        let state = self.raft.state(node.applied);
+        let server_state = node.server.server_state(&self.wal, node.data.as_ref(), self.now);
+        let mut observe_and_step = DriverView {
+            goal,
+            server: server_state.as_ref(),
+            running: node.server.is_running(),
+            has_data: node.data.is_some(),
+            rewind_incomplete: node.rewind_incomplete,
+            shutdown_state: None,
+            source: None,
+            source_version_differs: false,
+            database: &state,
+            now: self.clock(),
+        };
+        let mut driver_state = node.driver_state.clone();
+        let mut observation = driver_state.observe(&observe_and_step, promised_epoch, node.wal_requests);
+        let mut gates = node.gates;
+        if self.mutant != Some(Mutant::OpenAfterCrash) {
+            gates.close_if_unverified(&driver_state);
+        }
+        if self.mutant == Some(Mutant::IgnoreSettled) && observation.role == Role::Standby {
+            observation.settled = true;
+        }
+        if driver_state.needs_shutdown_state(&observe_and_step) {
+            observe_and_step.shutdown_state = node.data.as_ref().map(|data| ShutdownState {
+                as_primary: data.as_primary,
+                timeline: data.control_timeline,
+            });
+        }
+        if driver_state.needs_source(&observe_and_step) {
+            observe_and_step.source = self.source_timeline(node);
+        }
+        let (epoch, quorum) = match goal {
+            Goal::Promote {
+                epoch, quorum_members, ..
+            } => (*epoch, self.quorum(&observe_and_step, id, quorum_members, None)),
+            Goal::Primary {
+                epoch,
+                quorum_members,
+                old_members,
+            } => {
+                let old_members = old_members
+                    .as_ref()
+                    .filter(|_| self.mutant != Some(Mutant::IgnoreOldMembers));
+                (*epoch, self.quorum(&observe_and_step, id, quorum_members, old_members))
+            }
+            Goal::Drain { epoch } | Goal::Standby { epoch, .. } => (*epoch, SyncQuorum::default()),
+            Goal::Wait | Goal::Initialize => (0, SyncQuorum::default()),
+        };
+        let step = driver_state.step(&observe_and_step, &quorum);
+        let urgent = matches!(
+            goal,
+            Goal::Standby { upstream: None, .. } | Goal::Promote { .. } | Goal::Drain { .. }
+        );
+        let next = self.now + if urgent { 15 } else { 100 };
+        let node = self.node(id);
+        (node.driver_state, node.observation, node.gates) = (driver_state, observation, gates);
+        node.task = TaskState::Idle { at: next };
+        self.begin_step(id, step, epoch, quorum);
+    }
+
+    /// Returns the upstream's timeline if the upstream is a primary. Its control file is updated to that timeline
+    /// before a rewind.
+    fn source_timeline(&self, node: &Node) -> Option<u32> {
+        let from = node.gates.upstream?;
+        let incarnation = self.peek(from).incarnation;
+        self.source(node.id, CopyJob { from, incarnation })?;
+        match &self.peek(from).server {
+            Server::Primary(primary) => Some(primary.timeline),
+            _ => None,
+        }
+    }
+
+    fn quorum(
+        &self,
+        view: &DriverView<'_>,
+        me: NodeId,
+        quorum_members: &std::collections::BTreeSet<NodeId>,
+        old_members: Option<&std::collections::BTreeSet<NodeId>>,
+    ) -> SyncQuorum {
+        let member_name = |id: NodeId| self.peek(id).member.then(|| name(id));
+        let no_standbys = std::collections::BTreeSet::new();
+        let connected = view.server.map_or(&no_standbys, |server_state| &server_state.standbys);
+        let mut all = SyncQuorum::compute(me, quorum_members, old_members, connected, member_name);
+        if self.mutant == Some(Mutant::FewerAcks) {
+            all.count = all.count.saturating_sub(1);
+        }
+        all
+    }
+
+    fn begin_step(&mut self, id: NodeId, step: Step, epoch: u64, quorum: SyncQuorum) {
+        if !matches!(step, Step::Idle | Step::Open | Step::Drain | Step::Fail(_)) {
+            note!(self, "{id}: {step:?} for epoch {epoch}");
+        }
+        let quick = self.rng.between(2, 40);
+        let long = self.rng.between(100, 1500);
+        let copy = self.peek(id).gates.upstream.map(|from| CopyJob {
+            from,
+            incarnation: self.peek(from).incarnation,
+        });
+        let (delay, job) = match step {
+            Step::Idle | Step::Fail(_) => return,
+            Step::Initialize => (quick, Job::Initialize),
+            Step::Start => (quick, Job::Start { quorum }),
+            Step::StartStandby => (quick, Job::StartStandby),
+            Step::Demote => (quick, Job::Demote),
+            Step::StopDiverged => (quick, Job::Stop),
+            Step::Rewind => {
+                let Some(copy) = copy else { return };
+                self.checkpoint(copy.from);
+                self.begin_rewind(id);
+                (long, Job::Rewind(copy))
+            }
+            Step::Clone => {
+                let Some(copy) = copy else { return };
+                (long, Job::Clone(copy))
+            }
+            Step::Promote { timeline, .. } => {
+                if self.peek(id).disk_full {
+                    return;
+                }
+                self.reload(id, &quorum);
+                self.reserve(id, timeline);
+                (
+                    quick,
+                    Job::Promote {
+                        epoch,
+                        timeline,
+                        quorum,
+                    },
+                )
+            }
+            Step::VerifyQuorum => {
+                self.allow_replication(id, epoch);
+                let until = self.now + PROBE_TIMEOUT_MS;
+                (
+                    0,
+                    Job::VerifyQuorum {
+                        epoch,
+                        quorum,
+                        probe: None,
+                        until,
+                    },
+                )
+            }
+            Step::Open => {
+                self.allow_replication(id, epoch);
+                return self.allow_clients(id, epoch);
+            }
+            Step::Drain => return self.drain(id, epoch),
+        };
+        let at = self.now + delay;
+        self.node(id).task = TaskState::Working { at, job };
+    }
+
+    fn is_still_primary(&self, id: NodeId, epoch: u64) -> bool {
+        let node = self.peek(id);
+        let state = self.raft.state(node.applied);
+        match node.promise.goal(state.replication_config.as_ref(), id) {
+            Goal::Primary { epoch: now, .. } | Goal::Promote { epoch: now, .. } => now == epoch,
+            _ => false,
+        }
+    }
+
+    pub(super) fn allow_clients(&mut self, id: NodeId, epoch: u64) {
+        if self.is_still_primary(id, epoch) && self.peek(id).gates.serving != Some(epoch) {
+            self.node(id).gates.serving = Some(epoch);
+            note!(self, "{id}: is open in epoch {epoch}");
+        }
+    }
+
+    fn allow_replication(&mut self, id: NodeId, epoch: u64) {
+        if self.is_still_primary(id, epoch) {
+            self.node(id).gates.replication = true;
+        }
+    }
+
+    /// Starts a rewind. After an unclean shutdown, the initial crash recovery writes a WAL record.
+    fn begin_rewind(&mut self, id: NodeId) {
+        let Some((end, clean)) = self.peek(id).data.as_ref().map(|data| (data.end, data.clean)) else {
+            return;
+        };
+        let timeline = self.wal.timeline(end);
+        let recovered = (!clean).then(|| self.wal.append(end, timeline));
+        let node = self.node(id);
+        node.rewind_incomplete = true;
+        if let Some(data) = &mut node.data {
+            data.standby_signal = false;
+            if let Some(end) = recovered {
+                (data.end, data.flushed) = (end, end);
+            }
+        }
+    }
+
+    fn checkpoint(&mut self, id: NodeId) {
+        let node = self.node(id);
+        if let (Some(data), Some(primary)) = (&mut node.data, node.server.primary()) {
+            data.control_timeline = primary.timeline;
+        }
+    }
+
+    /// Models the placeholder history files that reserve the timeline numbers of abandoned promotions.
+    fn reserve(&mut self, id: NodeId, target: u32) {
+        let Some(end) = self.peek(id).data.as_ref().map(|data| data.end) else {
+            return;
+        };
+        let gap = self.wal.timeline(end) + 1 < target;
+        if let Some(data) = &mut self.node(id).data {
+            data.has_placeholder_history |= gap;
+        }
+    }
+
+    /// Disconnects all clients, including those that wait for the quorum. Their commits become visible without its
+    /// acknowledgement.
+    fn drain(&mut self, id: NodeId, epoch: u64) {
+        let node = &mut self.nodes[id.0 as usize - 1];
+        let (Some(data), Server::Primary(primary)) = (&node.data, &mut node.server) else {
+            return;
+        };
+        node.driver_state.record_closed();
+        node.gates.serving = None;
+        primary.waiting.clear();
+        primary.visible = data.end;
+        if node.driver_state.drained.is_none() {
+            node.driver_state.drained = Some((epoch, self.wal.lsn(data.flushed)));
+            note!(self, "{id}: drained for epoch {epoch}");
+        }
+    }
+
+    /// Performs a job whose delay has elapsed.
+    fn run_job(&mut self, id: NodeId, job: Job) {
+        let now = self.now;
+        self.node(id).task = TaskState::Idle { at: now };
+        match job {
+            Job::Initialize => {
+                let node = self.node(id);
+                node.data.get_or_insert_with(initial_data);
+                node.driver_state.initialized = true;
+                self.start(id, &SyncQuorum::default());
+            }
+            Job::Start { quorum } => self.start(id, &quorum),
+            Job::StartStandby => self.start_standby(id),
+            Job::Demote => {
+                let node = self.node(id);
+                if let Some(data) = &mut node.data {
+                    data.standby_signal = true;
+                }
+                node.driver_state.record_closed();
+                node.stop_server();
+            }
+            Job::Stop => {
+                let node = self.node(id);
+                if node.server.is_running()
+                    && let Some(data) = &mut node.data
+                {
+                    data.clean = true;
+                }
+                node.stop_server();
+            }
+            Job::Rewind(copy) => self.finish_rewind(id, copy),
+            Job::Clone(copy) => self.finish_clone(id, copy),
+            Job::Promote {
+                epoch,
+                timeline,
+                quorum,
+            } => self.finish_promotion(id, epoch, timeline, quorum),
+            Job::VerifyQuorum {
+                epoch,
+                quorum,
+                probe,
+                until,
+            } => self.verify_quorum(id, epoch, quorum, probe, until),
+        }
+    }
+
+    fn start(&mut self, id: NodeId, quorum: &SyncQuorum) {
+        if self.peek(id).server.is_running() {
+            // The server is running but does not respond yet.
+            return;
+        }
+        let wal_requests = self.peek(id).wal_requests;
+        self.node(id).driver_state.wal_requests_at_start = wal_requests;
+        self.node(id).driver_state.record_quorum_loaded(quorum);
+        self.start_server(id, quorum);
+    }
+
+    fn start_standby(&mut self, id: NodeId) {
+        if let Some(data) = &mut self.node(id).data {
+            (data.standby_signal, data.has_placeholder_history) = (true, false);
+        }
+        self.start(id, &SyncQuorum::unsatisfiable());
+    }
+
+    fn finish_rewind(&mut self, id: NodeId, copy: CopyJob) {
+        let (source, target) = (self.source(id, copy), self.peek(id).data.clone());
+        let (Some(source), Some(target)) = (source, target) else {
+            note!(self, "{id}: the rewind failed");
+            self.count("rewind failed");
+            self.node(id).driver_state.record_rewind_failure();
+            return;
+        };
+        let data = self.rewind(&target, &source);
+        let node = self.node(id);
+        (node.data, node.rewind_incomplete) = (Some(data), false);
+        node.driver_state.reset_recovery();
+        self.start_standby(id);
+    }
+
+    fn finish_clone(&mut self, id: NodeId, copy: CopyJob) {
+        let Some(source) = self.source(id, copy) else {
+            note!(self, "{id}: the clone failed");
+            return;
+        };
+        self.count("clone");
+        let node = self.node(id);
+        node.stop_server();
+        (node.data, node.rewind_incomplete) = (Some(clone_data(&source)), false);
+        node.driver_state.reset_recovery();
+        self.start_standby(id);
+    }
+
+    fn finish_promotion(&mut self, id: NodeId, epoch: u64, timeline: u32, quorum: SyncQuorum) {
+        let now = self.now;
+        let Some(data) = self.peek(id).data.clone() else { return };
+        let Server::Recovery(recovery) = &self.peek(id).server else {
+            return;
+        };
+        if self.peek(id).disk_full {
+            return;
+        }
+        if recovery.replayed != data.end {
+            // The server replays its local WAL first.
+            let at = now + 5;
+            self.node(id).task = TaskState::Working {
+                at,
+                job: Job::Promote {
+                    epoch,
+                    timeline,
+                    quorum,
+                },
+            };
+            return;
+        }
+        let (configured, effective, effective_at) = (
+            recovery.configured.clone(),
+            recovery.effective.clone(),
+            recovery.effective_at,
+        );
+        // PostgreSQL picks the number after the highest timeline that it knows.
+        let timeline = timeline.max(self.wal.timeline(data.end) + 1);
+        let first_record = self.wal.append(data.end, timeline);
+        self.checks.on_timeline_started(timeline, first_record);
+        let checkpoint = (!self.rng.once_in(8)).then(|| now + self.rng.between(10, 2000));
+        let dies = self.faults_enabled && self.rng.once_in(12);
+        let at = self.wal.lsn(data.end);
+        let node = self.node(id);
+        if let Some(data) = &mut node.data {
+            (data.end, data.flushed, data.torn, data.has_placeholder_history) =
+                (first_record, first_record, false, false);
+            (data.standby_signal, data.as_primary) = (dies, true);
+        }
+        if dies {
+            note!(self, "{id}: dies in the middle of its promotion");
+            self.count("promotion died");
+            return self.node(id).stop_server();
+        }
+        node.server = Server::Primary(Primary {
+            ready: now,
+            timeline,
+            configured,
+            effective,
+            effective_at,
+            visible: first_record,
+            waiting: Vec::new(),
+            reported: BTreeMap::new(),
+            checkpoint,
+        });
+        node.driver_state.last_promotion = Some((timeline, at));
+        note!(self, "{id}: promoted to timeline {timeline} at {at}");
+        self.count("promotion");
+        self.begin_step(id, Step::VerifyQuorum, epoch, quorum);
+        if self.mutant == Some(Mutant::ServeBeforeProbe) {
+            self.allow_clients(id, epoch);
+        }
+        if self.mutant == Some(Mutant::CommitEarly) {
+            self.node(id).observation.serving = Some(epoch);
+            self.allow_clients(id, epoch);
+        }
+    }
+
+    /// Removes a node from the cluster, closes its gates and stops its processes.
+    pub(super) fn remove_node(&mut self, id: NodeId) {
+        let node = self.node(id);
+        node.member = false;
+        node.gates = Gates::default();
+        node.stop_manager();
+        node.stop_server();
+    }
+}
