@@ -1,4 +1,4 @@
-//! What durable storage needs of a file system, and the real one.
+//! The file system interface that durable storage needs, and its implementation for the operating system.
 
 use std::fmt::Debug;
 use std::fs::{File, OpenOptions, Permissions};
@@ -6,56 +6,58 @@ use std::io;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
 
-/// A file system. A name is durable once its folder has been synced; content once its file has been.
+/// A file system. A directory entry is durable once its directory is synced. File contents are durable once the file is
+/// synced.
 pub trait Disk: Debug + Send + Sync + 'static {
-    /// Makes a folder and its parents.
+    /// Creates a directory and its parents.
     ///
     /// # Errors
-    /// What the file system said; so for all methods.
+    /// All methods of this trait return the underlying I/O error.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
-    /// The names in a folder, in no order.
+    /// Returns the names in a directory, in no particular order.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
-    /// Makes a file, or empties the one that is there.
+    /// Creates a file, or truncates an existing one.
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
-    /// Opens a file that is there.
+    /// Opens an existing file.
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
-    /// Renames a file, over the target if there is one. Whoever has a file open goes on reading that one.
+    /// Renames a file, replacing the target if it exists. Open handles keep referring to the same file as before.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Makes the names in a folder durable.
+    /// Makes the entries of a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 }
 
 /// An open file.
 pub trait DiskFile: Debug + Send + Sync + 'static {
-    /// Its length in bytes.
+    /// Returns the length in bytes.
     ///
     /// # Errors
-    /// What the file system said; so for all methods.
+    /// All methods of this trait return the underlying I/O error.
     fn len(&self) -> io::Result<u64>;
-    /// Whether it holds nothing.
+    /// Returns whether the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Reads at an offset; less than asked for only at the end.
+    /// Reads at an offset. A short read only occurs at the end of the file.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize>;
     /// Writes all of `bytes` at an offset.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Cuts or extends the file.
+    /// Truncates or extends the file.
     fn set_len(&self, len: u64) -> io::Result<()>;
     /// Makes content and length durable.
     fn sync(&self) -> io::Result<()>;
 }
 
-/// The operating system's files.
+/// The operating system's file system.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OsDisk;
 
 impl Disk for OsDisk {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         std::fs::create_dir_all(dir)?;
-        // What is logged is for nobody else on the machine. Folders of earlier versions were open.
+        // Other users on the host must not read the log. The mode is always set, because the directory may already
+        // exist with wider permissions.
         std::fs::set_permissions(dir, Permissions::from_mode(0o700))
     }
 
@@ -122,7 +124,7 @@ impl DiskFile for OsFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        // fdatasync: the length is part of what it makes durable, the times are not.
+        // `fdatasync` makes the length durable, but not the timestamps.
         self.0.sync_data()
     }
 }
@@ -132,10 +134,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn folders_are_closed_to_others() {
+    fn create_dir_restricts_permissions_to_owner() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("a/b");
-        // Somebody has opened it, or an earlier version.
+        // The directory already exists with wider permissions.
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::set_permissions(&dir, Permissions::from_mode(0o755)).unwrap();
         OsDisk.create_dir(&dir).unwrap();

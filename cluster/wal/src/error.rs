@@ -1,39 +1,37 @@
-//! What can go wrong.
+//! The error type of this crate.
 
 use std::io;
 use std::path::PathBuf;
 
-/// Why the log cannot be used.
+/// An error from the write-ahead log.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    /// The disk said no.
+    /// An I/O operation failed.
     #[error("{path}: {what} failed")]
     Io {
-        /// What was tried.
+        /// The action that failed.
         what: &'static str,
-        /// The file or folder.
+        /// The file or directory.
         path: PathBuf,
-        /// The disk's word.
         #[source]
         source: io::Error,
     },
-    /// Something that was durable is not there any more as it was written. The node must not go on with what is left.
+    /// Durable data is corrupt or missing. The node must not continue with the remaining data.
     #[error("{path} is damaged at byte {offset}: {reason}")]
     Corrupt {
-        /// The segment.
+        /// The segment file.
         path: PathBuf,
-        /// Where in it.
+        /// Byte offset in the segment.
         offset: u64,
-        /// What was found.
         reason: String,
     },
-    /// An earlier write or sync failed; what is on disk since then is unknown.
+    /// An earlier write or sync failed, so the state of the disk is unknown.
     #[error("the log rejects writes because an earlier write failed")]
     Poisoned,
-    /// The payload is larger than a frame may be.
+    /// The payload exceeds the maximum frame size.
     #[error("a frame of {0} bytes is too large")]
     TooLarge(usize),
-    /// The visitor of the recovered frames gave up.
+    /// The visitor returned an error for a recovered frame.
     #[error("a recovered frame could not be used")]
     Rejected(#[source] io::Error),
 }

@@ -5,38 +5,37 @@
 //! frame, aligned to 8:      magic u32 | crc u32 | length u32 | kind u8 | flags u8 | zero u16 | epoch u64 | payload | pad
 //! ```
 //!
-//! The checksum (CRC-32) covers the segment's number, everything after the checksum, and the payload: bytes of another
-//! segment are never taken for this one's. The **epoch** counts completed syncs: all frames written between two syncs share
-//! one, and the first of them carries [`FIRST_OF_EPOCH`]. Recovery tells a torn tail from damage by it. The last byte of the
-//! magic is the version of the layout.
+//! The checksum (CRC-32) covers the segment number, the header fields after the checksum, and the payload, so data from
+//! another segment is never accepted. The **epoch** counts completed syncs: all frames written between two syncs have
+//! the same epoch, and the first of them has the [`FIRST_OF_EPOCH`] flag. Recovery uses the epoch to distinguish a torn
+//! tail from corruption. The last byte of the magic is the format version.
 
 use crc32fast::Hasher;
 
-/// Larger payloads are refused: a length beyond it can only be damage.
+/// Maximum payload size. Larger payloads are rejected, so a larger length on disk indicates corruption.
 pub const FRAME_BYTES_MAX: usize = 256 << 20;
-/// In front of each payload.
+/// Size of the header that precedes each payload.
 pub(crate) const HEADER_BYTES: usize = 24;
 pub(crate) const SEGMENT_HEADER_BYTES: usize = 32;
 /// Set on the first frame that follows a sync.
 pub(crate) const FIRST_OF_EPOCH: u8 = 1;
-/// Frames start at multiples of this, so that a search for the next one is short.
+/// Frames start at multiples of this value, which speeds up the search for the next valid frame.
 pub(crate) const ALIGNMENT: usize = 8;
 
 const SEGMENT_MAGIC: &[u8; 8] = b"CLVWAL01";
 const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"CLF\x01");
 
-/// A frame as it came back.
+/// A recovered frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
-    /// The segment that it lies in.
+    /// Number of the segment that contains the frame.
     pub segment: u64,
-    /// Its kind, as the writer called it.
+    /// The kind that the writer assigned.
     pub kind: u8,
-    /// What was written.
     pub payload: Vec<u8>,
 }
 
-/// What a valid header says.
+/// A decoded frame header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) kind: u8,
@@ -46,7 +45,7 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    /// Header, payload and padding.
+    /// Returns the total size of header, payload and padding.
     pub(crate) fn frame_bytes(&self) -> usize {
         padded(HEADER_BYTES + self.length)
     }
@@ -88,7 +87,7 @@ fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
-/// The valid frame at the start of `bytes`, if there is one.
+/// Decodes the frame at the start of `bytes`. Returns `None` if there is no valid frame.
 pub(crate) fn decode(bytes: &[u8], segment: u64) -> Option<(Header, &[u8])> {
     if u32_at(bytes, 0)? != FRAME_MAGIC {
         return None;
@@ -101,7 +100,7 @@ pub(crate) fn decode(bytes: &[u8], segment: u64) -> Option<(Header, &[u8])> {
     if u32_at(bytes, 4)? != checksum(segment, &bytes[8..HEADER_BYTES], payload) {
         return None;
     }
-    // Padding is part of the frame: a frame whose padding is missing was torn.
+    // The padding is part of the frame, so missing padding indicates a torn write.
     let padding = bytes.get(HEADER_BYTES + length..padded(HEADER_BYTES + length))?;
     if padding.iter().any(|byte| *byte != 0) {
         return None;
@@ -115,7 +114,7 @@ pub(crate) fn decode(bytes: &[u8], segment: u64) -> Option<(Header, &[u8])> {
     Some((header, payload))
 }
 
-/// `epoch` is that of the last frame of the segment before.
+/// Encodes a segment header. `epoch` is the epoch of the previous segment's last frame.
 pub(crate) fn encode_segment_header(segment: u64, epoch: u64) -> [u8; SEGMENT_HEADER_BYTES] {
     let mut header = [0; SEGMENT_HEADER_BYTES];
     header[0..8].copy_from_slice(SEGMENT_MAGIC);
@@ -126,7 +125,8 @@ pub(crate) fn encode_segment_header(segment: u64, epoch: u64) -> [u8; SEGMENT_HE
     header
 }
 
-/// The epoch before the segment, if `bytes` start with a valid header of it.
+/// Returns the epoch that precedes the segment, or `None` if `bytes` does not start with a valid header for this
+/// segment.
 pub(crate) fn decode_segment_header(bytes: &[u8], segment: u64) -> Option<u64> {
     let epoch = u64_at(bytes, 16)?;
     (bytes.get(..SEGMENT_HEADER_BYTES) == Some(&encode_segment_header(segment, epoch))).then_some(epoch)
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_comes_back_and_belongs_to_its_segment() {
+    fn frame_round_trips_only_in_its_own_segment() {
         let mut bytes = Vec::new();
         encode(&mut bytes, 7, 3, FIRST_OF_EPOCH, 42, b"hello");
         encode(&mut bytes, 7, 4, 0, 42, b"");
@@ -146,11 +146,11 @@ mod tests {
         assert_eq!(payload, b"hello");
         let (second, payload) = decode(&bytes[header.frame_bytes()..], 7).unwrap();
         assert_eq!((second.kind, payload), (4, &b""[..]));
-        assert_eq!(decode(&bytes, 8), None, "another segment's bytes are not taken");
+        assert_eq!(decode(&bytes, 8), None, "a frame from another segment is rejected");
     }
 
     #[test]
-    fn every_flipped_bit_and_every_missing_byte_is_noticed() {
+    fn decode_detects_every_bit_flip_and_truncation() {
         let mut bytes = Vec::new();
         encode(&mut bytes, 1, 1, 0, 9, b"some payload");
         for bit in 0..bytes.len() * 8 {

@@ -1,19 +1,20 @@
-//! A write-ahead log: frames in append-only segments, durable in groups.
+//! A write-ahead log that stores frames in append-only segments, with group commit.
 //!
-//! It knows bytes and nothing of Raft. A frame has a kind and a payload; frames come back in the order of their writing.
-//! Whoever uses it gives them meaning (`cluster/consensus` keeps Raft's votes and entries in one such log, so that
-//! their order on disk is the order in which they were decided).
+//! The log stores opaque bytes and does not depend on Raft. A frame has a kind and a payload, and frames are recovered
+//! in the order in which they were written. The caller interprets them. For example, `cluster/consensus` stores Raft
+//! votes and entries in one log, so that their order on disk is the order in which they were decided.
 //!
 //! Invariants:
-//! - what was appended before a successful [`Wal::sync`] comes back after any crash;
-//! - what comes back is a prefix of what was appended, never a selection;
-//! - damage to anything that a later sync stands on is an error ([`WalError::Corrupt`]), never a shorter log. Only what
-//!   was written since the last completed sync can be missing, and only from its end. (Damage to the very last group
-//!   cannot be told from a torn write; see [`recovery`].)
-//! - after a failed write or sync the log refuses everything: what the kernel dropped after a failed sync is unknown.
+//! - Every frame appended before a successful [`Wal::sync`] is recovered after any crash.
+//! - The recovered frames are always a prefix of the appended frames.
+//! - Corruption of data that precedes a later sync is an error ([`WalError::Corrupt`]) and never yields a shorter log.
+//!   Only data written since the last completed sync can be missing, and only from the end. Corruption of the very last
+//!   group is indistinguishable from a torn write; see [`recovery`].
+//! - After a failed write or sync, the log rejects all further writes, because it is unknown which data the kernel
+//!   dropped.
 //!
-//! All I/O goes through [`Disk`], so that the same code runs on a file system and on [`MemoryDisk`], which forgets
-//! unsynced sectors when it is told to crash.
+//! All I/O goes through [`Disk`], so that the same code runs on a real file system and on [`MemoryDisk`], which loses
+//! unsynced sectors in a simulated crash.
 
 mod disk;
 mod error;

@@ -1,8 +1,8 @@
-//! A file system in memory that can lose what was not synced, for tests and simulation.
+//! An in-memory file system that can lose unsynced data, for tests and simulation.
 //!
-//! [`MemoryDisk::crash`] models a power cut on a disk with sectors of 512 bytes: each sector written since the file's last
-//! sync is there or is not, independently; a length not synced is somewhere between the old and the new; names made, changed
-//! or removed since the folder's last sync are kept up to some point in their order. Everything random comes from the caller.
+//! [`MemoryDisk::crash`] models a power failure on a disk with 512-byte sectors. Each sector written since the file's
+//! last sync is kept or lost independently. An unsynced length ends up between the old and the new length. Of the
+//! directory changes since the directory's last sync, a random prefix is kept. The caller supplies all randomness.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,29 +13,29 @@ use crate::{Disk, DiskFile};
 
 const SECTOR: usize = 512;
 
-/// A file system in memory. Clones are the same file system.
+/// An in-memory file system. Clones share the same files.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryDisk {
     inner: Arc<Mutex<Inner>>,
 }
 
-type Node = Arc<Mutex<Content>>;
+type Inode = Arc<Mutex<Content>>;
 
 #[derive(Debug, Default)]
 struct Inner {
-    names: BTreeMap<PathBuf, Node>,
-    durable: BTreeMap<PathBuf, Node>,
-    /// Changes of names since the last sync, oldest first.
-    pending: Vec<NameChange>,
-    /// Grows at a crash: files opened before it are dead.
+    names: BTreeMap<PathBuf, Inode>,
+    durable: BTreeMap<PathBuf, Inode>,
+    /// Directory changes since the last sync, oldest first.
+    pending: Vec<EntryChange>,
+    /// Incremented on each crash, which invalidates the files that were opened before it.
     incarnation: u64,
     syncs: u64,
     fail_writes: bool,
 }
 
 #[derive(Debug, Clone)]
-enum NameChange {
-    Put(PathBuf, Node),
+enum EntryChange {
+    Put(PathBuf, Inode),
     Remove(PathBuf),
 }
 
@@ -52,25 +52,26 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Inner {
-    fn change(&mut self, change: NameChange) {
+    fn change(&mut self, change: EntryChange) {
         apply(&mut self.names, change.clone());
         self.pending.push(change);
     }
 }
 
-fn apply(names: &mut BTreeMap<PathBuf, Node>, change: NameChange) {
+fn apply(names: &mut BTreeMap<PathBuf, Inode>, change: EntryChange) {
     match change {
-        NameChange::Put(path, node) => {
+        EntryChange::Put(path, node) => {
             names.insert(path, node);
         }
-        NameChange::Remove(path) => {
+        EntryChange::Remove(path) => {
             names.remove(&path);
         }
     }
 }
 
 impl MemoryDisk {
-    /// Cuts the power. `random` gives a number below its argument; `true` for `lose_all` loses all that was not synced.
+    /// Simulates a power failure. `random` must return a number below its argument. If `lose_all` is set, all unsynced
+    /// data is lost.
     pub fn crash(&self, lose_all: bool, random: &mut dyn FnMut(u64) -> u64) {
         let mut inner = lock(&self.inner);
         inner.incarnation += 1;
@@ -92,22 +93,23 @@ impl MemoryDisk {
         inner.fail_writes = false;
     }
 
-    /// Ends the process and not the machine: what the kernel was given is kept, open files are dead.
-    pub fn end_process(&self) {
+    /// Simulates a process crash. Written data is kept, as it would be in the kernel's page cache, but open files
+    /// become invalid.
+    pub fn crash_process(&self) {
         lock(&self.inner).incarnation += 1;
     }
 
-    /// From now on writes and syncs fail, until the next crash.
+    /// Makes all writes and syncs fail until the next crash.
     pub fn fail_writes(&self) {
         lock(&self.inner).fail_writes = true;
     }
 
-    /// How many syncs of files there were.
+    /// Returns the number of file syncs so far.
     pub fn syncs(&self) -> u64 {
         lock(&self.inner).syncs
     }
 
-    /// A file's content, and its replacement: for tests that damage it.
+    /// Edits a file's contents in place and makes the result durable. Tests use this to corrupt files.
     pub fn edit(&self, path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
         let inner = lock(&self.inner);
         if let Some(node) = inner.names.get(path) {
@@ -118,7 +120,7 @@ impl MemoryDisk {
         }
     }
 
-    fn file(&self, inner: &Inner, node: Node) -> Box<dyn DiskFile> {
+    fn file(&self, inner: &Inner, node: Inode) -> Box<dyn DiskFile> {
         Box::new(MemoryFile {
             disk: self.clone(),
             node,
@@ -180,8 +182,8 @@ impl Disk for MemoryDisk {
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         let mut inner = lock(&self.inner);
-        let node = Node::default();
-        inner.change(NameChange::Put(path.to_owned(), Arc::clone(&node)));
+        let node = Inode::default();
+        inner.change(EntryChange::Put(path.to_owned(), Arc::clone(&node)));
         Ok(self.file(&inner, node))
     }
 
@@ -194,9 +196,9 @@ impl Disk for MemoryDisk {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut inner = lock(&self.inner);
         let node = inner.names.get(from).cloned().ok_or(io::ErrorKind::NotFound)?;
-        // A journalling file system makes both halves durable together; the order alone matters here.
-        inner.change(NameChange::Put(to.to_owned(), node));
-        inner.change(NameChange::Remove(from.to_owned()));
+        // A journalling file system makes both changes durable atomically. Only their order matters here.
+        inner.change(EntryChange::Put(to.to_owned(), node));
+        inner.change(EntryChange::Remove(from.to_owned()));
         Ok(())
     }
 
@@ -205,7 +207,7 @@ impl Disk for MemoryDisk {
         if !inner.names.contains_key(path) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        inner.change(NameChange::Remove(path.to_owned()));
+        inner.change(EntryChange::Remove(path.to_owned()));
         Ok(())
     }
 
@@ -220,12 +222,12 @@ impl Disk for MemoryDisk {
 #[derive(Debug)]
 struct MemoryFile {
     disk: MemoryDisk,
-    node: Node,
+    node: Inode,
     incarnation: u64,
 }
 
 impl MemoryFile {
-    fn writable(&self) -> io::Result<()> {
+    fn check_writable(&self) -> io::Result<()> {
         let inner = lock(&self.disk.inner);
         if inner.incarnation != self.incarnation {
             return Err(io::Error::other(
@@ -255,7 +257,7 @@ impl DiskFile for MemoryFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.writable()?;
+        self.check_writable()?;
         let mut content = lock(&self.node);
         let start = usize::try_from(offset).map_err(io::Error::other)?;
         let end = start + bytes.len();
@@ -270,7 +272,7 @@ impl DiskFile for MemoryFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.writable()?;
+        self.check_writable()?;
         let mut content = lock(&self.node);
         let len = usize::try_from(len).map_err(io::Error::other)?;
         content.bytes.resize(len, 0);
@@ -278,7 +280,7 @@ impl DiskFile for MemoryFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.writable()?;
+        self.check_writable()?;
         lock(&self.disk.inner).syncs += 1;
         lock(&self.node).sync();
         Ok(())

@@ -1,13 +1,13 @@
-//! Reading a log back after a crash.
+//! Crash recovery for the log.
 //!
-//! A crash can tear what was written since the last completed sync, and nothing else: any of its sectors may be there
-//! or not, in any order. So an invalid frame in the last segment is a **torn tail** if it can belong to the last epoch,
-//! and then everything from it on was never acknowledged and is cut off. It is **damage** if anything valid after it
-//! proves that a sync has been completed since: a frame of an epoch that began later. In any earlier segment an invalid
-//! frame is damage, since a segment is synced before the next one begins.
+//! A crash can only tear data that was written since the last completed sync, and any subset of those sectors may have
+//! reached the disk. An invalid frame in the last segment is therefore a **torn tail** if it can belong to the last
+//! epoch. In that case, nothing from this frame on was acknowledged, and it is truncated. The frame is **corrupt** if a
+//! valid frame from a later epoch follows it, which proves that a sync has completed since. In earlier segments an
+//! invalid frame is always corrupt, because a segment is synced before the next one is created.
 //!
-//! What cannot be told: damage to frames of the last epoch of all, with no later frame that stands on it, looks as a torn
-//! write does. The consensus crate narrows the gap by writing the committed index after each group, which begins a new
+//! One case cannot be detected: corruption in the very last epoch, with no later frame after it, looks like a torn
+//! write. The consensus crate narrows this window by writing the committed index after each group, which starts a new
 //! epoch.
 
 use std::path::Path;
@@ -15,25 +15,25 @@ use std::path::Path;
 use crate::WalError;
 use crate::frame::{self, ALIGNMENT, FIRST_OF_EPOCH, Frame, SEGMENT_HEADER_BYTES};
 
-/// What was found in a log.
+/// Statistics from the recovery of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Recovery {
-    /// Frames that came back.
+    /// Number of recovered frames.
     pub frames: u64,
-    /// Bytes of the torn tail that were cut off.
+    /// Number of bytes truncated from the torn tail.
     pub torn_bytes: u64,
 }
 
-/// Where reading one segment ended.
+/// The result of scanning one segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Scanned {
+pub(crate) struct ScanResult {
     pub(crate) frames: u64,
     pub(crate) valid_end: u64,
-    /// Of the last valid frame; what was passed in if there is none.
+    /// Epoch of the last valid frame, or the initial epoch if the segment has no frames.
     pub(crate) epoch: u64,
 }
 
-/// One segment's content and place.
+/// The contents of one segment and its position in the log.
 pub(crate) struct Segment<'a> {
     pub(crate) number: u64,
     pub(crate) path: &'a Path,
@@ -50,9 +50,11 @@ impl Segment<'_> {
         }
     }
 
-    /// The epoch that the segment follows, from its header. A last segment without a header was being made when the crash
-    /// came (`None`); unless it holds frames, which come after the header has been synced.
-    pub(crate) fn begins(&self) -> Result<Option<u64>, WalError> {
+    /// Returns the epoch that precedes the segment, from its header.
+    ///
+    /// Returns `None` for a last segment without a valid header, because the crash interrupted its creation. If such a
+    /// segment contains frames, it is corrupt, because frames are only written after the header is synced.
+    pub(crate) fn preceding_epoch(&self) -> Result<Option<u64>, WalError> {
         if let Some(epoch) = frame::decode_segment_header(self.bytes, self.number) {
             return Ok(Some(epoch));
         }
@@ -65,21 +67,21 @@ impl Segment<'_> {
         }
     }
 
-    /// Gives each frame to `visit`, in order. `epoch` is that of the last frame of the segment before.
+    /// Passes each frame to `visit`, in order. `epoch` is the epoch of the previous segment's last frame.
     pub(crate) fn scan(
         &self,
         mut epoch: u64,
         visit: &mut dyn FnMut(Frame) -> std::io::Result<()>,
-    ) -> Result<Scanned, WalError> {
+    ) -> Result<ScanResult, WalError> {
         let mut offset = SEGMENT_HEADER_BYTES;
         let mut frames = 0;
         while offset < self.bytes.len() {
             let Some((header, payload)) = frame::decode(&self.bytes[offset..], self.number) else {
-                self.judge_tail(offset, epoch)?;
+                self.check_torn_tail(offset, epoch)?;
                 break;
             };
-            let begins = header.flags & FIRST_OF_EPOCH != 0;
-            if header.epoch != epoch + u64::from(begins) {
+            let starts_epoch = header.flags & FIRST_OF_EPOCH != 0;
+            if header.epoch != epoch + u64::from(starts_epoch) {
                 let reason = format!("a frame of epoch {} follows epoch {epoch}", header.epoch);
                 return Err(self.corrupt(offset, reason));
             }
@@ -93,22 +95,23 @@ impl Segment<'_> {
             frames += 1;
             offset += header.frame_bytes();
         }
-        Ok(Scanned {
+        Ok(ScanResult {
             frames,
             valid_end: offset.min(self.bytes.len()) as u64,
             epoch,
         })
     }
 
-    /// Whether the invalid frame at `offset` may be a torn write: see the module's comment.
-    fn judge_tail(&self, offset: usize, epoch: u64) -> Result<(), WalError> {
+    /// Checks that the invalid frame at `offset` can be a torn write, and reports corruption otherwise. See the module
+    /// documentation.
+    fn check_torn_tail(&self, offset: usize, epoch: u64) -> Result<(), WalError> {
         if !self.is_last {
             return Err(self.corrupt(offset, "an invalid frame in a completed segment"));
         }
         let mut from = offset + ALIGNMENT;
         while let Some((found, header)) = self.next_valid(from) {
-            let begins = header.flags & FIRST_OF_EPOCH != 0;
-            if header.epoch > epoch + 1 || (header.epoch == epoch + 1 && begins) {
+            let starts_epoch = header.flags & FIRST_OF_EPOCH != 0;
+            if header.epoch > epoch + 1 || (header.epoch == epoch + 1 && starts_epoch) {
                 let reason = format!(
                     "an invalid frame after epoch {epoch}, followed by epoch {} at byte {found}",
                     header.epoch

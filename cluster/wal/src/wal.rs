@@ -1,4 +1,4 @@
-//! The log: opening, appending, syncing, rotating, releasing.
+//! The log itself: opening, appending, syncing, rotating and removing old segments.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,13 +9,13 @@ use crate::recovery::{Recovery, Segment};
 use crate::{Disk, DiskFile, WalError};
 
 const SUFFIX: &str = ".wal";
-/// A buffer that one large batch has grown is given back.
-const BUFFER_KEPT_BYTES: usize = 1 << 20;
+/// Capacity to which the write buffer shrinks after a large batch.
+const RETAINED_BUFFER_BYTES: usize = 1 << 20;
 
-/// How the log is kept.
+/// Settings of a log.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
-    /// From this size on [`Wal::is_full`] asks for the next segment. Space is given back in whole segments.
+    /// Segment size from which [`Wal::is_full`] returns `true`. Disk space is freed one segment at a time.
     pub segment_bytes: u64,
 }
 
@@ -27,31 +27,31 @@ impl Default for Options {
     }
 }
 
-/// An open log. It blocks: it belongs on a thread of its own.
+/// An open log. Its methods block, so it should run on a dedicated thread.
 #[derive(Debug)]
 pub struct Wal {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     options: Options,
-    /// The oldest segment that is kept.
+    /// The oldest retained segment.
     first: u64,
     current: u64,
     file: Box<dyn DiskFile>,
-    /// Where the next write goes.
+    /// File offset of the next write.
     end: u64,
     buffer: Vec<u8>,
     epoch: u64,
     /// Whether a frame has been appended since the last sync.
-    in_epoch: bool,
+    has_unsynced_frames: bool,
     poisoned: bool,
 }
 
 impl Wal {
-    /// Opens or makes the log in `dir` and gives every frame that it holds to `visit`, oldest first. What a crash tore off
-    /// is cut away, and the rest is durable before this returns.
+    /// Opens or creates the log in `dir` and passes every stored frame to `visit`, oldest first. A torn tail is
+    /// truncated, and the remaining data is durable when this returns.
     ///
     /// # Errors
-    /// [`WalError::Corrupt`] when something durable is damaged or missing.
+    /// [`WalError::Corrupt`] if durable data is corrupt or missing.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -60,7 +60,7 @@ impl Wal {
     ) -> Result<(Self, Recovery), WalError> {
         disk.create_dir(dir)
             .map_err(WalError::io("create the directory", dir))?;
-        let mut numbers = segments(&*disk, dir)?;
+        let mut numbers = list_segments(&*disk, dir)?;
         let mut recovery = Recovery::default();
         let mut epoch = 0;
         let mut tail = None;
@@ -74,20 +74,22 @@ impl Wal {
                 bytes: &bytes,
                 is_last: position + 1 == numbers.len(),
             };
-            let Some(before) = segment.begins()? else {
-                // It was being made: nothing can be in it, and the segment before is complete.
+            let Some(preceding_epoch) = segment.preceding_epoch()? else {
+                // The crash interrupted the creation of this segment, so it is empty and the previous segment is
+                // complete.
                 drop(file);
                 disk.remove(&path).map_err(WalError::io("remove", &path))?;
                 recovery.torn_bytes += bytes.len() as u64;
                 numbers.pop();
                 break;
             };
-            if position > 0 && before != epoch {
-                let reason =
-                    format!("the segment follows epoch {before}, but the previous segment ends with epoch {epoch}");
+            if position > 0 && preceding_epoch != epoch {
+                let reason = format!(
+                    "the segment follows epoch {preceding_epoch}, but the previous segment ends with epoch {epoch}"
+                );
                 return Err(segment.corrupt(0, reason));
             }
-            let scanned = segment.scan(before, visit)?;
+            let scanned = segment.scan(preceding_epoch, visit)?;
             epoch = scanned.epoch;
             recovery.frames += scanned.frames;
             recovery.torn_bytes += bytes.len() as u64 - scanned.valid_end;
@@ -105,7 +107,7 @@ impl Wal {
         let path = segment_path(dir, current);
         file.set_len(end)
             .map_err(WalError::io("truncate the incomplete tail of", &path))?;
-        // What came back may have been in the kernel's memory alone: someone will now rely on it.
+        // The recovered frames may only be in the page cache, and the caller is about to rely on them.
         file.sync().map_err(WalError::io("sync", &path))?;
         disk.sync_dir(dir).map_err(WalError::io("sync the directory", dir))?;
         let wal = Self {
@@ -118,16 +120,16 @@ impl Wal {
             end,
             buffer: Vec::new(),
             epoch,
-            in_epoch: false,
+            has_unsynced_frames: false,
             poisoned: false,
         };
         Ok((wal, recovery))
     }
 
-    /// Puts a frame into the current group. Nothing is written yet.
+    /// Adds a frame to the current group in memory. Nothing is written yet.
     ///
     /// # Errors
-    /// When the payload is too large, or the log has failed before.
+    /// Fails if the payload is too large or an earlier write has failed.
     pub fn append(&mut self, kind: u8, payload: &[u8]) -> Result<(), WalError> {
         if self.poisoned {
             return Err(WalError::Poisoned);
@@ -135,10 +137,10 @@ impl Wal {
         if payload.len() > FRAME_BYTES_MAX {
             return Err(WalError::TooLarge(payload.len()));
         }
-        let flags = if self.in_epoch {
+        let flags = if self.has_unsynced_frames {
             0
         } else {
-            self.in_epoch = true;
+            self.has_unsynced_frames = true;
             self.epoch += 1;
             FIRST_OF_EPOCH
         };
@@ -146,10 +148,10 @@ impl Wal {
         Ok(())
     }
 
-    /// Hands the group to the kernel without waiting for the disk: it survives the end of the process, not of the machine.
+    /// Writes the group to the kernel without syncing. The data survives a process crash but not a power failure.
     ///
     /// # Errors
-    /// When the disk says no; the log refuses everything from then on.
+    /// Fails on an I/O error, after which the log rejects all writes.
     pub fn write(&mut self) -> Result<(), WalError> {
         if self.poisoned {
             return Err(WalError::Poisoned);
@@ -158,60 +160,60 @@ impl Wal {
             return Ok(());
         }
         if let Err(source) = self.file.write_at(self.end, &self.buffer) {
-            return Err(self.fail("write", source));
+            return Err(self.poison("write", source));
         }
         self.end += self.buffer.len() as u64;
         self.buffer.clear();
-        self.buffer.shrink_to(BUFFER_KEPT_BYTES);
+        self.buffer.shrink_to(RETAINED_BUFFER_BYTES);
         Ok(())
     }
 
-    /// Makes everything that was appended durable: one write, one sync.
+    /// Makes all appended frames durable with one write and one sync.
     ///
     /// # Errors
-    /// As [`Self::write`].
+    /// See [`Self::write`].
     pub fn sync(&mut self) -> Result<(), WalError> {
         self.write()?;
-        if !self.in_epoch {
+        if !self.has_unsynced_frames {
             return Ok(());
         }
         if let Err(source) = self.file.sync() {
-            return Err(self.fail("sync", source));
+            return Err(self.poison("sync", source));
         }
-        self.in_epoch = false;
+        self.has_unsynced_frames = false;
         Ok(())
     }
 
-    fn fail(&mut self, what: &'static str, source: io::Error) -> WalError {
+    fn poison(&mut self, action: &'static str, source: io::Error) -> WalError {
         self.poisoned = true;
-        WalError::io(what, &segment_path(&self.dir, self.current))(source)
+        WalError::io(action, &segment_path(&self.dir, self.current))(source)
     }
 
-    /// The segment that the next frame goes into.
+    /// Returns the segment that will receive the next frame.
     pub fn segment(&self) -> u64 {
         self.current
     }
 
-    /// The oldest segment that is kept.
+    /// Returns the oldest retained segment.
     pub fn first_segment(&self) -> u64 {
         self.first
     }
 
-    /// Bytes in the current segment, appended ones included.
+    /// Returns the size of the current segment, including buffered frames.
     pub fn segment_len(&self) -> u64 {
         self.end + self.buffer.len() as u64
     }
 
-    /// Whether it is time for [`Self::rotate`].
+    /// Returns whether the caller should call [`Self::rotate`].
     pub fn is_full(&self) -> bool {
         self.segment_len() >= self.options.segment_bytes
     }
 
-    /// Completes the current segment and begins the next. Whatever a reader must know when older segments are released has
-    /// to be appended next.
+    /// Completes the current segment and starts the next one. The caller must then append any state that recovery will
+    /// need after older segments are removed.
     ///
     /// # Errors
-    /// As [`Self::write`].
+    /// See [`Self::write`].
     pub fn rotate(&mut self) -> Result<(), WalError> {
         self.sync()?;
         match new_segment(&*self.disk, &self.dir, self.current + 1, self.epoch) {
@@ -228,16 +230,17 @@ impl Wal {
         }
     }
 
-    /// Removes the segments before `segment`, oldest first; never the current one.
+    /// Removes the segments before `segment`, oldest first. The current segment is never removed.
     ///
     /// # Errors
-    /// When the disk says no. The log goes on: what was not removed is removed with the next release.
+    /// Fails on an I/O error. If a removal fails, the log stays usable and the next call removes the remaining
+    /// segments.
     pub fn release_before(&mut self, segment: u64) -> Result<(), WalError> {
         let until = segment.min(self.current);
         if self.first >= until {
             return Ok(());
         }
-        // What stands in for the released segments is durable before they go.
+        // The frames that supersede the old segments must be durable before those segments are removed.
         self.sync()?;
         while self.first < until {
             let path = segment_path(&self.dir, self.first);
@@ -254,8 +257,8 @@ fn segment_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:020}{SUFFIX}"))
 }
 
-/// The numbers of the segments, which must follow one another.
-fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, WalError> {
+/// Returns the sorted segment numbers, and checks that they are consecutive.
+fn list_segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, WalError> {
     let names = disk.list(dir).map_err(WalError::io("list", dir))?;
     let mut numbers: Vec<u64> = names
         .iter()
@@ -274,7 +277,7 @@ fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, WalError> {
     Ok(numbers)
 }
 
-/// The header and the name are durable before any frame is written.
+/// Creates a segment. Its header and directory entry are durable before any frame is written.
 fn new_segment(disk: &dyn Disk, dir: &Path, number: u64, epoch: u64) -> Result<Box<dyn DiskFile>, WalError> {
     let path = segment_path(dir, number);
     let file = disk.create(&path).map_err(WalError::io("create", &path))?;

@@ -1,6 +1,6 @@
-//! What comes back after crashes and damage, whatever was going on.
+//! Tests recovery after crashes and corruption at arbitrary points.
 
-#![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
+#![allow(clippy::unwrap_used, reason = "tests may panic on unexpected errors")]
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ fn payloads(frames: &[Frame]) -> Vec<Vec<u8>> {
     frames.iter().map(|frame| frame.payload.clone()).collect()
 }
 
-/// splitmix64: the tests' only randomness, from proptest's seed.
+/// A splitmix64 generator seeded by proptest. It is the only source of randomness in these tests.
 struct Random(u64);
 
 impl Random {
@@ -46,13 +46,13 @@ enum Step {
     Write,
     Sync,
     Rotate,
-    /// Releases segments as far as a reader could, who still wants the last frames.
+    /// Removes all segments before the current one.
     Release,
     Crash {
         lose_all: bool,
         seed: u64,
     },
-    EndProcess,
+    CrashProcess,
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -63,20 +63,21 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Rotate),
         1 => Just(Step::Release),
         2 => (any::<bool>(), any::<u64>()).prop_map(|(lose_all, seed)| Step::Crash { lose_all, seed }),
-        1 => Just(Step::EndProcess),
+        1 => Just(Step::CrashProcess),
     ]
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
-    /// Whatever happens, what comes back is a prefix of what was appended, with everything that was acknowledged.
+    /// After any sequence of steps, the recovered frames are a prefix of the appended frames and include every
+    /// acknowledged frame.
     #[test]
-    fn a_prefix_with_all_that_was_acknowledged(steps in prop::collection::vec(step(), 1..60)) {
+    fn recovery_yields_a_prefix_with_all_acknowledged_frames(steps in prop::collection::vec(step(), 1..60)) {
         let disk = MemoryDisk::default();
         let (mut wal, found) = open(&disk).unwrap();
         prop_assert!(found.is_empty());
-        // What is expected, with the segment of each frame; how many of them are acknowledged.
+        // The test tracks the expected frames with their segments, and the number of acknowledged frames.
         let mut expected: Vec<(u64, Vec<u8>)> = Vec::new();
         let mut acknowledged = 0;
         let mut count = 0u64;
@@ -108,21 +109,21 @@ proptest! {
                     expected.retain(|(segment, _)| *segment >= first);
                     acknowledged = acknowledged.min(expected.len());
                 }
-                Step::Crash { .. } | Step::EndProcess => {
+                Step::Crash { .. } | Step::CrashProcess => {
                     match step {
                         Step::Crash { lose_all, seed } => {
                             let mut random = Random(seed);
                             disk.crash(lose_all, &mut |limit| random.below(limit));
                         }
-                        _ => disk.end_process(),
+                        _ => disk.crash_process(),
                     }
-                    let (again, frames) = open(&disk).unwrap();
-                    wal = again;
-                    // Nothing but a prefix, and nothing that was acknowledged is missing.
-                    let wanted: Vec<Vec<u8>> = expected.iter().map(|(_, payload)| payload.clone()).collect();
-                    prop_assert!(frames.len() >= acknowledged, "{} of {acknowledged} came back", frames.len());
-                    prop_assert!(frames.len() <= wanted.len());
-                    prop_assert_eq!(&payloads(&frames)[..], &wanted[..frames.len()]);
+                    let (reopened, frames) = open(&disk).unwrap();
+                    wal = reopened;
+                    // The recovered frames must be a prefix, and no acknowledged frame may be missing.
+                    let appended: Vec<Vec<u8>> = expected.iter().map(|(_, payload)| payload.clone()).collect();
+                    prop_assert!(frames.len() >= acknowledged, "{} of {acknowledged} frames were recovered", frames.len());
+                    prop_assert!(frames.len() <= appended.len());
+                    prop_assert_eq!(&payloads(&frames)[..], &appended[..frames.len()]);
                     expected = frames.into_iter().map(|frame| (frame.segment, frame.payload)).collect();
                     acknowledged = expected.len();
                 }
@@ -130,9 +131,9 @@ proptest! {
         }
     }
 
-    /// A flipped bit is an error, unless it hits what may be a torn write: the frames of the last epoch.
+    /// A flipped bit is an error unless it is in the last epoch, where it looks like a torn write.
     #[test]
-    fn a_flipped_bit_is_never_a_shorter_log(
+    fn bit_flip_never_silently_truncates_the_log(
         groups in prop::collection::vec(prop::collection::vec(0usize..600, 1..4), 2..12),
         seed in any::<u64>(),
     ) {
@@ -157,16 +158,16 @@ proptest! {
         let mut random = Random(seed);
         let segment = 1 + random.below(wal.segment());
         let path: PathBuf = dir().join(format!("{segment:020}.wal"));
-        let mut place = 0;
+        let mut offset = 0;
         disk.edit(&path, |bytes| {
-            place = random.below(bytes.len() as u64);
-            bytes[usize::try_from(place).unwrap()] ^= 1 << random.below(8);
+            offset = random.below(bytes.len() as u64);
+            bytes[usize::try_from(offset).unwrap()] ^= 1 << random.below(8);
         });
         match open(&disk) {
             Err(WalError::Corrupt { .. }) => {}
             Err(other) => prop_assert!(false, "{other}"),
             Ok((_, frames)) => {
-                prop_assert!((segment, place) >= last_epoch_starts, "damage at {segment}:{place} was swallowed");
+                prop_assert!((segment, offset) >= last_epoch_starts, "corruption at {segment}:{offset} was not detected");
                 prop_assert!(frames.len() >= before_last);
                 prop_assert_eq!(&payloads(&frames)[..], &all[..frames.len()]);
             }
@@ -174,9 +175,9 @@ proptest! {
     }
 }
 
-/// The last group is cut at each of its bytes: what was acknowledged before it always comes back.
+/// Truncates the last group at each byte. The frames acknowledged before it must always be recovered.
 #[test]
-fn a_tail_torn_at_any_byte_gives_the_frames_before_it() {
+fn torn_tail_preserves_earlier_frames() {
     let disk = MemoryDisk::default();
     let (mut wal, _) = open(&disk).unwrap();
     for payload in [&b"first"[..], b"second"] {
@@ -190,30 +191,30 @@ fn a_tail_torn_at_any_byte_gives_the_frames_before_it() {
     wal.sync().unwrap();
     let end = wal.segment_len();
     let path = dir().join(format!("{:020}.wal", 1));
-    let mut whole = Vec::new();
-    disk.edit(&path, |bytes| whole = bytes.clone());
+    let mut original = Vec::new();
+    disk.edit(&path, |bytes| original = bytes.clone());
     for cut in safe..=end {
         for zeros in [false, true] {
             disk.edit(&path, |bytes| {
-                *bytes = whole[..usize::try_from(cut).unwrap()].to_vec();
+                *bytes = original[..usize::try_from(cut).unwrap()].to_vec();
                 if zeros {
-                    bytes.resize(whole.len(), 0);
+                    bytes.resize(original.len(), 0);
                 }
             });
             let (mut wal, frames) = open(&disk).unwrap();
             assert!(frames.len() >= 2 && frames.len() <= 4, "cut at {cut}");
-            // It goes on from there, and what is written then comes back too.
+            // The log accepts new frames after recovery, and those are recovered too.
             wal.append(9, b"after").unwrap();
             wal.sync().unwrap();
-            let (_, again) = open(&disk).unwrap();
-            assert_eq!(again.len(), frames.len() + 1, "cut at {cut}");
-            assert_eq!(again.last().unwrap().payload, b"after");
+            let (_, reopened) = open(&disk).unwrap();
+            assert_eq!(reopened.len(), frames.len() + 1, "cut at {cut}");
+            assert_eq!(reopened.last().unwrap().payload, b"after");
         }
     }
 }
 
 #[test]
-fn a_missing_segment_is_noticed() {
+fn missing_segment_is_detected() {
     let disk = MemoryDisk::default();
     let (mut wal, _) = open(&disk).unwrap();
     for _ in 0..3 {
@@ -226,7 +227,7 @@ fn a_missing_segment_is_noticed() {
 }
 
 #[test]
-fn after_a_failed_write_nothing_is_accepted() {
+fn failed_write_poisons_the_log() {
     let disk = MemoryDisk::default();
     let (mut wal, _) = open(&disk).unwrap();
     wal.append(1, b"kept").unwrap();
@@ -242,7 +243,7 @@ fn after_a_failed_write_nothing_is_accepted() {
 }
 
 #[test]
-fn one_sync_makes_a_whole_group_durable() {
+fn group_commit_uses_one_sync() {
     let disk = MemoryDisk::default();
     let (mut wal, _) = open(&disk).unwrap();
     let before = disk.syncs();
@@ -255,7 +256,7 @@ fn one_sync_makes_a_whole_group_durable() {
 }
 
 #[test]
-fn it_works_on_a_real_file_system() {
+fn log_works_on_a_real_file_system() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("log");
     let open = || {
