@@ -1,17 +1,17 @@
-//! The built-in types, by the names under which blueprints import them (docs/reference/language.md#built-in-types).
+//! The built-in type definitions, looked up by import name (docs/reference/language.md#built-in-types).
 
-/// The types of the newest version of the language.
+/// The types for the newest DSL version.
 const TYPES_1_5: &str = include_str!("../types/types.yaml");
 const TYPES_1_4: &str = include_str!("../types/types_1_4.yaml");
 const TYPES_1_3: &str = include_str!("../types/types_1_3.yaml");
 
-/// What blueprints import.
+/// The import path that blueprints use for the built-in types.
 pub(crate) const TYPES: &str = "cloudify/types/types.yaml";
 const NAME_1_4: &str = "cloudify/types/types_1_4.yaml";
 const NAME_1_3: &str = "cloudify/types/types_1_3.yaml";
 
-/// The file of that name.
-pub(crate) fn text(name: &str) -> Option<&'static str> {
+/// Returns the contents of the built-in file with this name.
+pub(crate) fn file_contents(name: &str) -> Option<&'static str> {
     match name {
         TYPES => Some(TYPES_1_5),
         NAME_1_4 => Some(TYPES_1_4),
@@ -20,7 +20,7 @@ pub(crate) fn text(name: &str) -> Option<&'static str> {
     }
 }
 
-/// Whether the built-in types define something of this name.
+/// Returns whether the built-in types define this name.
 pub(crate) fn defines(name: &str) -> bool {
     let is_definition = |line: &str| {
         let rest = line.strip_prefix("  ").and_then(|line| line.strip_prefix(name));
@@ -29,8 +29,8 @@ pub(crate) fn defines(name: &str) -> bool {
     name.starts_with("cloudify.") && TYPES_1_5.lines().any(is_definition)
 }
 
-/// The file that stands for one of the public addresses of the original's types, which name a release of the product.
-pub(crate) fn name_of_url(url: &str) -> Option<&'static str> {
+/// Maps a public URL of Cloudify's types to the matching built-in file. The URL contains a Cloudify release number.
+pub(crate) fn file_name_for_url(url: &str) -> Option<&'static str> {
     let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"))?;
     let rest = rest.strip_prefix("www.").unwrap_or(rest);
     let rest = ["getcloudify.org/spec/cloudify/", "cloudify.co/spec/cloudify/"]
@@ -54,13 +54,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn types_are_known_by_name() {
+    fn defines_recognizes_builtin_type_names() {
         assert!(defines("cloudify.nodes.Root") && defines("cloudify.relationships.contained_in"));
         assert!(!defines("cloudify.nodes.Roo") && !defines("install"));
     }
 
     #[test]
-    fn public_addresses_lead_to_the_types_of_their_time() {
+    fn public_urls_map_to_the_types_of_their_release() {
         for (url, name) in [
             (
                 "http://www.getcloudify.org/spec/cloudify/4.6/types.yaml",
@@ -71,7 +71,7 @@ mod tests {
             ("https://cloudify.co/spec/aws-plugin/1.0/plugin.yaml", None),
             ("https://example.org/types.yaml", None),
         ] {
-            assert_eq!(name_of_url(url), name, "{url}");
+            assert_eq!(file_name_for_url(url), name, "{url}");
         }
     }
 }

@@ -1,22 +1,22 @@
-//! Constraints on values of inputs and workflow parameters (docs/reference/language.md#inputs): their form, and whether a value satisfies
-//! one.
+//! Constraints on inputs and workflow parameters (docs/reference/language.md#inputs): validates their definitions and
+//! checks values against them.
 //!
-//! What a search of the model has to answer is only recognised here.
+//! Constraints that require a search of the manager's data are recognised here, but not evaluated.
 
 use std::cmp::Ordering;
 use std::fmt;
 
 use crate::functions::{is_call, python_literal, python_text, python_type};
-use crate::{Class, Fault, Map, Value, pattern};
+use crate::{BlueprintError, ErrorClass, Map, Value, pattern};
 
-const UNKNOWN: i32 = 103;
-const GATED: i32 = 102;
+const INVALID_OPERATOR: i32 = 103;
+const UNSUPPORTED_IN_VERSION: i32 = 102;
 const BAD_ARGUMENT: i32 = 212;
 
-/// The key beside an operator that says what to tell whoever violates it.
+/// The key next to an operator that holds a custom error message for violations.
 const ERROR_MESSAGE: &str = "error_message";
 
-/// What an operator does.
+/// A constraint operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Operator {
     Equal,
@@ -37,8 +37,8 @@ enum Operator {
     DeploymentId,
 }
 
-/// Types of ids that are looked for within a deployment or blueprint.
-const WITHIN_DEPLOYMENT: [&str; 6] = [
+/// ID types whose values are looked up within a deployment or blueprint.
+const DEPLOYMENT_SCOPED_TYPES: [&str; 6] = [
     "capability_value",
     "scaling_group",
     "node_id",
@@ -92,13 +92,13 @@ impl Operator {
         Self::ALL.into_iter().find(|operator| operator.as_str() == name)
     }
 
-    fn takes(self, argument: &Value) -> bool {
+    fn accepts_argument(self, argument: &Value) -> bool {
         match self {
             Self::InRange => argument
                 .as_list()
-                .is_some_and(|ends| ends.len() == 2 && ends.iter().all(is_number)),
+                .is_some_and(|bounds| bounds.len() == 2 && bounds.iter().all(is_number)),
             Self::ValidValues | Self::Labels | Self::Tenants => argument.as_list().is_some(),
-            Self::Pattern => argument.as_str().is_some_and(crate::primitive::is_pattern),
+            Self::Pattern => argument.as_str().is_some_and(crate::primitive::is_valid_regex),
             Self::FilterId | Self::DeploymentId => argument.as_str().is_some(),
             Self::NamePattern => argument.as_map().is_some(),
             _ => is_number(argument),
@@ -110,41 +110,41 @@ fn is_number(value: &Value) -> bool {
     matches!(value, Value::Int(_) | Value::BigInt(_) | Value::Float(_))
 }
 
-/// What may stand beside an operator.
+/// Which extra keys a constraint definition may have next to its operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Beside {
-    /// An error message.
-    Message,
-    /// Nothing: the version of the language does not know it (102).
-    Gated,
-    /// Nothing (103).
-    Nothing,
+pub enum ExtraKeys {
+    /// `error_message` is allowed.
+    ErrorMessage,
+    /// No extra key is allowed, because the DSL version is too old (error 102).
+    UnsupportedInVersion,
+    /// No extra key is allowed (error 103).
+    Forbidden,
 }
 
-/// Checks the form of one constraint of a schema.
+/// Validates one constraint definition of a schema.
 ///
 /// # Errors
-/// 103 when it is empty or has an unknown operator, 102 or 103 when something stands beside the operator that may not, 212 when
-/// the operator takes no such argument. A function is taken for any argument.
-pub fn check_form(definition: &Map, beside: Beside, path: &str) -> Result<(), Fault> {
-    let fault = |code: i32, message: String| Fault::logic(code, message, path);
+/// 103 if the definition is empty or has an unknown operator, 102 or 103 if it has an extra key that is not allowed,
+/// and 212 if the argument is invalid for the operator. A function call is accepted as the argument of any operator.
+pub fn validate_definition(definition: &Map, extra_keys: ExtraKeys, path: &str) -> Result<(), BlueprintError> {
+    let logic_error = |code: i32, message: String| BlueprintError::logic(code, message, path);
     let known = || Operator::ALL.map(Operator::as_str).join(", ");
-    match (definition.len(), beside) {
+    match (definition.len(), extra_keys) {
         (0, _) => {
-            return Err(fault(
-                UNKNOWN,
+            return Err(logic_error(
+                INVALID_OPERATOR,
                 format!("Empty constraint operator name given. Allowed operators: {}", known()),
             ));
         }
-        (2.., Beside::Gated) => {
-            return Err(fault(
-                GATED,
+        (2.., ExtraKeys::UnsupportedInVersion) => {
+            return Err(logic_error(
+                UNSUPPORTED_IN_VERSION,
                 "Constraint's additional attributes are not supported by this version".into(),
             ));
         }
-        (2.., Beside::Nothing) => {
-            return Err(fault(
-                UNKNOWN,
+        (2.., ExtraKeys::Forbidden) => {
+            return Err(logic_error(
+                INVALID_OPERATOR,
                 "Each constraint operator dict must be in it's own list item.".into(),
             ));
         }
@@ -152,29 +152,29 @@ pub fn check_form(definition: &Map, beside: Beside, path: &str) -> Result<(), Fa
     }
     let operator = definition
         .iter()
-        .find(|(key, _)| beside == Beside::Nothing || &***key != ERROR_MESSAGE);
+        .find(|(key, _)| extra_keys == ExtraKeys::Forbidden || &***key != ERROR_MESSAGE);
     let Some((name, argument)) = operator else {
-        return Err(Fault::new(
-            Class::Index,
+        return Err(BlueprintError::new(
+            ErrorClass::Index,
             "the constraint has an error message but no operator",
             path,
         ));
     };
     let Some(operator) = Operator::from_name(name) else {
         let message = format!("No such constraint operator '{name}'. Allowed operators: {}", known());
-        return Err(fault(UNKNOWN, message));
+        return Err(logic_error(INVALID_OPERATOR, message));
     };
-    if is_call(argument) || operator.takes(argument) {
+    if is_call(argument) || operator.accepts_argument(argument) {
         return Ok(());
     }
     let message = format!(
         "Invalid constraint operator argument \"{}\", for constraint operator \"{name}\"",
         python_text(argument)
     );
-    Err(fault(BAD_ARGUMENT, message))
+    Err(logic_error(BAD_ARGUMENT, message))
 }
 
-/// A constraint of good form.
+/// A well-formed constraint.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Constraint {
     operator: Operator,
@@ -182,11 +182,11 @@ pub struct Constraint {
     error_message: Option<Value>,
 }
 
-/// The constraints of a schema, which is that of a plan: their form is good.
+/// Parses the constraints of a schema in a plan. They were validated when the plan was built.
 ///
 /// # Errors
-/// When it is not.
-pub fn parse_list(definitions: &Value) -> Result<Vec<Constraint>, Fault> {
+/// If a definition is malformed.
+pub fn parse_list(definitions: &Value) -> Result<Vec<Constraint>, BlueprintError> {
     definitions
         .as_list()
         .unwrap_or_default()
@@ -196,8 +196,8 @@ pub fn parse_list(definitions: &Value) -> Result<Vec<Constraint>, Fault> {
 }
 
 impl Constraint {
-    fn parse(definition: &Value) -> Result<Self, Fault> {
-        let unknown = || Fault::logic(UNKNOWN, format!("{definition} is not a constraint"), "");
+    fn parse(definition: &Value) -> Result<Self, BlueprintError> {
+        let unknown = || BlueprintError::logic(INVALID_OPERATOR, format!("{definition} is not a constraint"), "");
         let definition = definition.as_map().ok_or_else(unknown)?;
         let message = definition.get(ERROR_MESSAGE).filter(|message| message.is_truthy());
         let (name, argument) = definition
@@ -212,25 +212,25 @@ impl Constraint {
         })
     }
 
-    /// The operator.
+    /// Returns the name of the operator.
     pub fn name(&self) -> &'static str {
         self.operator.as_str()
     }
 
-    /// What it compares with.
+    /// Returns the argument that values are compared with.
     pub fn argument(&self) -> &Value {
         &self.argument
     }
 
-    /// What to tell whoever violates it.
+    /// Returns the custom error message for violations.
     pub fn error_message(&self) -> Option<String> {
         self.error_message.as_ref().map(python_text)
     }
 
-    /// Whether only a search of the model can say if a value of that type satisfies it.
-    pub fn is_search(&self, type_name: Option<&str>) -> bool {
+    /// Returns whether checking a value of this type requires a search of the manager's data.
+    pub fn requires_search(&self, type_name: Option<&str>) -> bool {
         match self.operator {
-            Operator::ValidValues => type_name.is_some_and(|name| WITHIN_DEPLOYMENT.contains(&name)),
+            Operator::ValidValues => type_name.is_some_and(|name| DEPLOYMENT_SCOPED_TYPES.contains(&name)),
             Operator::FilterId
             | Operator::Labels
             | Operator::Tenants
@@ -240,10 +240,10 @@ impl Constraint {
         }
     }
 
-    /// Whether such a search can take it into account for values of that type.
+    /// Returns whether the search supports this constraint for values of this type.
     pub fn is_defined_for(&self, type_name: &str) -> bool {
         let listed = matches!(type_name, "blueprint_id" | "deployment_id");
-        let within = WITHIN_DEPLOYMENT.contains(&type_name);
+        let within = DEPLOYMENT_SCOPED_TYPES.contains(&type_name);
         match self.operator {
             Operator::FilterId | Operator::Labels | Operator::Tenants => listed,
             Operator::NamePattern => listed || within || type_name == "secret_key",
@@ -252,14 +252,14 @@ impl Constraint {
         }
     }
 
-    /// Whether the value satisfies it.
+    /// Returns whether the value satisfies the constraint.
     ///
     /// # Errors
-    /// [`Class::Constraint`] when the two cannot be compared; another class when a function was left as argument where the
-    /// operator cannot use one.
-    pub fn accepts(&self, value: &Value) -> Result<bool, Fault> {
+    /// [`ErrorClass::Constraint`] if the value cannot be compared with the argument. Another class if the argument is
+    /// an unevaluated function call that the operator cannot use.
+    pub fn accepts(&self, value: &Value) -> Result<bool, BlueprintError> {
         let argument = &self.argument;
-        let ordered = |left: &Value, right: &Value| compare(left, right).ok_or_else(|| self.incomparable(value));
+        let ordered = |left: &Value, right: &Value| compare(left, right).ok_or_else(|| self.incomparable_error(value));
         match self.operator {
             Operator::Equal => Ok(is_equal(value, argument)),
             Operator::GreaterThan => Ok(ordered(value, argument)? == Some(Ordering::Greater)),
@@ -269,20 +269,20 @@ impl Constraint {
             Operator::InRange => match argument.as_list() {
                 Some([low, high]) => Ok(ordered(low, value)?.is_some_and(Ordering::is_le)
                     && ordered(value, high)?.is_some_and(Ordering::is_le)),
-                _ => Err(unusable(Class::Key, argument)),
+                _ => Err(unresolved_argument_error(ErrorClass::Key, argument)),
             },
             Operator::ValidValues => match argument {
                 Value::List(valid) => Ok(valid.iter().any(|valid| is_equal(value, valid))),
                 Value::Map(keys) if !matches!(value, Value::List(_) | Value::Map(_)) => {
                     Ok(value.as_str().is_some_and(|value| keys.contains_key(value)))
                 }
-                _ => Err(self.incomparable(value)),
+                _ => Err(self.incomparable_error(value)),
             },
             Operator::Length => Ok(is_equal(&self.length(value)?, argument)),
             Operator::MinLength => Ok(ordered(&self.length(value)?, argument)?.is_some_and(Ordering::is_ge)),
             Operator::MaxLength => Ok(ordered(&self.length(value)?, argument)?.is_some_and(Ordering::is_le)),
             Operator::Pattern => self.matches(value),
-            // These are the search's business.
+            // The entity search checks these operators.
             Operator::FilterId
             | Operator::Labels
             | Operator::Tenants
@@ -291,16 +291,16 @@ impl Constraint {
         }
     }
 
-    fn incomparable(&self, value: &Value) -> Fault {
+    fn incomparable_error(&self, value: &Value) -> BlueprintError {
         let message = format!(
             "Value is not comparable, the Constraint argument type is '{}' but value type is '{}'.",
             python_type(&self.argument),
             python_type(value)
         );
-        Fault::new(Class::Constraint, message, "")
+        BlueprintError::new(ErrorClass::Constraint, message, "")
     }
 
-    fn length(&self, value: &Value) -> Result<Value, Fault> {
+    fn length(&self, value: &Value) -> Result<Value, BlueprintError> {
         let length = match value {
             Value::String(text) => text.chars().count(),
             Value::List(items) => items.len(),
@@ -310,17 +310,17 @@ impl Constraint {
                     "Value's length could not be computed. Value type is '{}'.",
                     python_type(other)
                 );
-                return Err(Fault::new(Class::Constraint, message, ""));
+                return Err(BlueprintError::new(ErrorClass::Constraint, message, ""));
             }
         };
         Ok(Value::Int(i64::try_from(length).unwrap_or(i64::MAX)))
     }
 
-    /// Anchored at the start only.
-    fn matches(&self, value: &Value) -> Result<bool, Fault> {
-        let fault = |message: String| Fault::new(Class::Constraint, message, "");
+    /// Matches the value against the pattern, which is anchored at the start only.
+    fn matches(&self, value: &Value) -> Result<bool, BlueprintError> {
+        let constraint_error = |message: String| BlueprintError::new(ErrorClass::Constraint, message, "");
         let Some(text) = value.as_str() else {
-            return Err(fault(format!(
+            return Err(constraint_error(format!(
                 "Value must be of type string, got type '{}'",
                 python_type(value)
             )));
@@ -328,16 +328,18 @@ impl Constraint {
         let pattern = self
             .argument
             .as_str()
-            .ok_or_else(|| unusable(Class::Type, &self.argument))?;
-        let pattern = pattern::compile(pattern).map_err(|error| fault(error.to_string()))?;
-        // The leftmost match starts at the start if any does.
-        let found = pattern.find(text).map_err(|error| fault(error.to_string()))?;
+            .ok_or_else(|| unresolved_argument_error(ErrorClass::Type, &self.argument))?;
+        let pattern = pattern::compile(pattern).map_err(|error| constraint_error(error.to_string()))?;
+        // If any match begins at offset 0, the leftmost match does.
+        let found = pattern
+            .find(text)
+            .map_err(|error| constraint_error(error.to_string()))?;
         Ok(found.is_some_and(|found| found.start() == 0))
     }
 }
 
-fn unusable(class: Class, argument: &Value) -> Fault {
-    Fault::new(
+fn unresolved_argument_error(class: ErrorClass, argument: &Value) -> BlueprintError {
+    BlueprintError::new(
         class,
         format!(
             "the constraint's argument could not be resolved: {}",
@@ -347,26 +349,27 @@ fn unusable(class: Class, argument: &Value) -> Fault {
     )
 }
 
-/// As messages show it: `in_range(1, 2) operator`.
+/// Formats the constraint for error messages: `in_range(1, 2) operator`.
 impl fmt::Display for Constraint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let shown = match &self.argument {
+        let arguments = match &self.argument {
             Value::List(items) => items.iter().map(python_text).collect::<Vec<_>>().join(", "),
             other => python_text(other),
         };
-        write!(f, "{}({shown}) operator", self.name())
+        write!(f, "{}({arguments}) operator", self.name())
     }
 }
 
-/// Numbers and truth values by what they count; nothing if either is something else. Numbers that are none (`nan`) have no order.
+/// Compares numbers and booleans numerically. Returns `None` if either value has another type, and `Some(None)` if
+/// either is NaN.
 fn compare(left: &Value, right: &Value) -> Option<Option<Ordering>> {
-    if let (Some(left), Some(right)) = (whole(left), whole(right)) {
+    if let (Some(left), Some(right)) = (as_integer(left), as_integer(right)) {
         return Some(Some(left.cmp(&right)));
     }
-    Some(number(left)?.partial_cmp(&number(right)?))
+    Some(as_float(left)?.partial_cmp(&as_float(right)?))
 }
 
-fn whole(value: &Value) -> Option<i128> {
+fn as_integer(value: &Value) -> Option<i128> {
     match value {
         Value::Bool(value) => Some(i128::from(*value)),
         Value::Int(value) => Some(i128::from(*value)),
@@ -375,16 +378,16 @@ fn whole(value: &Value) -> Option<i128> {
     }
 }
 
-fn number(value: &Value) -> Option<f64> {
+fn as_float(value: &Value) -> Option<f64> {
     match value {
         Value::Float(value) => Some(*value),
         Value::BigInt(digits) => digits.parse().ok(),
-        // Precision beyond 2^53 is lost, but no order is turned round by it.
-        other => whole(other).map(|value| value as f64),
+        // Precision beyond 2^53 is lost, but the conversion never reverses the order.
+        other => as_integer(other).map(|value| value as f64),
     }
 }
 
-/// Equality that looks through the kinds of numbers: 1, 1.0 and true are equal.
+/// Compares for equality across numeric types: 1, 1.0 and true are equal.
 fn is_equal(left: &Value, right: &Value) -> bool {
     if let Some(order) = compare(left, right) {
         return order == Some(Ordering::Equal);
@@ -409,65 +412,92 @@ mod tests {
 
     use super::*;
 
-    fn form(json: serde_json::Value, beside: Beside) -> Option<(Class, Option<i32>)> {
+    fn definition_error(json: serde_json::Value, extra_keys: ExtraKeys) -> Option<(ErrorClass, Option<i32>)> {
         let definition = Value::from(json).as_map().cloned().unwrap();
-        check_form(&definition, beside, "")
+        validate_definition(&definition, extra_keys, "")
             .err()
-            .map(|fault| (fault.class, fault.code))
+            .map(|error| (error.class, error.code))
     }
 
     #[test]
-    fn forms_are_checked() {
-        let logic = |code| Some((Class::Logic, Some(code)));
-        assert_eq!(form(json!({"equal": 1}), Beside::Gated), None);
-        assert_eq!(form(json!({"equal": {"get_input": "a"}}), Beside::Gated), None);
-        assert_eq!(form(json!({}), Beside::Gated), logic(103));
-        assert_eq!(form(json!({"unknown": 1}), Beside::Gated), logic(103));
-        assert_eq!(form(json!({"equal": "1"}), Beside::Gated), logic(212));
-        assert_eq!(form(json!({"equal": true}), Beside::Gated), logic(212));
-        assert_eq!(form(json!({"in_range": [1]}), Beside::Gated), logic(212));
-        assert_eq!(form(json!({"pattern": "("}), Beside::Gated), logic(212));
+    fn malformed_definitions_are_rejected() {
+        let logic = |code| Some((ErrorClass::Logic, Some(code)));
         assert_eq!(
-            form(json!({"equal": 1, "error_message": "x"}), Beside::Gated),
+            definition_error(json!({"equal": 1}), ExtraKeys::UnsupportedInVersion),
+            None
+        );
+        assert_eq!(
+            definition_error(json!({"equal": {"get_input": "a"}}), ExtraKeys::UnsupportedInVersion),
+            None
+        );
+        assert_eq!(definition_error(json!({}), ExtraKeys::UnsupportedInVersion), logic(103));
+        assert_eq!(
+            definition_error(json!({"unknown": 1}), ExtraKeys::UnsupportedInVersion),
+            logic(103)
+        );
+        assert_eq!(
+            definition_error(json!({"equal": "1"}), ExtraKeys::UnsupportedInVersion),
+            logic(212)
+        );
+        assert_eq!(
+            definition_error(json!({"equal": true}), ExtraKeys::UnsupportedInVersion),
+            logic(212)
+        );
+        assert_eq!(
+            definition_error(json!({"in_range": [1]}), ExtraKeys::UnsupportedInVersion),
+            logic(212)
+        );
+        assert_eq!(
+            definition_error(json!({"pattern": "("}), ExtraKeys::UnsupportedInVersion),
+            logic(212)
+        );
+        assert_eq!(
+            definition_error(
+                json!({"equal": 1, "error_message": "x"}),
+                ExtraKeys::UnsupportedInVersion
+            ),
             logic(102)
         );
         assert_eq!(
-            form(json!({"equal": 1, "error_message": "x"}), Beside::Nothing),
+            definition_error(json!({"equal": 1, "error_message": "x"}), ExtraKeys::Forbidden),
             logic(103)
         );
-        assert_eq!(form(json!({"error_message": "x", "equal": 1}), Beside::Message), None);
         assert_eq!(
-            form(json!({"error_message": "x"}), Beside::Message),
-            Some((Class::Index, None))
+            definition_error(json!({"error_message": "x", "equal": 1}), ExtraKeys::ErrorMessage),
+            None
+        );
+        assert_eq!(
+            definition_error(json!({"error_message": "x"}), ExtraKeys::ErrorMessage),
+            Some((ErrorClass::Index, None))
         );
     }
 
-    fn accepts(constraint: serde_json::Value, value: serde_json::Value) -> Result<bool, Class> {
+    fn accepts(constraint: serde_json::Value, value: serde_json::Value) -> Result<bool, ErrorClass> {
         let constraints = parse_list(&Value::from(json!([constraint]))).unwrap();
-        constraints[0].accepts(&Value::from(value)).map_err(|fault| fault.class)
+        constraints[0].accepts(&Value::from(value)).map_err(|error| error.class)
     }
 
     #[test]
-    fn values_are_compared_as_in_the_original() {
+    fn values_are_compared_as_in_cloudify() {
         for (constraint, value, expected) in [
             (json!({"equal": 1}), json!(1.0), Ok(true)),
             (json!({"equal": 1}), json!("1"), Ok(false)),
             (json!({"greater_than": 1}), json!(true), Ok(false)),
-            (json!({"greater_than": 1}), json!("2"), Err(Class::Constraint)),
+            (json!({"greater_than": 1}), json!("2"), Err(ErrorClass::Constraint)),
             (json!({"less_or_equal": 1.5}), json!(1), Ok(true)),
             (json!({"in_range": [1, 2]}), json!(2), Ok(true)),
             (json!({"in_range": [1, 2]}), json!(2.1), Ok(false)),
-            (json!({"in_range": {"get_input": "a"}}), json!(2), Err(Class::Key)),
+            (json!({"in_range": {"get_input": "a"}}), json!(2), Err(ErrorClass::Key)),
             (json!({"valid_values": [1, "a", [1]]}), json!([1.0]), Ok(true)),
             (json!({"valid_values": ["a"]}), json!("b"), Ok(false)),
             (json!({"length": 2}), json!("äö"), Ok(true)),
-            (json!({"length": 2}), json!(2), Err(Class::Constraint)),
+            (json!({"length": 2}), json!(2), Err(ErrorClass::Constraint)),
             (json!({"min_length": 1}), json!([]), Ok(false)),
             (json!({"max_length": 1}), json!({"a": 1}), Ok(true)),
             (json!({"pattern": "ab"}), json!("abc"), Ok(true)),
             (json!({"pattern": "bc"}), json!("abc"), Ok(false)),
             (json!({"pattern": "a|bc$"}), json!("xbc"), Ok(false)),
-            (json!({"pattern": "a"}), json!(1), Err(Class::Constraint)),
+            (json!({"pattern": "a"}), json!(1), Err(ErrorClass::Constraint)),
         ] {
             assert_eq!(
                 accepts(constraint.clone(), value.clone()),
@@ -478,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn constraints_are_shown_like_calls() {
+    fn constraints_are_formatted_like_calls() {
         let constraints = parse_list(&Value::from(
             json!([{"in_range": [1, 2]}, {"equal": 3, "error_message": "no"}]),
         ));

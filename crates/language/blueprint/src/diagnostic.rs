@@ -1,31 +1,29 @@
-//! Faults with their place in a file, and names that may have been meant.
+//! Diagnostics: errors with their position in a source file and a "did you mean" suggestion.
 
 use std::fmt;
 
-use conclave_yaml::{Place, Text};
+use conclave_yaml::{SharedStr, SourcePosition};
 
-use crate::{Class, Fault};
+use crate::{BlueprintError, ErrorClass};
 
-/// A fault of a blueprint, where it stands.
+/// A blueprint error with its source position.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Diagnostic {
-    /// Its kind.
-    pub class: Class,
-    /// Its number (docs/reference/language.md#errors), where the kind has numbers.
+    pub class: ErrorClass,
+    /// The error code (docs/reference/language.md#errors), if the class has codes.
     pub code: Option<i32>,
-    /// What is wrong, in words.
     pub message: String,
-    /// The file; empty where no file is at fault.
+    /// The file name; empty if the error does not belong to a file.
     pub file: String,
-    /// From 1; 0 where no line is at fault.
+    /// The line, starting at 1; 0 if the error has no position.
     pub line: u32,
-    /// From 1; 0 where no line is at fault.
+    /// The column, starting at 1; 0 if the error has no position.
     pub column: u32,
     /// The dotted path of the element within the blueprint.
     pub path: String,
-    /// The line of the file; empty where it cannot be shown.
+    /// The text of the source line; empty if it is not available.
     pub source_line: String,
-    /// A name that may have been meant.
+    /// A similar known name, for "did you mean".
     pub suggestion: Option<String>,
 }
 
@@ -48,51 +46,52 @@ impl fmt::Display for Diagnostic {
     }
 }
 
-/// All faults of a blueprint, the first ones first. Never empty.
+/// All errors of a blueprint, in reporting order. Never empty.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
 pub struct Diagnostics(pub Vec<Diagnostic>);
 
 impl Diagnostics {
-    /// The one that clients who expect a single fault are told.
+    /// Returns the error to report to clients that expect only one.
     pub fn first(&self) -> &Diagnostic {
-        self.0.first().expect("there is a fault wherever there are diagnostics")
+        self.0.first().expect("diagnostics are never empty")
     }
 }
 
-/// More faults than this are not reported: whoever reads them stops long before.
-const FAULTS_MAX: usize = 200;
+/// Maximum number of errors that are reported. Users would not read more.
+const MAX_ERRORS: usize = 200;
 
-/// A file that was read: its name for people, and its text.
+/// A source file: its display name and its contents.
 pub(crate) struct Source {
     pub(crate) name: String,
-    pub(crate) text: Text,
+    pub(crate) text: SharedStr,
 }
 
-/// Collects faults while a blueprint is read.
+/// Collects errors while a blueprint is parsed.
 #[derive(Default)]
-pub(crate) struct Report {
+pub(crate) struct ErrorReport {
     sources: Vec<Source>,
-    faults: Vec<(Rank, Diagnostic)>,
+    errors: Vec<(Rank, Diagnostic)>,
     stage: Stage,
 }
 
-/// What is being done while faults are found.
+/// The parsing stage in which an error is found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) enum Stage {
     /// Files are read and merged.
     #[default]
     Load,
-    /// Elements are made.
+    /// The elements of the plan are built.
     Build,
     /// The finished plan is checked.
     Check,
 }
 
-/// When the original would have met a fault. It tells the first one only, so that the order decides what clients see.
+/// Sort key for the order in which Cloudify would find the errors. Cloudify reports only the first error, so this order
+/// determines what clients see.
 type Rank = (Stage, usize);
 
-/// Sections in the order in which the original goes through them: backwards, but for what others need.
+/// The sections in the order in which Cloudify processes them: in reverse, except that dependencies come first.
 const SECTIONS: [&str; 18] = [
     "resource_tags",
     "deployment_settings",
@@ -114,12 +113,12 @@ const SECTIONS: [&str; 18] = [
     "metadata",
 ];
 
-fn rank(stage: Stage, fault: &Fault) -> Rank {
-    /// The number of the fault of a circle, which is found before anything else is looked at.
-    const CIRCLE: i32 = 100;
-    let section = fault.path.split('.').next().unwrap_or_default();
-    let at = match stage {
-        Stage::Build if fault.code == Some(CIRCLE) => 0,
+fn rank(stage: Stage, error: &BlueprintError) -> Rank {
+    /// The error code for a dependency cycle. Cycles are detected before anything else is checked.
+    const CYCLE_ERROR_CODE: i32 = 100;
+    let section = error.path.split('.').next().unwrap_or_default();
+    let index = match stage {
+        Stage::Build if error.code == Some(CYCLE_ERROR_CODE) => 0,
         Stage::Build => {
             SECTIONS
                 .iter()
@@ -129,12 +128,13 @@ fn rank(stage: Stage, fault: &Fault) -> Rank {
         }
         Stage::Load | Stage::Check => 0,
     };
-    (stage, at)
+    (stage, index)
 }
 
-impl Report {
-    /// Takes a file; answers the number that places in it carry, none when there are too many files.
-    pub(crate) fn add_source(&mut self, name: &str, text: Text) -> Option<u16> {
+impl ErrorReport {
+    /// Registers a file and returns the number that its source positions carry. Returns `None` if there are too many
+    /// files.
+    pub(crate) fn add_source(&mut self, name: &str, text: SharedStr) -> Option<u16> {
         let number = u16::try_from(self.sources.len()).ok()?;
         self.sources.push(Source {
             name: name.to_owned(),
@@ -143,35 +143,40 @@ impl Report {
         Some(number)
     }
 
-    pub(crate) fn source_name(&self, place: Place) -> &str {
+    pub(crate) fn source_name(&self, position: SourcePosition) -> &str {
         self.sources
-            .get(usize::from(place.source))
+            .get(usize::from(position.source))
             .map_or("", |source| source.name.as_str())
     }
 
-    pub(crate) fn enter(&mut self, stage: Stage) {
+    pub(crate) fn set_stage(&mut self, stage: Stage) {
         self.stage = stage;
     }
 
     pub(crate) fn is_clean(&self) -> bool {
-        self.faults.is_empty()
+        self.errors.is_empty()
     }
 
-    pub(crate) fn count(&self) -> usize {
-        self.faults.len()
+    pub(crate) fn error_count(&self) -> usize {
+        self.errors.len()
     }
 
-    /// Adds a fault at a place. What was said of the same place before is not said again.
-    pub(crate) fn add(&mut self, fault: Fault, place: Place) {
-        self.add_with(fault, place, None);
+    /// Adds an error at a source position, unless the same message was already reported there.
+    pub(crate) fn add(&mut self, error: BlueprintError, position: SourcePosition) {
+        self.add_with_suggestion(error, position, None);
     }
 
-    pub(crate) fn add_with(&mut self, fault: Fault, place: Place, suggestion: Option<String>) {
-        if self.faults.len() >= FAULTS_MAX {
+    pub(crate) fn add_with_suggestion(
+        &mut self,
+        error: BlueprintError,
+        position: SourcePosition,
+        suggestion: Option<String>,
+    ) {
+        if self.errors.len() >= MAX_ERRORS {
             return;
         }
-        let rank = rank(self.stage, &fault);
-        let diagnostic = self.diagnostic(fault, place, suggestion);
+        let rank = rank(self.stage, &error);
+        let diagnostic = self.diagnostic(error, position, suggestion);
         let is_known = |known: &Diagnostic| {
             (&known.file, known.line, known.column, &known.message)
                 == (
@@ -181,93 +186,108 @@ impl Report {
                     &diagnostic.message,
                 )
         };
-        if !self.faults.iter().any(|(_, known)| is_known(known)) {
-            self.faults.push((rank, diagnostic));
+        if !self.errors.iter().any(|(_, known)| is_known(known)) {
+            self.errors.push((rank, diagnostic));
         }
     }
 
-    fn diagnostic(&self, fault: Fault, place: Place, suggestion: Option<String>) -> Diagnostic {
-        let source = self.sources.get(usize::from(place.source));
+    fn diagnostic(&self, error: BlueprintError, position: SourcePosition, suggestion: Option<String>) -> Diagnostic {
+        let source = self.sources.get(usize::from(position.source));
         let source_line = source
-            .and_then(|source| source.text.lines().nth((place.line as usize).checked_sub(1)?))
+            .and_then(|source| source.text.lines().nth((position.line as usize).checked_sub(1)?))
             .unwrap_or_default();
-        // People count characters, the reader counts bytes.
-        let before = source_line.get(..usize::from(place.column).saturating_sub(1));
-        let column = before.map_or(u32::from(place.column), |before| {
+        // Users count columns in characters, but the YAML parser counts bytes.
+        let before = source_line.get(..usize::from(position.column).saturating_sub(1));
+        let column = before.map_or(u32::from(position.column), |before| {
             u32::try_from(before.chars().count()).map_or(u32::MAX, |count| count + 1)
         });
         Diagnostic {
-            class: fault.class,
-            code: fault.code,
-            message: fault.message,
+            class: error.class,
+            code: error.code,
+            message: error.message,
             file: source.map_or_else(String::new, |source| source.name.clone()),
-            line: place.line,
-            column: if place.line > 0 { column } else { 0 },
-            path: fault.path,
+            line: position.line,
+            column: if position.line > 0 { column } else { 0 },
+            path: error.path,
             source_line: source_line.to_owned(),
             suggestion,
         }
     }
 
-    /// What is no fault, as one is shown.
-    pub(crate) fn warnings(&self, of: impl IntoIterator<Item = (Fault, Place, Option<String>)>) -> Vec<Diagnostic> {
-        of.into_iter()
-            .take(FAULTS_MAX)
-            .map(|(fault, place, suggestion)| self.diagnostic(fault, place, suggestion))
+    /// Converts warnings to diagnostics without recording them as errors.
+    pub(crate) fn warnings(
+        &self,
+        items: impl IntoIterator<Item = (BlueprintError, SourcePosition, Option<String>)>,
+    ) -> Vec<Diagnostic> {
+        items
+            .into_iter()
+            .take(MAX_ERRORS)
+            .map(|(error, position, suggestion)| self.diagnostic(error, position, suggestion))
             .collect()
     }
 
-    /// Names that are defined twice in one place. To the language the later one counts, and nobody means that.
-    pub(crate) fn defined_twice(&self) -> Vec<Diagnostic> {
+    /// Returns a diagnostic for each key that is defined twice in one mapping. The language uses the later definition,
+    /// but a duplicate is almost always a mistake.
+    pub(crate) fn duplicate_keys(&self) -> Vec<Diagnostic> {
         let found = self.sources.iter().zip(0..).flat_map(|(source, number)| {
-            let repeated = conclave_yaml::repeated_keys(&source.text, number, &conclave_yaml::Limits::default());
+            let repeated = conclave_yaml::duplicate_keys(&source.text, number, &conclave_yaml::Limits::default());
             repeated.into_iter().map(|repeated| {
                 let (key, line) = (repeated.key, repeated.first.line);
                 let message = format!("'{key}' is defined twice: this definition replaces the one in line {line}");
-                (Fault::new(Class::Format, message, ""), repeated.again, None)
+                (
+                    BlueprintError::new(ErrorClass::Format, message, ""),
+                    repeated.duplicate,
+                    None,
+                )
             })
         });
         self.warnings(found)
     }
 
-    /// All faults, the first ones first; they are taken out.
+    /// Removes all errors from the report and returns them in reporting order.
     pub(crate) fn finish(&mut self) -> Diagnostics {
-        if self.faults.is_empty() {
-            let why = "the blueprint cannot be read";
-            self.add(Fault::new(Class::Format, why, ""), Place::default());
+        if self.errors.is_empty() {
+            let reason = "the blueprint cannot be read";
+            self.add(
+                BlueprintError::new(ErrorClass::Format, reason, ""),
+                SourcePosition::default(),
+            );
         }
-        self.faults.sort_by_key(|(rank, _)| *rank);
+        self.errors.sort_by_key(|(rank, _)| *rank);
         Diagnostics(
-            std::mem::take(&mut self.faults)
+            std::mem::take(&mut self.errors)
                 .into_iter()
-                .map(|(_, fault)| fault)
+                .map(|(_, error)| error)
                 .collect(),
         )
     }
 }
 
-/// The known name nearest to one that is not known, if any is near.
-pub(crate) fn nearest<'n>(name: &str, known: impl IntoIterator<Item = &'n str>) -> Option<String> {
-    /// Longer names are no slips of the pen, and comparing them costs the square of their length.
-    const NAME_BYTES_MAX: usize = 120;
-    /// Of more names than this the rest is not looked at.
-    const NAMES_MAX: usize = 5_000;
-    if name.len() > NAME_BYTES_MAX {
+/// Returns the known name that is most similar to an unknown name, if any is close enough.
+pub(crate) fn closest_name<'n>(name: &str, known: impl IntoIterator<Item = &'n str>) -> Option<String> {
+    /// Maximum length of a compared name. Longer names are not treated as typos, and the comparison takes quadratic
+    /// time.
+    const MAX_NAME_BYTES: usize = 120;
+    /// Maximum number of known names that are compared.
+    const MAX_CANDIDATES: usize = 5_000;
+    if name.len() > MAX_NAME_BYTES {
         return None;
     }
-    let allowed = (name.chars().count() / 3).clamp(1, 4);
+    let max_edits = (name.chars().count() / 3).clamp(1, 4);
     known
         .into_iter()
-        .take(NAMES_MAX)
-        .filter(|known| known.len() <= NAME_BYTES_MAX && known.len().abs_diff(name.len()) <= allowed * 4)
-        .map(|known| (distance(name, known), known))
-        .filter(|(distance, _)| (1..=allowed).contains(distance))
+        .take(MAX_CANDIDATES)
+        .filter(|known| known.len() <= MAX_NAME_BYTES && known.len().abs_diff(name.len()) <= max_edits * 4)
+        .map(|known| (edit_distance(name, known), known))
+        .filter(|(edits, _)| (1..=max_edits).contains(edits))
         .min()
         .map(|(_, known)| known.to_owned())
 }
 
-/// How many letters are wrong, missing, too many or swapped.
-fn distance(a: &str, b: &str) -> usize {
+/// Returns the case-insensitive edit distance: the number of substituted, missing, extra or transposed characters.
+fn edit_distance(a: &str, b: &str) -> usize {
+    // A difference in case alone counts as one edit.
+    let minimum = usize::from(a != b);
     let a: Vec<char> = a.to_lowercase().chars().collect();
     let b: Vec<char> = b.to_lowercase().chars().collect();
     let mut before: Vec<usize> = Vec::new();
@@ -285,7 +305,7 @@ fn distance(a: &str, b: &str) -> usize {
         }
         before = std::mem::replace(&mut last, current);
     }
-    last[b.len()].max(usize::from(a != b))
+    last[b.len()].max(minimum)
 }
 
 #[cfg(test)]
@@ -293,40 +313,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nearest_name_is_found() {
+    fn closest_name_suggests_only_similar_names() {
         let known = ["cloudify.nodes.Compute", "cloudify.nodes.Root", "a"];
         assert_eq!(
-            nearest("cloudify.nodes.Compte", known).as_deref(),
+            closest_name("cloudify.nodes.Compte", known).as_deref(),
             Some("cloudify.nodes.Compute")
         );
         assert_eq!(
-            nearest("cloudify.nodes.Rooot", known).as_deref(),
+            closest_name("cloudify.nodes.Rooot", known).as_deref(),
             Some("cloudify.nodes.Root")
         );
         assert_eq!(
-            nearest("get_inptu", ["get_input", "get_property"]).as_deref(),
+            closest_name("get_inptu", ["get_input", "get_property"]).as_deref(),
             Some("get_input")
         );
-        assert_eq!(nearest("something.else", known), None);
-        assert_eq!(nearest("", [""]), None);
+        assert_eq!(closest_name("A", known).as_deref(), Some("a"));
+        assert_eq!(closest_name("something.else", known), None);
+        assert_eq!(closest_name("", [""]), None);
     }
 
     #[test]
-    fn a_fault_shows_its_line_once() {
-        let mut report = Report::default();
+    fn duplicate_error_is_reported_once_with_its_source_line() {
+        let mut report = ErrorReport::default();
         let number = report.add_source("a.yaml", "x: 1\ny: 2\n".into()).unwrap();
-        let place = Place {
+        let position = SourcePosition {
             source: number,
             line: 2,
             column: 4,
         };
-        report.add(Fault::logic(7, "no such type", "y"), place);
-        report.add(Fault::logic(7, "no such type", "y"), place);
-        let faults = report.finish().0;
-        assert_eq!(faults.len(), 1);
-        assert_eq!(faults[0].source_line, "y: 2");
+        report.add(BlueprintError::logic(7, "no such type", "y"), position);
+        report.add(BlueprintError::logic(7, "no such type", "y"), position);
+        let errors = report.finish().0;
+        assert_eq!(errors.len(), 1);
+        assert_eq!(errors[0].source_line, "y: 2");
         assert_eq!(
-            faults[0].to_string(),
+            errors[0].to_string(),
             "no such type\n  in: a.yaml\n  in line: 2, column: 4\n  path: y"
         );
     }

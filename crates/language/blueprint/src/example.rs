@@ -1,4 +1,4 @@
-//! The example blueprint, inside the program: whoever has nothing else can begin with it.
+//! The example blueprint, embedded in the binary as a starting point for new users.
 
 macro_rules! example {
     ($($file:literal),* $(,)?) => {
@@ -6,7 +6,7 @@ macro_rules! example {
     };
 }
 
-/// The files of "hello world": their paths, and what they hold.
+/// The files of the "hello world" example, as paths and contents.
 pub const EXAMPLE: &[(&str, &str)] = example![
     "blueprint.yaml",
     "scripts/folder_create.sh",
@@ -24,17 +24,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_file_of_the_example_is_in_the_program() {
+    fn every_example_file_is_embedded() {
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/examples/hello-world");
         let mut found: Vec<String> = ["", "scripts"]
             .iter()
-            .flat_map(|folder| std::fs::read_dir(source.join(folder)).unwrap())
+            .flat_map(|dir| std::fs::read_dir(source.join(dir)).unwrap())
             .map(|entry| entry.unwrap().path())
             .filter(|path| path.is_file())
             .map(|path| path.strip_prefix(&source).unwrap().display().to_string())
             .collect();
         found.sort();
-        let own: Vec<&str> = EXAMPLE.iter().map(|(name, _)| *name).collect();
-        assert_eq!(found, own);
+        let embedded: Vec<&str> = EXAMPLE.iter().map(|(name, _)| *name).collect();
+        assert_eq!(found, embedded);
     }
 }

@@ -1,45 +1,45 @@
-//! The blueprint language: from YAML to a plan, from a plan with inputs to a deployment plan, and from there to modifications
-//! and updates.
+//! The blueprint language: parses YAML into a plan, combines a plan with inputs into a deployment plan, and computes
+//! deployment modifications and updates.
 //!
-//! Pure: a [`Resolver`] brings the texts, an id source the ids; only [`FolderResolver`] reads files. The rules are those of
-//! docs/reference/language.md.
+//! The crate has no side effects: a [`Resolver`] supplies file contents, and an ID source supplies IDs. Only
+//! [`DirectoryResolver`] reads files. The language rules are in docs/reference/language.md.
 
 mod build;
 mod builtin_types;
-mod class;
 pub mod constraint;
 pub mod deployment;
 mod diagnostic;
+mod directory_resolver;
 mod document;
-mod effort;
+mod error;
+mod error_class;
 mod example;
-mod fault;
-mod fold;
-mod folder;
 pub mod functions;
+mod misspelled_calls;
 pub mod modification;
 mod namespace;
 mod parse;
+mod parse_budget;
 mod pattern;
 pub mod plan;
 mod primitive;
 mod resolver;
 pub mod schema;
 mod shape;
-mod suspicion;
+mod stored_plan;
 pub mod topology;
 pub mod update;
 mod value;
 mod version;
 mod version_spec;
 
-pub use class::Class;
 pub use diagnostic::{Diagnostic, Diagnostics};
+pub use directory_resolver::DirectoryResolver;
+pub use error::BlueprintError;
+pub use error_class::ErrorClass;
 pub use example::EXAMPLE;
-pub use fault::Fault;
-pub use folder::FolderResolver;
-pub use parse::{Options, Validation, parse, parse_with, validate};
+pub use parse::{ParseOptions, Validation, parse, parse_with, validate};
 pub use plan::Plan;
-pub use resolver::{Import, PluginRecord, PluginRule, Resolver, StoredPlugin};
+pub use resolver::{Import, PluginMetadata, PluginVersionRule, Resolver, StoredPlugin};
 pub use value::{Map, Text, Value};
 pub use version_spec::compare_versions;

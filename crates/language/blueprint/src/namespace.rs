@@ -1,71 +1,73 @@
-//! What a name space does to an imported file (docs/reference/language.md#namespaces).
+//! Applies a namespace to the names in an imported file (docs/reference/language.md#namespaces).
 
 use std::cell::Cell;
 
-use conclave_yaml::{Kind, Node, Place, Text};
+use conclave_yaml::{Kind, Node, SharedStr, SourcePosition};
 
 use crate::primitive::is_primitive;
 use crate::shape::{Element, Form};
 
-/// Between the parts of a name.
+/// Separator between a namespace and a name.
 pub(crate) const DELIMITER: &str = "--";
-/// Names that are the same in all name spaces begin so.
+/// Names with this prefix are the same in all namespaces.
 pub(crate) const SHARED_PREFIX: &str = "cloudify.";
 
-/// A name within a name space.
+/// Returns the name with the namespace prefix.
 pub(crate) fn prefixed(namespace: &str, name: &str) -> String {
     format!("{namespace}{DELIMITER}{name}")
 }
 
-/// A text without its name space.
+/// Returns the string without its namespace prefixes.
 pub(crate) fn unprefixed(text: &str) -> String {
-    // Line by line, for texts of whole scripts.
+    // Each line is handled separately, because the string may be an inline script.
     let line = |line: &str| line.rsplit_once(DELIMITER).map_or(line, |(_, rest)| rest).to_owned();
     text.split('\n').map(line).collect::<Vec<_>>().join("\n")
 }
 
-/// Renames what a name space renames.
+/// Adds a namespace prefix to names and references.
 pub(crate) struct Renamer<'s> {
     namespace: &'s str,
-    /// Whether `get_input: [name, key]` is renamed too. The original forgets it in blueprints that are imported as a whole.
-    list_inputs: bool,
-    /// The first call whose argument cannot be renamed.
-    fault: Cell<Option<Place>>,
+    /// Whether `get_input: [name, key]` is renamed too. Cloudify does not rename it in `blueprint:` imports.
+    rename_list_inputs: bool,
+    /// Position of the first call whose argument cannot be renamed.
+    error_position: Cell<Option<SourcePosition>>,
 }
 
 impl<'s> Renamer<'s> {
-    pub(crate) fn new(namespace: &'s str, list_inputs: bool) -> Self {
+    pub(crate) fn new(namespace: &'s str, rename_list_inputs: bool) -> Self {
         Self {
             namespace,
-            list_inputs,
-            fault: Cell::new(None),
+            rename_list_inputs,
+            error_position: Cell::new(None),
         }
     }
 
-    /// Where a call has an argument that cannot be renamed, if any has.
-    pub(crate) fn fault(&self) -> Option<Place> {
-        self.fault.get()
+    /// Returns the position of the first call whose argument cannot be renamed, if there is one.
+    pub(crate) fn error_position(&self) -> Option<SourcePosition> {
+        self.error_position.get()
     }
 
     fn fail(&self, value: &Node) -> Node {
-        if self.fault.get().is_none() {
-            self.fault.set(Some(value.place));
+        if self.error_position.get().is_none() {
+            self.error_position.set(Some(value.position));
         }
         value.clone()
     }
 
-    /// The name of a section's entry.
+    /// Renames the key of a section entry.
     pub(crate) fn name(&self, key: &Node) -> Node {
-        match key.as_text() {
-            Some(name) if !name.starts_with(SHARED_PREFIX) => Node::text(prefixed(self.namespace, name), key.place),
+        match key.as_shared_str() {
+            Some(name) if !name.starts_with(SHARED_PREFIX) => {
+                Node::string(prefixed(self.namespace, name), key.position)
+            }
             _ => key.clone(),
         }
     }
 
-    /// The value of a section's entry: what stands below it, or the text that it is.
+    /// Renames the value of a section entry: its children, or the value itself if it is a string.
     pub(crate) fn entry(&self, element: &Element, node: &Node) -> Node {
         match (&element.form, &node.kind) {
-            (Form::Struct(_) | Form::TextOr(_), Kind::Map(_)) => self.fields(element, node, false),
+            (Form::Struct(_) | Form::StringOrStruct(_), Kind::Map(_)) => self.fields(element, node, false),
             (Form::Leaf(_), Kind::Map(_)) | (_, Kind::Seq(_)) => node.clone(),
             _ => self.apply(element, node, false),
         }
@@ -73,27 +75,31 @@ impl<'s> Renamer<'s> {
 
     fn apply(&self, element: &Element, node: &Node, functions_done: bool) -> Node {
         match (&element.form, &node.kind) {
-            (Form::Leaf(_), Kind::Map(_)) if !functions_done => self.functions(node),
-            (Form::Leaf(_) | Form::TextOr(_) | Form::TextOrMap(_), Kind::Str(text)) if element.spaced => {
+            (Form::Leaf(_), Kind::Map(_)) if !functions_done => self.rename_calls(node),
+            (Form::Leaf(_) | Form::StringOrStruct(_) | Form::StringOrMap(_), Kind::Str(text)) if element.namespaced => {
                 self.text(text, node)
             }
             (Form::Map(entry), Kind::Map(entries)) => {
                 let rename = |(key, value): &(Node, Node)| {
-                    let key = if element.spaced { self.name(key) } else { key.clone() };
+                    let key = if element.namespaced {
+                        self.name(key)
+                    } else {
+                        key.clone()
+                    };
                     (key, self.apply(entry, value, functions_done))
                 };
-                Node::map(entries.iter().map(rename).collect(), node.place)
+                Node::map(entries.iter().map(rename).collect(), node.position)
             }
             (Form::List(item), Kind::Seq(items)) => Node::seq(
                 items
                     .iter()
                     .map(|value| self.apply(item, value, functions_done))
                     .collect(),
-                node.place,
+                node.position,
             ),
             (Form::Struct(_), Kind::Map(_)) => self.fields(element, node, functions_done),
-            // Calls anywhere in an operation are renamed, those in lists included.
-            (Form::TextOr(_), Kind::Map(_)) => self.fields(element, &self.functions(node), true),
+            // Calls anywhere in an operation are renamed, including those in lists.
+            (Form::StringOrStruct(_), Kind::Map(_)) => self.fields(element, &self.rename_calls(node), true),
             _ => node.clone(),
         }
     }
@@ -109,21 +115,24 @@ impl<'s> Renamer<'s> {
         };
         Node::map(
             node.as_map().unwrap_or_default().iter().map(rename).collect(),
-            node.place,
+            node.position,
         )
     }
 
-    fn text(&self, text: &Text, node: &Node) -> Node {
+    fn text(&self, text: &SharedStr, node: &Node) -> Node {
         if is_primitive(text) || text.starts_with(SHARED_PREFIX) {
             return node.clone();
         }
-        Node::text(prefixed(self.namespace, text), node.place)
+        Node::string(prefixed(self.namespace, text), node.position)
     }
 
-    /// Renames inputs and nodes in calls below a mapping.
-    fn functions(&self, node: &Node) -> Node {
+    /// Renames the inputs and nodes that function calls in this value refer to.
+    fn rename_calls(&self, node: &Node) -> Node {
         match &node.kind {
-            Kind::Seq(items) => Node::seq(items.iter().map(|item| self.functions(item)).collect(), node.place),
+            Kind::Seq(items) => Node::seq(
+                items.iter().map(|item| self.rename_calls(item)).collect(),
+                node.position,
+            ),
             Kind::Map(entries) => {
                 let rename = |(key, value): &(Node, Node)| {
                     let value = match key.as_str() {
@@ -131,9 +140,9 @@ impl<'s> Renamer<'s> {
                         Some("get_property" | "get_attribute") => self.node_argument(value),
                         _ => value.clone(),
                     };
-                    (key.clone(), self.functions(&value))
+                    (key.clone(), self.rename_calls(&value))
                 };
-                Node::map(entries.iter().map(rename).collect(), node.place)
+                Node::map(entries.iter().map(rename).collect(), node.position)
             }
             _ => node.clone(),
         }
@@ -143,16 +152,16 @@ impl<'s> Renamer<'s> {
         match &value.kind {
             Kind::Map(_) => self.fail(value),
             Kind::Seq(items) if items.is_empty() => self.fail(value),
-            Kind::Seq(items) if self.list_inputs => {
+            Kind::Seq(items) if self.rename_list_inputs => {
                 let is_name = items.first().is_some_and(|first| first.as_str().is_some());
                 if is_name {
-                    self.first_prefixed(items, value)
+                    self.prefix_first_item(items, value)
                 } else {
                     value.clone()
                 }
             }
             Kind::Seq(_) => value.clone(),
-            _ => Node::text(prefixed(self.namespace, &value.key_text()), value.place),
+            _ => Node::string(prefixed(self.namespace, &value.key_string()), value.position),
         }
     }
 
@@ -160,19 +169,19 @@ impl<'s> Renamer<'s> {
         match &value.kind {
             Kind::Seq(items) if items.is_empty() => self.fail(value),
             Kind::Seq(items) if !matches!(items.first().and_then(Node::as_str), Some("SELF" | "SOURCE" | "TARGET")) => {
-                self.first_prefixed(items, value)
+                self.prefix_first_item(items, value)
             }
             Kind::Seq(_) => value.clone(),
             _ => self.fail(value),
         }
     }
 
-    fn first_prefixed(&self, items: &[Node], value: &Node) -> Node {
+    fn prefix_first_item(&self, items: &[Node], value: &Node) -> Node {
         let mut items = items.to_vec();
         if let Some(first) = items.first_mut() {
-            *first = Node::text(prefixed(self.namespace, &first.key_text()), first.place);
+            *first = Node::string(prefixed(self.namespace, &first.key_string()), first.position);
         }
-        Node::seq(items, value.place)
+        Node::seq(items, value.position)
     }
 }
 
@@ -190,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn references_follow_and_values_stay() {
+    fn references_are_prefixed_and_values_are_not() {
         let template = "{type: t, properties: {a: b, c: {get_input: x}, d: [{get_property: [n, p]}, {get_property: [SELF, p]}]}, \
                         relationships: [{type: cloudify.relationships.connected_to, target: m}], \
                         interfaces: {i: {o: {implementation: p.f, executor: host_agent, inputs: {x: {concat: [{get_input: [y, k]}]}}}}}}";
@@ -207,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_outputs_are_taken_for_references() {
+    fn string_outputs_are_treated_as_references() {
         assert_eq!(
             renamed("outputs", "{value: plain, description: words}")["value"],
             "ns--plain"
@@ -225,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn scripts_lose_all_prefixes() {
+    fn all_prefixes_are_stripped_from_script_paths() {
         assert_eq!(unprefixed("a--b--scripts/x.sh"), "scripts/x.sh");
         assert_eq!(unprefixed("scripts/x.sh"), "scripts/x.sh");
     }

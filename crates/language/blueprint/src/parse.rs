@@ -1,27 +1,27 @@
-//! The way in: from the main file of a blueprint to its plan, or to everything that is wrong with it.
+//! The parser's entry points, which turn the main file of a blueprint into a plan or a list of errors.
 
-use conclave_yaml::Place;
+use conclave_yaml::SourcePosition;
 use jiff::civil::Date;
 
-use crate::build::{Settings, Today, build, check_shapes};
-use crate::diagnostic::{Diagnostic, Diagnostics, Report};
-use crate::document::{Budget, Loaded, Loader};
-use crate::effort::Effort;
+use crate::build::{BuildSettings, Today, build, check_shapes};
+use crate::diagnostic::{Diagnostic, Diagnostics, ErrorReport};
+use crate::document::{ImportBudget, LoadedBlueprint, Loader};
+use crate::misspelled_calls::find_misspelled_calls;
+use crate::parse_budget::ParseBudget;
 use crate::plan::Plan;
 use crate::resolver::{Import, Resolver};
-use crate::suspicion::nearly_calls;
-use crate::{Class, Fault};
+use crate::{BlueprintError, ErrorClass};
 
-/// How a blueprint is read.
+/// Options for parsing a blueprint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Options {
-    /// Whether what the version of the language does not have is refused.
+pub struct ParseOptions {
+    /// Whether to reject features that the blueprint's DSL version does not support.
     pub validate_version: bool,
-    /// Year, month and day that times of schedules without a date belong to.
+    /// The year, month and day to use for schedule times that have no date.
     pub today: Option<(i16, i8, i8)>,
 }
 
-impl Default for Options {
+impl Default for ParseOptions {
     fn default() -> Self {
         Self {
             validate_version: true,
@@ -30,70 +30,81 @@ impl Default for Options {
     }
 }
 
-/// Makes the plan of a blueprint (docs/reference/language.md#the-plan).
+/// Parses a blueprint into a plan (docs/reference/language.md#the-plan).
 ///
 /// # Errors
-/// All that is wrong with the blueprint, the first fault first. Faults that only follow from others are left out.
+/// All errors in the blueprint, in reporting order. Errors that only result from other errors are omitted.
 pub fn parse(main: &str, resolver: &dyn Resolver) -> Result<Plan, Diagnostics> {
-    parse_with(main, resolver, &Options::default())
+    parse_with(main, resolver, &ParseOptions::default())
 }
 
-/// The same with options.
+/// Like [`parse`], with options.
 ///
 /// # Errors
-/// As [`parse`].
-pub fn parse_with(main: &str, resolver: &dyn Resolver, options: &Options) -> Result<Plan, Diagnostics> {
+/// See [`parse`].
+pub fn parse_with(main: &str, resolver: &dyn Resolver, options: &ParseOptions) -> Result<Plan, Diagnostics> {
     read(main, resolver, options).0
 }
 
-/// What there is to say of a blueprint to those who write it.
+/// The result of validating a blueprint, for its author.
 #[derive(Debug)]
 pub struct Validation {
-    /// As of [`parse`]; names that are defined twice are faults here.
+    /// The result of [`parse`], except that duplicate keys are errors here.
     pub plan: Result<Plan, Diagnostics>,
-    /// What is allowed and hardly meant: a mapping that would be a call but for a letter.
+    /// Constructs that are valid but probably unintended, such as a misspelled function name.
     pub warnings: Vec<Diagnostic>,
 }
 
-/// Makes the plan, and looks for what is hardly meant as well.
+/// Parses a blueprint and also checks it for likely mistakes.
 pub fn validate(main: &str, resolver: &dyn Resolver) -> Validation {
-    let (plan, loaded, report) = read(main, resolver, &Options::default());
+    let (plan, loaded, report) = read(main, resolver, &ParseOptions::default());
     let warnings = loaded.map_or_else(Vec::new, |loaded| {
-        report.warnings(nearly_calls(&loaded.document).into_iter().map(|nearly| {
+        report.warnings(find_misspelled_calls(&loaded.document).into_iter().map(|call| {
             let message = format!(
                 "'{}' is not a known function, so it is treated as a plain value",
-                nearly.name
+                call.name
             );
-            (Fault::new(Class::Format, message, ""), nearly.place, Some(nearly.meant))
+            (
+                BlueprintError::new(ErrorClass::Format, message, ""),
+                call.position,
+                Some(call.suggestion),
+            )
         }))
     });
-    let twice = report.defined_twice();
+    let duplicates = report.duplicate_keys();
     let plan = match plan {
-        Ok(_) if !twice.is_empty() => Err(Diagnostics(twice)),
-        Err(Diagnostics(mut faults)) => {
-            faults.extend(twice);
-            Err(Diagnostics(faults))
+        Ok(_) if !duplicates.is_empty() => Err(Diagnostics(duplicates)),
+        Err(Diagnostics(mut errors)) => {
+            errors.extend(duplicates);
+            Err(Diagnostics(errors))
         }
         plan => plan,
     };
     Validation { plan, warnings }
 }
 
-type Read = (Result<Plan, Diagnostics>, Option<Loaded>, Report);
+type ParseOutput = (Result<Plan, Diagnostics>, Option<LoadedBlueprint>, ErrorReport);
 
-fn read(main: &str, resolver: &dyn Resolver, options: &Options) -> Read {
-    let effort = Effort::new(resolver);
-    let read = read_within(&effort, main, resolver, options);
-    let Some(fault) = effort.excess() else { return read };
-    let mut report = Report::default();
-    report.add(fault, Place::default());
+fn read(main: &str, resolver: &dyn Resolver, options: &ParseOptions) -> ParseOutput {
+    let parse_budget = ParseBudget::new(resolver);
+    let read = read_with_budget(&parse_budget, main, resolver, options);
+    let Some(error) = parse_budget.limit_error() else {
+        return read;
+    };
+    let mut report = ErrorReport::default();
+    report.add(error, SourcePosition::default());
     (Err(report.finish()), None, report)
 }
 
-fn read_within(effort: &Effort<'_>, main: &str, resolver: &dyn Resolver, options: &Options) -> Read {
-    let mut report = Report::default();
+fn read_with_budget(
+    parse_budget: &ParseBudget<'_>,
+    main: &str,
+    resolver: &dyn Resolver,
+    options: &ParseOptions,
+) -> ParseOutput {
+    let mut report = ErrorReport::default();
     let location = resolver
-        .locate(Import::Beside { from: "", path: main })
+        .locate(Import::Relative { from: "", path: main })
         .unwrap_or_else(|| main.to_owned());
     let today = options
         .today
@@ -102,36 +113,36 @@ fn read_within(effort: &Effort<'_>, main: &str, resolver: &dyn Resolver, options
             date,
             ..Today::default()
         });
-    let check_imported = |loaded: &Loaded, report: &mut Report| {
-        let faults = report.count();
+    let check_imported = |loaded: &LoadedBlueprint, report: &mut ErrorReport| {
+        let errors_before = report.error_count();
         if !loaded.is_partial {
-            let settings = Settings {
+            let settings = BuildSettings {
                 resolver,
-                effort,
+                parse_budget,
                 checks_version: false,
                 checks_calls: false,
                 today: today.clone(),
             };
             build(loaded, &settings, report);
         }
-        report.count() == faults && !loaded.is_partial
+        report.error_count() == errors_before && !loaded.is_partial
     };
     let loaded = Loader {
         resolver,
-        effort,
+        parse_budget,
         report: &mut report,
         checks_version: options.validate_version,
         is_imported: false,
-        budget: &mut Budget::default(),
+        import_budget: &mut ImportBudget::default(),
         check_imported: &check_imported,
     }
     .load(&location);
     let Some(loaded) = loaded else {
         return (Err(report.finish()), None, report);
     };
-    let settings = Settings {
+    let settings = BuildSettings {
         resolver,
-        effort,
+        parse_budget,
         checks_version: options.validate_version,
         checks_calls: true,
         today: today.clone(),
@@ -151,31 +162,31 @@ fn read_within(effort: &Effort<'_>, main: &str, resolver: &dyn Resolver, options
 
 #[cfg(test)]
 mod tests {
-    use crate::{FolderResolver, parse, validate};
+    use crate::{DirectoryResolver, parse, validate};
 
     #[test]
-    fn what_is_defined_twice_is_a_fault_to_those_who_write_it() {
-        let folder = tempfile::tempdir().unwrap();
+    fn duplicate_key_fails_validation_but_not_parsing() {
+        let dir = tempfile::tempdir().unwrap();
         let text = "tosca_definitions_version: cloudify_dsl_1_3\nnode_types: {t: {}}\n\
                     node_templates:\n  ähre: {type: t}\n  b: {type: t}\n  ähre: {type: t}\n";
-        std::fs::write(folder.path().join("blueprint.yaml"), text).unwrap();
-        let resolver = FolderResolver::new(folder.path());
+        std::fs::write(dir.path().join("blueprint.yaml"), text).unwrap();
+        let resolver = DirectoryResolver::new(dir.path());
         assert!(parse("blueprint.yaml", &resolver).is_ok());
-        let faults = validate("blueprint.yaml", &resolver).plan.unwrap_err();
-        let fault = faults.first();
-        assert_eq!((faults.0.len(), fault.line, fault.column), (1, 6, 3), "{faults}");
-        assert!(fault.message.contains("line 4"), "{faults}");
+        let errors = validate("blueprint.yaml", &resolver).plan.unwrap_err();
+        let error = errors.first();
+        assert_eq!((errors.0.len(), error.line, error.column), (1, 6, 3), "{errors}");
+        assert!(error.message.contains("line 4"), "{errors}");
     }
 
     #[test]
-    fn an_import_that_is_missing_hides_no_fault_of_shape() {
-        let folder = tempfile::tempdir().unwrap();
+    fn missing_import_does_not_hide_structure_errors() {
+        let dir = tempfile::tempdir().unwrap();
         let text = "tosca_definitions_version: cloudify_dsl_1_3\nimports: [missing.yaml]\ninputs: 3\n\
                     node_templates:\n  a: {type: of.the.missing.File, propertys: {}}\n";
-        std::fs::write(folder.path().join("blueprint.yaml"), text).unwrap();
-        let faults = parse("blueprint.yaml", &FolderResolver::new(folder.path())).unwrap_err();
-        let lines: Vec<u32> = faults.0.iter().map(|fault| fault.line).collect();
-        assert_eq!((faults.first().code, faults.first().line), (Some(13), 2), "{faults}");
-        assert_eq!(lines, [2, 5, 3], "{faults}");
+        std::fs::write(dir.path().join("blueprint.yaml"), text).unwrap();
+        let errors = parse("blueprint.yaml", &DirectoryResolver::new(dir.path())).unwrap_err();
+        let lines: Vec<u32> = errors.0.iter().map(|error| error.line).collect();
+        assert_eq!((errors.first().code, errors.first().line), (Some(13), 2), "{errors}");
+        assert_eq!(lines, [2, 5, 3], "{errors}");
     }
 }

@@ -1,19 +1,19 @@
-//! Regular expressions as blueprints write them, which is Python's way, in the way of the library that runs them.
+//! Translates the Python regular expressions in blueprints to the syntax of `fancy_regex`.
 
 use fancy_regex::{Error, Regex};
 
-/// The expression of a Python pattern.
+/// Compiles a Python pattern.
 ///
 /// # Errors
-/// When it is none.
+/// If the pattern is invalid.
 pub(crate) fn compile(pattern: &str) -> Result<Regex, Box<Error>> {
-    Regex::new(&translated(pattern)).map_err(Box::new)
+    Regex::new(&translate(pattern)).map_err(Box::new)
 }
 
-/// Differs where the two mean other things by the same characters:
-/// - `$` is also before a line break at the end, `\Z` is only at the end;
-/// - `[` and `&` and `~` in a class are themselves.
-fn translated(pattern: &str) -> String {
+/// Rewrites the constructs that mean something different in the two dialects. In Python:
+/// - `$` also matches before a trailing newline, and `\Z` matches only at the end;
+/// - `[`, `&` and `~` are literals in a character class.
+fn translate(pattern: &str) -> String {
     let end = if is_multiline(pattern) { "$" } else { r"(?=\n?\z)" };
     let mut result = String::with_capacity(pattern.len());
     let mut characters = pattern.chars().peekable();
@@ -30,7 +30,7 @@ fn translated(pattern: &str) -> String {
                 in_class = true;
                 result.push('[');
                 result.extend(characters.next_if_eq(&'^'));
-                // The first one does not end the class.
+                // A `]` in the first position does not close the class.
                 if characters.next_if_eq(&']').is_some() {
                     result.push_str(r"\]");
                 }
@@ -46,7 +46,7 @@ fn translated(pattern: &str) -> String {
     result
 }
 
-/// Whether a flag lets `$` stand before every line break; in both ways alike.
+/// Returns whether the multiline flag is set. With it, `$` matches before every newline in both dialects.
 fn is_multiline(pattern: &str) -> bool {
     pattern.split("(?").skip(1).any(|rest| {
         let flags: &str = rest.split([')', ':', '-']).next().unwrap_or_default();
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_match_what_they_match_in_python() {
+    fn patterns_match_as_in_python() {
         for (pattern, text, matches) in [
             ("^a$", "a\n", true),
             ("^a$", "a\n\n", false),

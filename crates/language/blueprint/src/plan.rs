@@ -1,9 +1,9 @@
-//! What a blueprint becomes: the plan of docs/reference/language.md#the-plan, typed where code decides on it and free where it only
-//! carries values.
+//! The plan that a blueprint is parsed into (docs/reference/language.md#the-plan). Fields that the code branches on are
+//! typed; the others are free-form values.
 //!
-//! Everything in it is cheap to clone: node templates of one type share properties, operations and plugins, so that a plan of
-//! 50,000 templates costs little more than what the templates themselves say. It is serialised to, and read back from, the JSON
-//! that managers store and clients see.
+//! Everything in a plan is cheap to clone. Node templates of one type share properties, operations and plugins, so a
+//! plan with 50,000 templates uses little more memory than the templates' own values. A plan is serialized to and from
+//! the JSON that managers store and clients see.
 
 use std::hash::BuildHasherDefault;
 use std::sync::Arc;
@@ -13,72 +13,73 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Map, Text, Value};
 
-/// A finished plan.
+/// A parsed blueprint.
 ///
-/// Every section is present; what a blueprint does not say is an empty mapping, list or null.
+/// Every section is present. A section that the blueprint omits is an empty mapping, an empty list or null.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Plan {
-    /// The version of the language that the main file names.
+    /// The DSL version that the main file declares.
     pub version: Version,
-    /// A text, or null.
+    /// A string, or null.
     pub description: Value,
-    /// A free mapping, or null.
+    /// A free-form mapping, or null.
     pub metadata: Value,
-    /// Schemas by name; only the keys that are written.
+    /// Input schemas by name. Each has only the keys that the blueprint specifies.
     pub inputs: Map,
-    /// Node templates, in the order of the document.
+    /// Node templates, in document order.
     pub nodes: Vec<Node>,
-    /// Relationship types by name: `properties`, `source_interfaces`, `target_interfaces`, `name`, `type_hierarchy`, `derived_from`?
+    /// Relationship types by name: `properties`, `source_interfaces`, `target_interfaces`, `name`, `type_hierarchy` and
+    /// optionally `derived_from`.
     pub relationships: Map,
-    /// By name: `derived_from`, `description`, `version`, `properties`.
+    /// Data types by name: `derived_from`, `description`, `version`, `properties`.
     pub data_types: Map,
-    /// By name: `plugin`, `operation`, `parameters`, `is_cascading`, `availability_rules`.
+    /// Workflows by name: `plugin`, `operation`, `parameters`, `is_cascading`, `availability_rules`.
     pub workflows: Map,
-    /// By name: `source`, `properties`.
+    /// Policy types by name: `source`, `properties`.
     pub policy_types: Map,
-    /// By name: `source`, `parameters`.
+    /// Policy triggers by name: `source`, `parameters`.
     pub policy_triggers: Map,
     /// Scaling policies by name: `type`, `properties`, `targets`.
     pub policies: Map,
-    /// By name: `members`, `policies`.
+    /// Groups by name: `members`, `policies`.
     pub groups: Map,
     /// Groups that a scaling policy targets, by name: `members`, `properties`.
     pub scaling_groups: Map,
-    /// By name: `value`, `description`?
+    /// Outputs by name: `value` and optionally `description`.
     pub outputs: Map,
-    /// By name: `value`, `description`?
+    /// Capabilities by name: `value` and optionally `description`.
     pub capabilities: Map,
-    /// By key: `values`.
+    /// Deployment labels by key: `values`.
     pub labels: Map,
-    /// By key: `values`.
+    /// Blueprint labels by key: `values`.
     pub blueprint_labels: Map,
-    /// Any values by name.
+    /// Arbitrary values by name.
     pub resource_tags: Map,
-    /// Empty, or with `default_schedules` at least.
+    /// Either empty, or a mapping with at least `default_schedules`.
     pub deployment_settings: Map,
-    /// Those that run on the manager, one per name.
+    /// Plugins that run on the manager, one per name.
     pub deployment_plugins_to_install: PluginList,
-    /// Those of all workflows.
+    /// Plugins that workflows use.
     pub workflow_plugins_to_install: PluginList,
-    /// Those that run on hosts, one per name.
+    /// Plugins that run on hosts, one per name.
     pub host_agent_plugins_to_install: PluginList,
-    /// Ids of the `blueprint:` imports, with repeats.
+    /// IDs of the `blueprint:` imports, including duplicates.
     pub imported_blueprints: Vec<Text>,
-    /// Ids of imported blueprints by name space.
+    /// IDs of imported blueprints by namespace.
     pub namespaces_mapping: Map,
-    /// What the blueprint asks of its surroundings: `parent_capabilities`, `secrets`.
+    /// External values that the blueprint requires: `parent_capabilities`, `secrets`.
     pub requirements: Map,
 }
 
-/// The version of the language.
+/// A DSL version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
-    /// As written.
+    /// The version string as written in the blueprint.
     pub raw: Text,
-    /// The family: `cloudify_dsl`.
+    /// The DSL name: `cloudify_dsl`.
     pub definitions_name: Text,
-    /// Major and minor.
+    /// The major and minor version.
     pub definitions_version: (u32, u32),
 }
 
@@ -97,47 +98,48 @@ impl Default for Version {
 pub struct Node {
     /// The name of the template.
     pub name: Text,
-    /// The same again, as clients expect it.
+    /// Same as `name`. Clients expect both fields.
     pub id: Text,
     /// The node type.
     #[serde(rename = "type")]
     pub type_name: Text,
-    /// From the root type to the own one.
+    /// The type names from the root type to the node's own type.
     pub type_hierarchy: Arc<Vec<Text>>,
-    /// Type defaults with the template's values.
+    /// The type's defaults, overridden by the template's values.
     pub properties: Map,
-    /// By interface and operation: the merged operations before they are resolved against plugins.
+    /// The merged operations, by interface and operation name, before they are resolved against plugins.
     #[serde(default)]
     pub interfaces: Map,
-    /// By `interface.operation`, and by the operation's name where one interface only has it.
+    /// Operations by `interface.operation`, and also by short name if only one interface has that name.
     pub operations: Operations,
-    /// In the order of the text.
+    /// Relationships, in document order.
     pub relationships: Vec<Relationship>,
-    /// How many instances there may be.
+    /// The instance counts and their limits.
     pub capabilities: Capabilities,
-    /// Empty or with `deploy`.
+    /// Either empty, or a mapping with `deploy`.
     #[serde(default)]
     pub instances: Map,
-    /// Plugins of its operations, of its relationships' source operations and of incoming relationships' target operations.
+    /// Plugins used by the node's operations, by the source operations of its relationships, and by the target
+    /// operations of incoming relationships.
     pub plugins: PluginList,
-    /// Those of them that run on the manager.
+    /// The entries of `plugins` that run on the manager.
     pub deployment_plugins_to_install: PluginList,
-    /// Host types only: those that run on this host.
+    /// Plugins that run on this host. Set only for host types.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plugins_to_install: Option<PluginList>,
-    /// The nearest host up the containers, the node itself included.
+    /// The nearest host in the containment chain, which may be the node itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_id: Option<Text>,
 }
 
 impl Node {
-    /// The properties of the capability `scalable`: `default_instances`, `min_instances`, `max_instances`, `current_instances`,
-    /// `planned_instances`, each a whole number or, before inputs are known, a call.
+    /// Returns the properties of the `scalable` capability: `default_instances`, `min_instances`, `max_instances`,
+    /// `current_instances` and `planned_instances`. Each is an integer or, before inputs are known, a function call.
     pub fn scalable(&self) -> &Map {
         &self.capabilities.scalable.properties
     }
 
-    /// Whether the type or one of its ancestors is `name`.
+    /// Returns whether the node's type or one of its ancestors is `name`.
     pub fn is_a(&self, name: &str) -> bool {
         self.type_hierarchy.iter().any(|ancestor| &**ancestor == name)
     }
@@ -146,7 +148,7 @@ impl Node {
 /// The capabilities of a node template.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Capabilities {
-    /// The only one there is.
+    /// The only supported capability.
     pub scalable: Scalable,
 }
 
@@ -163,73 +165,71 @@ pub struct Relationship {
     /// The relationship type.
     #[serde(rename = "type")]
     pub type_name: Text,
-    /// The name of the target's template.
+    /// The name of the target node template.
     pub target_id: Text,
-    /// From the root type to the own one.
+    /// The type names from the root type to the relationship's own type.
     pub type_hierarchy: Arc<Vec<Text>>,
-    /// Type defaults with the template's values.
+    /// The type's defaults, overridden by the template's values.
     pub properties: Map,
-    /// As [`Node::interfaces`].
+    /// Same format as [`Node::interfaces`].
     #[serde(default)]
     pub source_interfaces: Map,
-    /// As [`Node::interfaces`].
+    /// Same format as [`Node::interfaces`].
     #[serde(default)]
     pub target_interfaces: Map,
-    /// What runs at the source, as [`Node::operations`].
+    /// Operations that run on the source, in the format of [`Node::operations`].
     pub source_operations: Operations,
-    /// What runs at the target, as [`Node::operations`].
+    /// Operations that run on the target, in the format of [`Node::operations`].
     pub target_operations: Operations,
 }
 
 impl Relationship {
-    /// Whether the type or one of its ancestors is `name`.
+    /// Returns whether the relationship's type or one of its ancestors is `name`.
     pub fn is_a(&self, name: &str) -> bool {
         self.type_hierarchy.iter().any(|ancestor| &**ancestor == name)
     }
 }
 
-/// Operations by name; shared by all that have the same.
+/// Operations by name. The map is reference-counted and shared by templates that have the same operations.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Operations(Arc<IndexMap<Text, Arc<Operation>, BuildHasherDefault<rustc_hash::FxHasher>>>);
 
 impl Operations {
-    /// The operation of that name.
     pub fn get(&self, name: &str) -> Option<&Arc<Operation>> {
         self.0.get(name)
     }
 
-    /// In order.
+    /// Iterates in insertion order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&Text, &Arc<Operation>)> {
         self.0.iter()
     }
 
-    /// Sets the operation of that name; copies the names first where they are shared.
+    /// Sets an operation. Copies the map first if it is shared.
     pub fn insert(&mut self, name: Text, operation: Arc<Operation>) {
         Arc::make_mut(&mut self.0).insert(name, operation);
     }
 
-    /// The operations, to be changed in place through [`Arc::make_mut`]; copies the names first where they are shared.
+    /// Iterates over the operations so that they can be modified through [`Arc::make_mut`]. Copies the map first if it
+    /// is shared.
     pub fn iter_mut(&mut self) -> impl ExactSizeIterator<Item = (&Text, &mut Arc<Operation>)> {
         Arc::make_mut(&mut self.0).iter_mut()
     }
 
-    /// The number of names.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether both are one and the same in memory: what was computed for one holds for the other.
-    pub fn is_same(&self, other: &Self) -> bool {
+    /// Returns whether both share one allocation, in which case a result computed for one is valid for the other.
+    pub fn ptr_eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// Where they lie in memory, by which what was found out about them can be remembered while they live.
+    /// Returns the address of the allocation. It can serve as a cache key for as long as the operations are alive.
     pub fn address(&self) -> usize {
         Arc::as_ptr(&self.0) as usize
     }
@@ -241,7 +241,7 @@ impl FromIterator<(Text, Arc<Operation>)> for Operations {
     }
 }
 
-/// What runs when an operation is called. One that does nothing has empty texts for plugin and operation. Plans of Cloudify 4 have fewer fields.
+/// A resolved operation. A no-op has empty strings for `plugin` and `operation`. Cloudify 4 plans have fewer fields.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Operation {
     /// The plugin's name.
@@ -252,28 +252,28 @@ pub struct Operation {
     pub executor: Value,
     /// Arguments by name.
     pub inputs: Map,
-    /// Whether a call that only a running deployment can answer is left in the inputs.
+    /// Whether the inputs still contain a function call that can only be evaluated at run time.
     #[serde(default)]
     pub has_intrinsic_functions: bool,
-    /// A whole number, −1 for endless, null for the manager's default.
+    /// An integer; -1 for unlimited retries, or null for the manager's default.
     #[serde(default)]
     pub max_retries: Value,
-    /// Seconds, null for the manager's default.
+    /// Seconds, or null for the manager's default.
     #[serde(default)]
     pub retry_interval: Value,
     /// Seconds, or null.
     #[serde(default)]
     pub timeout: Value,
-    /// A truth value, or null.
+    /// A boolean, or null.
     #[serde(default)]
     pub timeout_recoverable: Value,
-    /// Types of inputs whose type was written into their value; absent when there are none.
+    /// The types of the inputs whose value contains a `type` key; absent if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inputs_types: Option<Map>,
 }
 
 impl Operation {
-    /// One that does nothing.
+    /// Returns an operation that does nothing.
     pub fn no_op() -> Self {
         Self {
             plugin: "".into(),
@@ -289,56 +289,55 @@ impl Operation {
         }
     }
 
-    /// Whether it does nothing.
     pub fn is_no_op(&self) -> bool {
         self.plugin.is_empty() && self.operation.is_empty()
     }
 }
 
-/// Plugins, shared by all that have the same.
+/// A reference-counted list of plugins, shared by templates that use the same plugins.
 pub type PluginList = Arc<Vec<Plugin>>;
 
-/// A plugin as the plan lists it: all fields of docs/reference/language.md#plugins, and `name`.
+/// A plugin entry in the plan: all fields from docs/reference/language.md#plugins, plus `name`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Plugin(pub Map);
 
 impl Plugin {
-    /// Its name.
     pub fn name(&self) -> &str {
-        self.text("name")
+        self.string_field("name")
     }
 
-    /// Where it runs.
+    /// Returns where the plugin runs.
     pub fn executor(&self) -> &str {
-        self.text("executor")
+        self.string_field("executor")
     }
 
-    fn text(&self, key: &str) -> &str {
+    fn string_field(&self, key: &str) -> &str {
         self.0.get(key).and_then(Value::as_str).unwrap_or_default()
     }
 }
 
 impl Plan {
-    /// As the JSON that clients see.
+    /// Returns the JSON that clients see.
     pub fn to_json(&self) -> serde_json::Value {
-        // Mappings have texts for keys and every number is finite or marked, which is all that could fail.
+        // Serialization cannot fail: all keys are strings, and non-finite numbers are written as tagged objects.
         serde_json::to_value(self).unwrap_or_default()
     }
 
-    /// Takes what [`Plan::to_json`] or [`Plan::to_stored`] gave. Sections that are missing (older managers wrote fewer) are empty.
+    /// Reads the output of [`Plan::to_json`] or [`Plan::to_stored`]. Missing sections are empty, because older managers
+    /// wrote fewer.
     ///
     /// # Errors
-    /// When it is no plan.
+    /// If the JSON is not a plan.
     pub fn from_json(json: &serde_json::Value) -> Result<Self, serde_json::Error> {
         Self::read(json)
     }
 
-    /// The same from its text, without the memory that a tree of JSON takes.
+    /// Like [`Plan::from_json`], but parses a string, which saves the memory for a JSON tree.
     ///
     /// # Errors
-    /// When it is no plan.
-    pub fn from_text(text: &str) -> Result<Self, serde_json::Error> {
+    /// If the string is not a plan.
+    pub fn from_json_str(text: &str) -> Result<Self, serde_json::Error> {
         Self::read(&mut serde_json::Deserializer::from_str(text))
     }
 
@@ -348,7 +347,7 @@ impl Plan {
         Ok(plan)
     }
 
-    /// The node template of that name. Linear; index the nodes where many are asked for.
+    /// Returns the node template with this name. This is a linear search, so build an index for repeated lookups.
     pub fn node(&self, name: &str) -> Option<&Node> {
         self.nodes.iter().find(|node| &*node.name == name)
     }
@@ -359,7 +358,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plan_comes_back_from_its_json() {
+    fn plan_round_trips_through_json() {
         let mut plan = Plan::default();
         let mut operations = Operations::default();
         operations.insert("i.create".into(), Arc::new(Operation::no_op()));

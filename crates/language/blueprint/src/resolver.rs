@@ -1,99 +1,101 @@
-//! Where texts come from: what a blueprint may ask its surroundings for while it is read (docs/reference/language.md#imports).
+//! The interface through which the parser reads imported files, plugins and blueprints
+//! (docs/reference/language.md#imports).
 
 use std::time::Duration;
 
 use crate::Value;
 
-/// What an import names.
+/// A candidate location for an import.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Import<'a> {
-    /// An address: `http:`, `https:`, `ftp:` or `file:`.
+    /// A URL with the scheme `http:`, `https:`, `ftp:` or `file:`.
     Url(&'a str),
-    /// A path in the working directory of whoever reads the blueprint.
-    Working(&'a str),
-    /// A path beside the file that imports it.
-    Beside {
+    /// A path relative to the caller's working directory.
+    WorkingDirectory(&'a str),
+    /// A path relative to the importing file.
+    Relative {
         /// The location of the importing file.
         from: &'a str,
         /// The path as written.
         path: &'a str,
     },
-    /// A path below the resources of the manager.
+    /// A path in the manager's resources.
     Resource(&'a str),
 }
 
-/// A stored plugin that an import may mean.
+/// An uploaded plugin that an import may refer to.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct StoredPlugin {
-    /// The version of its package.
+    /// The package version.
     pub version: String,
-    /// The distribution it was built for.
+    /// The distribution that the plugin was built for.
     pub distribution: Option<String>,
-    /// Locations of its `*.yaml` files.
+    /// Locations of the plugin's `*.yaml` files.
     pub files: Vec<String>,
-    /// What is stored with it, instead of what its file says.
-    pub record: Option<PluginRecord>,
+    /// Stored metadata that overrides the values in the plugin's YAML file.
+    pub metadata: Option<PluginMetadata>,
 }
 
-/// What the manager has stored with a plugin.
+/// The metadata that the manager stores with a plugin.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct PluginRecord {
-    /// Values by key, for deployments.
+pub struct PluginMetadata {
+    /// Deployment label values by key.
     pub labels: Value,
-    /// Values by key, for blueprints.
+    /// Blueprint label values by key.
     pub blueprint_labels: Value,
-    /// Any values by name.
+    /// Arbitrary values by name.
     pub resource_tags: Value,
 }
 
-/// What the manager is told about the versions of a plugin.
+/// The manager's configuration for the versions of a plugin.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PluginRule {
-    /// Taken instead of the version that the import asks for.
+pub struct PluginVersionRule {
+    /// A version that replaces the one that the import requests.
     pub mapping: Option<String>,
-    /// Asked for besides.
+    /// A version constraint that applies in addition to the import's.
     pub constraint: Option<String>,
 }
 
-/// Brings the texts and answers for the resources that a blueprint names.
+/// Locates and reads the files and resources that a blueprint refers to.
 ///
-/// Locations are the resolver's own: the language compares them, and hands them back. The same text under two locations is two
-/// files.
+/// Locations are opaque strings that the resolver chooses. The parser only compares them and passes them back. The same
+/// content at two locations counts as two files.
 pub trait Resolver {
-    /// Where an import leads; none when there is nothing.
+    /// Returns the location of an import, or `None` if it does not exist.
     fn locate(&self, import: Import<'_>) -> Option<String>;
 
-    /// The text at a location.
+    /// Reads the file at a location.
     ///
     /// # Errors
-    /// Why it cannot be read.
+    /// The reason why the file cannot be read.
     fn read(&self, location: &str) -> Result<String, String>;
 
-    /// Whether there is a script of this path beside the main file at `main`.
+    /// Returns whether a script exists at `path`, relative to the main file at `main`.
     fn has_script(&self, main: &str, path: &str) -> bool;
 
-    /// The stored plugins of a package.
+    /// Returns the uploaded plugins of a package.
     fn plugins(&self, _package: &str) -> Vec<StoredPlugin> {
         Vec::new()
     }
 
-    /// What is configured for a package.
-    fn plugin_rule(&self, _package: &str) -> PluginRule {
-        PluginRule::default()
+    /// Returns the version rule that is configured for a package.
+    fn plugin_rule(&self, _package: &str) -> PluginVersionRule {
+        PluginVersionRule::default()
     }
 
-    /// The location of the main file of a stored blueprint.
+    /// Returns the location of the main file of an uploaded blueprint.
     fn blueprint(&self, _id: &str) -> Option<String> {
         None
     }
 
-    /// The name of a location for people.
+    /// Returns the name of a location for use in messages.
     fn display_name(&self, location: &str) -> String {
         location.to_owned()
     }
 
-    /// How long a blueprint may take, once that is over. Asked all along: what is being done then ends, and the blueprint is refused.
-    fn time_over(&self) -> Option<Duration> {
+    /// Returns the parse timeout if it has expired. The parser polls this throughout; once it returns a value, the
+    /// parser stops and rejects the blueprint.
+    fn expired_timeout(&self) -> Option<Duration> {
         None
     }
 }

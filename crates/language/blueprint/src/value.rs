@@ -1,7 +1,7 @@
-//! The values that plans are made of: JSON's, plus what YAML can say and JSON can't, with shared structure.
+//! The value type of plans: JSON values plus the YAML values that JSON cannot represent, with structural sharing.
 //!
-//! A plan of thousands of node templates repeats the operations and properties of a few types. [`Value`] is therefore cheap
-//! to clone (text, lists and mappings are reference-counted) and copied only where it is changed.
+//! A plan with thousands of node templates repeats the operations and properties of a few types. [`Value`] is therefore
+//! cheap to clone (strings, lists and mappings are reference-counted) and is copied only on write.
 
 use std::fmt;
 use std::hash::BuildHasherDefault;
@@ -12,120 +12,109 @@ use indexmap::{Equivalent, IndexMap};
 use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
-/// A text that is shared, not copied.
+/// A reference-counted string.
 pub type Text = Arc<str>;
 
-/// Keys are names out of blueprints, whose number is bounded by the limits of the reader: a fast hash is enough, and one
-/// without a random seed keeps this crate pure.
+/// Keys are names from blueprints, and the YAML parser's limits bound their number, so a fast hash is sufficient. A
+/// hash without a random seed also keeps this crate deterministic.
 type Entries = IndexMap<Text, Value, BuildHasherDefault<rustc_hash::FxHasher>>;
 
-/// A value of a plan.
+/// A value in a plan.
 ///
-/// Integers and floats are different values even where they are numerically equal, as in the language that plans come from.
+/// An integer and a float are different values even if they are numerically equal, as in the language that plans come
+/// from.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub enum Value {
-    /// Nothing.
     #[default]
     Null,
-    /// True or false.
     Bool(bool),
-    /// A whole number.
     Int(i64),
-    /// A whole number beyond 64 bits, as its decimal digits.
+    /// An integer that does not fit in `i64`, as decimal digits.
     BigInt(Text),
-    /// Any other number, infinities included.
+    /// A floating-point number, including the infinities.
     Float(f64),
-    /// A text.
     String(Text),
-    /// A date or time of YAML 1.1, as its text.
+    /// A YAML 1.1 date or timestamp, as a string.
     Date(Text),
-    /// A list.
     List(Arc<Vec<Value>>),
-    /// A mapping.
     Map(Map),
 }
 
-/// A mapping of texts to values that keeps the order of insertion; two are equal whatever their order.
+/// A map from strings to values that preserves insertion order. Equality ignores the order.
 #[derive(Clone, Default)]
 pub struct Map(Arc<Entries>);
 
 impl Map {
-    /// One without entries.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// One without entries, with room for `count`.
     pub fn with_capacity(count: usize) -> Self {
         Self(Arc::new(Entries::with_capacity_and_hasher(count, Default::default())))
     }
 
-    /// The value of `key`.
     pub fn get<K: ?Sized + std::hash::Hash + Equivalent<Text>>(&self, key: &K) -> Option<&Value> {
         self.0.get(key)
     }
 
-    /// The value of `key`, to be changed; copies the mapping first where it is shared.
+    /// Returns a mutable reference to the value of `key`. Copies the map first if it is shared.
     pub fn get_mut<K: ?Sized + std::hash::Hash + Equivalent<Text>>(&mut self, key: &K) -> Option<&mut Value> {
         Arc::make_mut(&mut self.0).get_mut(key)
     }
 
-    /// Whether `key` is there.
     pub fn contains_key<K: ?Sized + std::hash::Hash + Equivalent<Text>>(&self, key: &K) -> bool {
         self.0.contains_key(key)
     }
 
-    /// Sets `key`; a key that is there keeps its position. Answers the value that was there.
+    /// Sets `key` and returns its previous value. An existing key keeps its position.
     pub fn insert(&mut self, key: impl Into<Text>, value: impl Into<Value>) -> Option<Value> {
         Arc::make_mut(&mut self.0).insert(key.into(), value.into())
     }
 
-    /// Takes `key` out; the others keep their order.
+    /// Removes `key` and preserves the order of the other entries.
     pub fn remove<K: ?Sized + std::hash::Hash + Equivalent<Text>>(&mut self, key: &K) -> Option<Value> {
         Arc::make_mut(&mut self.0).shift_remove(key)
     }
 
-    /// The value of `key`, which becomes null first if it is not there.
+    /// Returns the value of `key`, inserting null first if the key is missing.
     pub fn entry(&mut self, key: impl Into<Text>) -> &mut Value {
         Arc::make_mut(&mut self.0).entry(key.into()).or_default()
     }
 
-    /// The entries, in order.
+    /// Iterates over the entries in insertion order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&Text, &Value)> + ExactSizeIterator {
         self.0.iter()
     }
 
-    /// The entries, in order, their values to be changed.
+    /// Iterates over the entries in insertion order, with mutable values.
     pub fn iter_mut(&mut self) -> impl DoubleEndedIterator<Item = (&Text, &mut Value)> + ExactSizeIterator {
         Arc::make_mut(&mut self.0).iter_mut()
     }
 
-    /// The keys, in order.
+    /// Iterates over the keys in insertion order.
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = &Text> + ExactSizeIterator {
         self.0.keys()
     }
 
-    /// The values, in order of the keys.
+    /// Iterates over the values in insertion order.
     pub fn values(&self) -> impl DoubleEndedIterator<Item = &Value> + ExactSizeIterator {
         self.0.values()
     }
 
-    /// The number of entries.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether both are one and the same in memory: a quick, sufficient sign of equality.
-    pub fn is_same(&self, other: &Self) -> bool {
+    /// Returns whether both maps share one allocation. This is a fast check that implies equality.
+    pub fn ptr_eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// Where it lies in memory, by which what was found out about it can be remembered while it lives.
+    /// Returns the address of the allocation. It can serve as a cache key for as long as the map is alive.
     pub fn address(&self) -> usize {
         Arc::as_ptr(&self.0) as usize
     }
@@ -133,7 +122,7 @@ impl Map {
 
 impl PartialEq for Map {
     fn eq(&self, other: &Self) -> bool {
-        self.is_same(other) || self.0 == other.0
+        self.ptr_eq(other) || self.0 == other.0
     }
 }
 
@@ -161,12 +150,10 @@ impl<K: Into<Text>, V: Into<Value>> Extend<(K, V)> for Map {
 }
 
 impl Value {
-    /// Whether it is nothing.
     pub fn is_null(&self) -> bool {
         matches!(self, Self::Null)
     }
 
-    /// The text, if it is one.
     pub fn as_str(&self) -> Option<&str> {
         match self {
             Self::String(text) => Some(text),
@@ -174,7 +161,6 @@ impl Value {
         }
     }
 
-    /// The truth value, if it is one.
     pub fn as_bool(&self) -> Option<bool> {
         match self {
             Self::Bool(value) => Some(*value),
@@ -182,7 +168,7 @@ impl Value {
         }
     }
 
-    /// The whole number, if it is one of 64 bits.
+    /// Returns the value if it is an integer that fits in `i64`.
     pub fn as_i64(&self) -> Option<i64> {
         match self {
             Self::Int(value) => Some(*value),
@@ -190,7 +176,6 @@ impl Value {
         }
     }
 
-    /// The items, if it is a list.
     pub fn as_list(&self) -> Option<&[Value]> {
         match self {
             Self::List(items) => Some(items),
@@ -198,7 +183,6 @@ impl Value {
         }
     }
 
-    /// The items, if it is a list, to be changed.
     pub fn as_list_mut(&mut self) -> Option<&mut Vec<Value>> {
         match self {
             Self::List(items) => Some(Arc::make_mut(items)),
@@ -206,7 +190,6 @@ impl Value {
         }
     }
 
-    /// The mapping, if it is one.
     pub fn as_map(&self) -> Option<&Map> {
         match self {
             Self::Map(map) => Some(map),
@@ -214,7 +197,6 @@ impl Value {
         }
     }
 
-    /// The mapping, if it is one, to be changed.
     pub fn as_map_mut(&mut self) -> Option<&mut Map> {
         match self {
             Self::Map(map) => Some(map),
@@ -222,13 +204,12 @@ impl Value {
         }
     }
 
-    /// The value of `key`, if it is a mapping that has it.
+    /// Returns the value of `key` if this is a mapping that contains the key.
     pub fn get(&self, key: &str) -> Option<&Value> {
         self.as_map()?.get(key)
     }
 
-    /// Whether it holds anything, in the sense of the language that blueprints' conditions come from: null, false, zero and
-    /// what is empty are not.
+    /// Returns whether the value is truthy by Python's rules: null, false, zero and empty values are not.
     pub fn is_truthy(&self) -> bool {
         match self {
             Self::Null => false,
@@ -242,7 +223,8 @@ impl Value {
         }
     }
 
-    /// As JSON: whole numbers beyond 64 bits become `{"$int": …}`, infinities `{"$float": …}`, dates `{"$date": …}` or `{"$datetime": …}`.
+    /// Converts the value to JSON. Integers beyond 64 bits become `{"$int": …}`, infinities become `{"$float": …}`, and
+    /// dates become `{"$date": …}` or `{"$datetime": …}`.
     pub fn to_json(&self) -> serde_json::Value {
         match self {
             Self::Null => serde_json::Value::Null,
@@ -250,13 +232,13 @@ impl Value {
             Self::Int(value) => (*value).into(),
             Self::BigInt(digits) => digits
                 .parse::<u64>()
-                .map_or_else(|_| serde_json::json!({ INT: **digits }), serde_json::Value::from),
+                .map_or_else(|_| serde_json::json!({ INT_TAG: **digits }), serde_json::Value::from),
             Self::Float(value) => serde_json::Number::from_f64(*value).map_or_else(
-                || serde_json::json!({ "$float": infinity(*value) }),
+                || serde_json::json!({ "$float": non_finite_name(*value) }),
                 serde_json::Value::Number,
             ),
             Self::String(text) => (**text).into(),
-            Self::Date(text) => serde_json::json!({ date_mark(text): **text }),
+            Self::Date(text) => serde_json::json!({ date_tag(text): **text }),
             Self::List(items) => items.iter().map(Self::to_json).collect(),
             Self::Map(map) => map
                 .iter()
@@ -267,23 +249,23 @@ impl Value {
     }
 }
 
-/// Marks a whole number that JSON's readers would round.
-const INT: &str = "$int";
+/// Tag for an integer that JSON parsers would round.
+const INT_TAG: &str = "$int";
 
-/// The number that the mark stands before.
-fn marked_int(value: &Value) -> Option<Value> {
+/// Parses the value of an `$int` tag.
+fn parse_tagged_int(value: &Value) -> Option<Value> {
     let digits = value.as_str()?;
     let unsigned = digits.strip_prefix('-').unwrap_or(digits);
     let is_number = !unsigned.is_empty() && unsigned.bytes().all(|byte| byte.is_ascii_digit());
     is_number.then(|| Value::BigInt(digits.into()))
 }
 
-/// A date without a time has ten characters.
-fn date_mark(text: &str) -> &'static str {
+/// Returns the tag for a date or timestamp. A date without a time has ten characters.
+fn date_tag(text: &str) -> &'static str {
     if text.len() > 10 { "$datetime" } else { "$date" }
 }
 
-fn infinity(value: f64) -> &'static str {
+fn non_finite_name(value: f64) -> &'static str {
     match value {
         value if value.is_nan() => "nan",
         value if value > 0.0 => "inf",
@@ -291,7 +273,7 @@ fn infinity(value: f64) -> &'static str {
     }
 }
 
-/// Serialises as [`Value::to_json`] does, without the detour.
+/// Produces the same output as [`Value::to_json`], without building a JSON tree first.
 impl Serialize for Value {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
@@ -300,18 +282,18 @@ impl Serialize for Value {
             Self::Int(value) => serializer.serialize_i64(*value),
             Self::Float(value) if value.is_finite() => serializer.serialize_f64(*value),
             Self::BigInt(_) => self.to_json().serialize(serializer),
-            Self::Float(value) => marked(serializer, "$float", infinity(*value)),
+            Self::Float(value) => serialize_tagged(serializer, "$float", non_finite_name(*value)),
             Self::String(text) => serializer.serialize_str(text),
-            Self::Date(text) => marked(serializer, date_mark(text), text),
+            Self::Date(text) => serialize_tagged(serializer, date_tag(text), text),
             Self::List(items) => serializer.collect_seq(items.iter()),
             Self::Map(map) => map.serialize(serializer),
         }
     }
 }
 
-fn marked<S: Serializer>(serializer: S, mark: &str, text: &str) -> Result<S::Ok, S::Error> {
+fn serialize_tagged<S: Serializer>(serializer: S, tag: &str, text: &str) -> Result<S::Ok, S::Error> {
     let mut map = serializer.serialize_map(Some(1))?;
-    map.serialize_entry(mark, text)?;
+    map.serialize_entry(tag, text)?;
     map.end()
 }
 
@@ -383,13 +365,13 @@ impl<'de> Visitor<'de> for ValueVisitor {
         while let Some((key, value)) = access.next_entry::<Text, Value>()? {
             entries.insert(key, value);
         }
-        let marked = entries.get(INT).filter(|_| entries.len() == 1);
-        let int = marked.and_then(marked_int);
+        let tagged = entries.get(INT_TAG).filter(|_| entries.len() == 1);
+        let int = tagged.and_then(parse_tagged_int);
         Ok(int.unwrap_or_else(|| Value::Map(Map(Arc::new(entries)))))
     }
 }
 
-/// The JSON text.
+/// Formats the value as JSON.
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&serde_json::to_string(self).map_err(|_| fmt::Error)?)
@@ -409,8 +391,8 @@ impl From<&serde_json::Value> for Value {
             serde_json::Value::String(text) => Self::String(text.as_str().into()),
             serde_json::Value::Array(items) => Self::List(Arc::new(items.iter().map(Self::from).collect())),
             serde_json::Value::Object(entries) => {
-                let marked = entries.get(INT).filter(|_| entries.len() == 1);
-                let int = marked.and_then(|value| marked_int(&Self::from(value)));
+                let tagged = entries.get(INT_TAG).filter(|_| entries.len() == 1);
+                let int = tagged.and_then(|value| parse_tagged_int(&Self::from(value)));
                 int.unwrap_or_else(|| {
                     let entries = entries.iter().map(|(key, value)| (key.as_str(), Self::from(value)));
                     Self::Map(entries.collect())
@@ -426,7 +408,7 @@ impl From<serde_json::Value> for Value {
     }
 }
 
-/// Keys that are no texts become their JSON text.
+/// Converts a YAML node. Non-string keys are converted to their JSON text.
 impl From<&Node> for Value {
     fn from(node: &Node) -> Self {
         match &node.kind {
@@ -442,7 +424,7 @@ impl From<&Node> for Value {
                 entries
                     .iter()
                     .map(|(key, value)| {
-                        let name = key.as_text().cloned().unwrap_or_else(|| key.key_text().into());
+                        let name = key.as_shared_str().cloned().unwrap_or_else(|| key.key_string().into());
                         (name, Self::from(value))
                     })
                     .collect(),
@@ -524,17 +506,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_of_a_copy_leaves_the_original() {
+    fn modifying_a_clone_leaves_the_original_unchanged() {
         let first = Map::from_iter([("a", Value::from(json!({"b": [1]})))]);
         let mut second = first.clone();
-        assert!(first.is_same(&second));
+        assert!(first.ptr_eq(&second));
         second.entry("a").as_map_mut().unwrap().insert("b", 2i64);
         assert_eq!(Value::from(first).to_json(), json!({"a": {"b": [1]}}));
         assert_eq!(Value::from(second).to_json(), json!({"a": {"b": 2}}));
     }
 
     #[test]
-    fn json_comes_back_as_it_was() {
+    fn json_round_trips() {
         let json = json!({"null": null, "list": [true, 1, 1.5, "x", u64::MAX], "map": {}});
         let value = Value::from(&json);
         assert_eq!(value.to_json(), json);
@@ -543,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_numbers_keep_their_digits() {
+    fn big_integers_keep_their_precision() {
         let value = Value::from_iter([
             Value::BigInt("18446744073709551616".into()),
             Value::BigInt(u64::MAX.to_string().into()),
@@ -555,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn what_json_cannot_say_is_marked() {
+    fn non_json_values_are_tagged() {
         let value = Value::from_iter([Value::Float(f64::NEG_INFINITY), Value::Date("2024-01-01".into())]);
         assert_eq!(value.to_string(), r#"[{"$float":"-inf"},{"$date":"2024-01-01"}]"#);
     }

@@ -1,13 +1,13 @@
-//! Versions of Python packages and what may be asked of them (PEP 440), as `plugin:` imports use them.
+//! Python package versions and version specifiers (PEP 440), as used by `plugin:` imports.
 
 use std::cmp::Ordering;
 
-/// A version, in the parts that decide about order.
+/// A parsed version, with the segments that determine its ordering.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Version {
     epoch: u64,
     release: Vec<u64>,
-    /// Letter (`a`, `b`, `rc`) and number.
+    /// The pre-release letter (`a`, `b`, `rc`) and number.
     pre: Option<(u8, u64)>,
     post: Option<u64>,
     dev: Option<u64>,
@@ -20,7 +20,7 @@ enum LocalPart {
     Number(u64),
 }
 
-/// Reads letters and digits from the front of a text.
+/// A cursor that consumes a version string from the front.
 struct Reader<'t>(&'t str);
 
 impl<'t> Reader<'t> {
@@ -42,16 +42,16 @@ impl<'t> Reader<'t> {
         self.take(".") || self.take("-") || self.take("_")
     }
 
-    /// A word of several spellings, with a number behind it or 0.
+    /// Consumes one of several spellings of a label, and returns the number that follows it, or 0.
     fn labelled(&mut self, words: &[&str]) -> Option<u64> {
         let mut ahead = Reader(self.0);
         ahead.separator();
         words.iter().find(|word| ahead.take(word))?;
-        let mut behind = Reader(ahead.0);
-        behind.separator();
-        let number = match behind.number() {
+        let mut after_label = Reader(ahead.0);
+        after_label.separator();
+        let number = match after_label.number() {
             Some(number) => {
-                ahead = behind;
+                ahead = after_label;
                 number
             }
             None => 0,
@@ -62,7 +62,7 @@ impl<'t> Reader<'t> {
 }
 
 impl Version {
-    /// Reads a version; none when it is no version.
+    /// Parses a version. Returns `None` if it is invalid.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let text = text.trim().to_ascii_lowercase();
         let mut reader = Reader(&text);
@@ -112,20 +112,21 @@ impl Version {
         })
     }
 
-    fn part(&self, at: usize) -> u64 {
-        self.release.get(at).copied().unwrap_or(0)
+    fn part(&self, index: usize) -> u64 {
+        self.release.get(index).copied().unwrap_or(0)
     }
 
     fn compare_release(&self, other: &Self) -> Ordering {
         let length = self.release.len().max(other.release.len());
         self.epoch.cmp(&other.epoch).then_with(|| {
             (0..length)
-                .map(|at| self.part(at))
-                .cmp((0..length).map(|at| other.part(at)))
+                .map(|index| self.part(index))
+                .cmp((0..length).map(|index| other.part(index)))
         })
     }
 
-    /// Development before alpha before the release before what is posted later.
+    /// Returns a sort key within one release: dev releases, then pre-releases, then the final release, then
+    /// post-releases.
     fn stage(&self) -> (u8, u8, u64, i128, i128) {
         let dev = self.dev.map_or(i128::MAX, i128::from);
         let post = self.post.map_or(-1, i128::from);
@@ -162,7 +163,7 @@ impl Ord for Version {
     }
 }
 
-/// One condition on a version.
+/// One version specifier, such as `>=1.2`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Specifier {
     operator: &'static str,
@@ -170,7 +171,7 @@ pub(crate) struct Specifier {
 }
 
 impl Specifier {
-    /// Reads a condition; a bare version asks for just that. None when it is no condition.
+    /// Parses a specifier. A bare version requires an exact string match. Returns `None` if the specifier is invalid.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let text = text.trim();
         let operators = ["===", "~=", "==", "!=", "<=", ">=", "<", ">"];
@@ -182,18 +183,18 @@ impl Specifier {
             .then(|| rest.strip_suffix(".*"))
             .flatten();
         let version = Version::parse(wildcard.unwrap_or(rest));
-        let is_known = match operator {
+        let is_valid = match operator {
             "===" => !rest.is_empty() && !rest.contains(char::is_whitespace),
             "~=" => version.is_some_and(|version| version.release.len() > 1),
             _ => version.is_some(),
         };
-        is_known.then(|| Self {
+        is_valid.then(|| Self {
             operator,
             text: rest.to_owned(),
         })
     }
 
-    /// Whether a version fulfils the condition.
+    /// Returns whether a version satisfies the specifier.
     pub(crate) fn accepts(&self, text: &str) -> bool {
         if self.operator == "===" {
             return text.trim().eq_ignore_ascii_case(&self.text);
@@ -207,53 +208,54 @@ impl Specifier {
             };
             return has_prefix(&version, &prefix) == (self.operator == "==");
         }
-        let Some(wanted) = Version::parse(&self.text) else {
+        let Some(required) = Version::parse(&self.text) else {
             return false;
         };
-        let own = if wanted.local.is_empty() {
+        let candidate = if required.local.is_empty() {
             version.public()
         } else {
             version.clone()
         };
         match self.operator {
-            "==" => own == wanted || own.cmp(&wanted) == Ordering::Equal,
-            "!=" => own.cmp(&wanted) != Ordering::Equal,
-            "<=" => version.public() <= wanted,
-            ">=" => version.public() >= wanted,
-            // Before 1.0 means neither its pre-releases nor, after 1.0, what is posted later or local.
+            "==" => candidate == required || candidate.cmp(&required) == Ordering::Equal,
+            "!=" => candidate.cmp(&required) != Ordering::Equal,
+            "<=" => version.public() <= required,
+            ">=" => version.public() >= required,
+            // `<1.0` excludes the pre-releases of 1.0, and `>1.0` excludes its post-releases and local versions.
             "<" => {
-                version < wanted
-                    && (wanted.is_prerelease()
+                version < required
+                    && (required.is_prerelease()
                         || !version.is_prerelease()
-                        || version.compare_release(&wanted) != Ordering::Equal)
+                        || version.compare_release(&required) != Ordering::Equal)
             }
             ">" => {
-                version > wanted
-                    && (wanted.post.is_some()
+                version > required
+                    && (required.post.is_some()
                         || version.post.is_none()
-                        || version.compare_release(&wanted) != Ordering::Equal)
-                    && (version.local.is_empty() || version.compare_release(&wanted) != Ordering::Equal)
+                        || version.compare_release(&required) != Ordering::Equal)
+                    && (version.local.is_empty() || version.compare_release(&required) != Ordering::Equal)
             }
             _ => {
-                let mut prefix = wanted.public();
+                let mut prefix = required.public();
                 (prefix.pre, prefix.post, prefix.dev) = (None, None, None);
                 prefix.release.pop();
-                version.public() >= wanted && has_prefix(&version, &prefix)
+                version.public() >= required && has_prefix(&version, &prefix)
             }
         }
     }
 }
 
 fn has_prefix(version: &Version, prefix: &Version) -> bool {
-    version.epoch == prefix.epoch && (0..prefix.release.len()).all(|at| version.part(at) == prefix.part(at))
+    version.epoch == prefix.epoch && (0..prefix.release.len()).all(|index| version.part(index) == prefix.part(index))
 }
 
-/// The order of two versions of a package (PEP 440). What is no version is older than every one.
+/// Compares two package versions (PEP 440). An invalid version sorts before every valid one.
 pub fn compare_versions(one: &str, other: &str) -> Ordering {
     Version::parse(one).cmp(&Version::parse(other))
 }
 
-/// Whether a version fulfils all conditions; where several do, the highest is taken, which [`Version`]'s order tells.
+/// Returns whether a version satisfies all specifiers. If several versions do, the caller picks the highest by the
+/// order of [`Version`].
 pub(crate) fn accepts_all(specifiers: &[Specifier], version: &str) -> bool {
     specifiers.iter().all(|specifier| specifier.accepts(version))
 }
@@ -263,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_have_an_order() {
+    fn versions_are_ordered_by_pep_440() {
         let ordered = [
             "0.9",
             "1.0.dev1",
@@ -295,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_are_checked() {
+    fn specifiers_match_the_expected_versions() {
         for (specifier, version, expected) in [
             ("1.0", "1.0", true),
             ("1.0", "1.0.0", false),

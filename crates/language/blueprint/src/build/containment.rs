@@ -1,36 +1,40 @@
-//! Who contains whom: circles of relationships, and hosts (docs/reference/language.md#nodes-and-relationships).
+//! Detects relationship cycles and determines the host of each node
+//! (docs/reference/language.md#nodes-and-relationships).
 
 use super::context::Context;
-use super::order::{circle_text, order};
-use super::template_relationships::{CONTAINED_IN, Targets};
-use super::types::place_of;
-use crate::Fault;
+use super::template_relationships::{CONTAINED_IN, NodeIndex};
+use super::topological_sort::{cycle_message, topological_sort};
+use super::types::entry_position;
+use crate::BlueprintError;
 use crate::plan::Node;
 
-/// No node may lead back to itself, whatever the relationships on the way.
-pub(super) fn report_circles(context: &mut Context<'_>, nodes: &[Node], targets: &Targets) {
+/// Reports cycles among the nodes, regardless of the relationship types that form them.
+pub(super) fn report_cycles(context: &mut Context<'_>, nodes: &[Node], targets: &NodeIndex) {
     let edges: Vec<Vec<usize>> = nodes
         .iter()
         .enumerate()
-        .map(|(at, node)| {
+        .map(|(index, node)| {
             let target_of = |relationship: &crate::plan::Relationship| targets.get(&relationship.target_id);
             node.relationships
                 .iter()
                 .filter_map(target_of)
-                .filter(|target| *target != at)
+                .filter(|target| *target != index)
                 .collect()
         })
         .collect();
-    for circle in order(&edges).circles {
-        let message = circle_text(&circle, |at| &nodes[at].name);
-        let name = &nodes[circle[0]].name;
-        let place = place_of(context, "node_templates", name);
-        context.fail(Fault::logic(100, message, format!("node_templates.{name}")), place);
+    for cycle in topological_sort(&edges).cycles {
+        let message = cycle_message(&cycle, |index| &nodes[index].name);
+        let name = &nodes[cycle[0]].name;
+        let position = entry_position(context, "node_templates", name);
+        context.fail(
+            BlueprintError::logic(100, message, format!("node_templates.{name}")),
+            position,
+        );
     }
 }
 
-/// The position of the node that contains another one.
-pub(super) fn container(node: &Node, targets: &Targets) -> Option<usize> {
+/// Returns the index of the node that contains `node`.
+pub(super) fn container(node: &Node, targets: &NodeIndex) -> Option<usize> {
     let contained = node
         .relationships
         .iter()
@@ -38,34 +42,35 @@ pub(super) fn container(node: &Node, targets: &Targets) -> Option<usize> {
     targets.get(&contained.target_id)
 }
 
-/// Sets each node's host: itself, or the host of its container.
-pub(super) fn hosts(nodes: &mut [Node], targets: &Targets, is_host: &[bool]) {
+/// Sets the host of each node: the node itself, or the host of its container.
+pub(super) fn assign_hosts(nodes: &mut [Node], targets: &NodeIndex, is_host: &[bool]) {
     let containers: Vec<Option<usize>> = nodes.iter().map(|node| container(node, targets)).collect();
     let mut is_visited = vec![false; nodes.len()];
     for start in 0..nodes.len() {
         let mut chain = Vec::new();
-        let mut at = start;
+        let mut index = start;
         let host = loop {
-            if let Some(host) = &nodes[at].host_id {
+            if let Some(host) = &nodes[index].host_id {
                 break Some(host.clone());
             }
-            if is_host[at] {
-                break Some(nodes[at].name.clone());
+            if is_host[index] {
+                break Some(nodes[index].name.clone());
             }
-            // Whoever was here before found no host, or goes round in a circle, which is reported already.
-            if std::mem::replace(&mut is_visited[at], true) {
+            // If this node was already visited, it either has no host or is part of a cycle, which was already
+            // reported.
+            if std::mem::replace(&mut is_visited[index], true) {
                 break None;
             }
-            chain.push(at);
-            match containers[at] {
-                Some(next) => at = next,
+            chain.push(index);
+            match containers[index] {
+                Some(next) => index = next,
                 None => break None,
             }
         };
         let Some(host) = host else { continue };
-        nodes[at].host_id = Some(host.clone());
-        for below in chain {
-            nodes[below].host_id = Some(host.clone());
+        nodes[index].host_id = Some(host.clone());
+        for contained_node in chain {
+            nodes[contained_node].host_id = Some(host.clone());
         }
     }
 }

@@ -1,24 +1,25 @@
-//! What every step of building a plan shares: the document, the report, and what is known to be broken.
+//! State shared by all steps of building a plan: the document, the error report, and the set of invalid entries.
 
 use std::collections::{HashMap, HashSet};
 
-use conclave_yaml::{Node, Place, Text};
+use conclave_yaml::{Node, SharedStr, SourcePosition};
 
-use super::Settings;
+use super::BuildSettings;
 use crate::builtin_types::{self, TYPES};
-use crate::diagnostic::{Report, nearest};
-use crate::document::{Body, Document, Entry, Loaded, Named};
-use crate::effort::Effort;
+use crate::diagnostic::{ErrorReport, closest_name};
+use crate::document::{Document, Entry, LoadedBlueprint, Named, SectionBody};
 use crate::functions::FunctionName;
+use crate::parse_budget::ParseBudget;
 use crate::primitive::primitive_types;
-use crate::schema::{Problem, PropertyFault};
-use crate::shape::{self, BLUEPRINT, Checker, Form, Held, version_fault};
-use crate::{Class, Fault, Map, Value};
+use crate::schema::{PropertyError, PropertyErrorKind};
+use crate::shape::{self, BLUEPRINT, DeferredError, Form, ShapeChecker, unsupported_version_error};
+use crate::{BlueprintError, ErrorClass, Map, Value};
 
-type Names = HashSet<Text, std::hash::BuildHasherDefault<rustc_hash::FxHasher>>;
+type Names = HashSet<SharedStr, std::hash::BuildHasherDefault<rustc_hash::FxHasher>>;
 
-/// Sections in whose entries an unknown key is told last: it often is a known one with a slip, whose value is then missed.
-const HELD: [&str; 7] = [
+/// Sections in whose entries unknown keys are reported last. An unknown key is often a misspelled known key, whose
+/// value is then missing.
+const DEFERRED_KEY_SECTIONS: [&str; 7] = [
     "data_types",
     "groups",
     "inputs",
@@ -31,100 +32,108 @@ const HELD: [&str; 7] = [
 /// The state of building one plan.
 pub(super) struct Context<'a> {
     pub(super) document: &'a Document,
-    pub(super) report: &'a mut Report,
-    pub(super) effort: &'a Effort<'a>,
-    /// The minor version of the language; none when versions do not matter.
+    pub(super) report: &'a mut ErrorReport,
+    pub(super) parse_budget: &'a ParseBudget<'a>,
+    /// The minor DSL version, or `None` if version checks are disabled.
     pub(super) minor: Option<u32>,
-    /// By section: entries that are at fault.
-    broken: HashMap<&'static str, Names>,
-    /// Unknown keys that are to be told after what is wrong with the values beside them.
-    held: HashMap<(&'static str, Text), Vec<Held>>,
-    /// What stands for all mappings without entries.
+    /// The invalid entries of each section.
+    invalid: HashMap<&'static str, Names>,
+    /// Unknown-key errors that are deferred until the other errors of the same entry have been reported.
+    deferred: HashMap<(&'static str, SharedStr), Vec<DeferredError>>,
+    /// An empty map that all empty mappings share.
     pub(super) empty: Map,
 }
 
 impl<'a> Context<'a> {
-    pub(super) fn new(loaded: &'a Loaded, report: &'a mut Report, settings: &Settings<'a>) -> Self {
+    pub(super) fn new(loaded: &'a LoadedBlueprint, report: &'a mut ErrorReport, settings: &BuildSettings<'a>) -> Self {
         let minor = settings.checks_version.then_some(loaded.minor);
         Self {
             document: &loaded.document,
             report,
-            effort: settings.effort,
+            parse_budget: settings.parse_budget,
             minor,
-            broken: HashMap::new(),
-            held: HashMap::new(),
+            invalid: HashMap::new(),
+            deferred: HashMap::new(),
             empty: Map::new(),
         }
     }
 
-    /// Checks the shape of everything.
+    /// Checks the structure of every section.
     pub(super) fn check_shapes(&mut self) {
         let document = self.document;
         for (name, section) in &document.sections {
-            let mut checker = Checker::new(self.report, self.minor);
+            let mut checker = ShapeChecker::new(self.report, self.minor);
             let Some(field) = shape::section(name) else { continue };
             let entry_element = match (&field.element.form, &section.body) {
-                (Form::Map(element), Body::Entries { .. }) => element,
+                (Form::Map(element), SectionBody::Entries { .. }) => element,
                 (Form::Struct(_), _) => {
                     let node = section.to_node();
                     if !checker.check_at(&[field.name], field.element, &node) {
-                        self.mark_broken(field.name, name.clone());
+                        self.mark_invalid(field.name, name.clone());
                     }
                     continue;
                 }
-                (_, Body::Plain(node)) => {
+                (_, SectionBody::Plain(node)) => {
                     checker.check_at(&[field.name], field.element, node);
                     continue;
                 }
-                (_, Body::Entries { place, .. }) => {
-                    // A mapping where something else is expected; what is in it does not matter.
-                    let node = Node::map(Vec::new(), *place);
+                (_, SectionBody::Entries { position, .. }) => {
+                    // The section is a mapping where another type is expected, so its contents do not matter.
+                    let node = Node::map(Vec::new(), *position);
                     checker.check_at(&[field.name], field.element, &node);
                     continue;
                 }
             };
-            let Body::Entries { entries, odd_keys, .. } = &section.body else {
+            let SectionBody::Entries {
+                entries,
+                non_string_keys: odd_keys,
+                ..
+            } = &section.body
+            else {
                 continue;
             };
-            let mut broken = Vec::new();
-            let holds_keys = HELD.contains(&field.name);
-            let mut held = Vec::new();
+            let mut invalid = Vec::new();
+            let defers_keys = DEFERRED_KEY_SECTIONS.contains(&field.name);
+            let mut deferred = Vec::new();
             for (entry_name, entry) in entries {
                 let path = [field.name, &**entry_name];
-                let fits = if holds_keys {
-                    let (fits, keys) = checker.check_but_for_keys(&path, entry_element, &entry.value);
+                let is_valid = if defers_keys {
+                    let (is_valid, keys) = checker.check_deferring_unknown_keys(&path, entry_element, &entry.value);
                     if !keys.is_empty() {
-                        held.push((entry_name.clone(), keys));
+                        deferred.push((entry_name.clone(), keys));
                     }
-                    fits
+                    is_valid
                 } else {
                     checker.check_at(&path, entry_element, &entry.value)
                 };
-                if !fits {
-                    broken.push(entry_name.clone());
+                if !is_valid {
+                    invalid.push(entry_name.clone());
                 }
             }
-            self.held
-                .extend(held.into_iter().map(|(name, keys)| ((field.name, name), keys)));
+            self.deferred
+                .extend(deferred.into_iter().map(|(name, keys)| ((field.name, name), keys)));
             for key in odd_keys {
                 let message = format!(
                     "Dict keys must be strings but found '{}' of type '{}'",
-                    key.key_text(),
+                    key.key_string(),
                     key.type_name()
                 );
-                self.fail(Fault::coded(Class::Format, 1, message, field.name), key.place);
+                self.fail(
+                    BlueprintError::with_code(ErrorClass::Format, 1, message, field.name),
+                    key.position,
+                );
             }
-            for entry_name in broken {
-                self.mark_broken(field.name, entry_name);
+            for entry_name in invalid {
+                self.mark_invalid(field.name, entry_name);
             }
         }
     }
 
-    /// Checks that the language has the sections, in this version. Told last, as the original does, which reports no more than
-    /// one fault; entries of sections that a later version brought are of use nevertheless.
+    /// Checks that each section exists in this DSL version. These errors come last, as in Cloudify, which reports only
+    /// one error. The entries of a section from a later version are still used.
     pub(super) fn check_sections(&mut self) {
         for (name, section) in &self.document.sections {
-            let mut checker = Checker::new(self.report, self.minor);
+            let mut checker = ShapeChecker::new(self.report, self.minor);
             if let Some(field) = shape::section(name) {
                 checker.check_section_version(field, &section.key, section.is_null());
             }
@@ -135,74 +144,75 @@ impl<'a> Context<'a> {
             .iter()
             .filter(|(name, _)| shape::section(name).is_none())
         {
-            Checker::new(self.report, self.minor).unknown_section(name, section.key.place);
+            ShapeChecker::new(self.report, self.minor).unknown_section(name, section.key.position);
         }
     }
 
-    pub(super) fn fail(&mut self, fault: Fault, place: Place) {
-        self.report.add(fault, place);
+    pub(super) fn fail(&mut self, error: BlueprintError, position: SourcePosition) {
+        self.report.add(error, position);
     }
 
-    /// Reports a name that is not known, with one that may have been meant.
-    pub(super) fn fail_name<'n>(
+    /// Reports an unknown name, and suggests a similar known name.
+    pub(super) fn fail_unknown_name<'n>(
         &mut self,
-        fault: Fault,
-        place: Place,
+        error: BlueprintError,
+        position: SourcePosition,
         name: &str,
         known: impl IntoIterator<Item = &'n str>,
     ) {
-        let has_types = self.has("node_types", "cloudify.nodes.Root");
+        let has_types = self.has_entry("node_types", "cloudify.nodes.Root");
         if !has_types && builtin_types::defines(name) {
-            let message = format!("{}; it is defined in {TYPES}, which is not imported", fault.message);
-            self.report.add(Fault { message, ..fault }, place);
+            let message = format!("{}; it is defined in {TYPES}, which is not imported", error.message);
+            self.report.add(BlueprintError { message, ..error }, position);
             return;
         }
-        self.report.add_with(fault, place, nearest(name, known));
+        self.report
+            .add_with_suggestion(error, position, closest_name(name, known));
     }
 
-    /// Reports unknown keys of an entry that were held back; true if there were any.
-    pub(super) fn report_held(&mut self, section: &'static str, name: &Text) -> bool {
-        let Some(keys) = self.held.remove(&(section, name.clone())) else {
+    /// Reports the deferred unknown-key errors of an entry. Returns true if there were any.
+    pub(super) fn report_deferred(&mut self, section: &'static str, name: &SharedStr) -> bool {
+        let Some(keys) = self.deferred.remove(&(section, name.clone())) else {
             return false;
         };
-        for (fault, place, suggestion) in keys {
-            self.report.add_with(fault, place, suggestion);
+        for (error, position, suggestion) in keys {
+            self.report.add_with_suggestion(error, position, suggestion);
         }
         true
     }
 
-    /// Reports what is still held back, of entries that were not looked at.
-    pub(super) fn report_all_held(&mut self) {
-        let mut left: Vec<_> = std::mem::take(&mut self.held).into_values().flatten().collect();
-        left.sort_by_key(|(_, place, _)| *place);
-        for (fault, place, suggestion) in left {
-            self.report.add_with(fault, place, suggestion);
+    /// Reports the remaining deferred errors, which belong to entries that were not processed.
+    pub(super) fn report_all_deferred(&mut self) {
+        let mut remaining: Vec<_> = std::mem::take(&mut self.deferred).into_values().flatten().collect();
+        remaining.sort_by_key(|(_, position, _)| *position);
+        for (error, position, suggestion) in remaining {
+            self.report.add_with_suggestion(error, position, suggestion);
         }
     }
 
-    pub(super) fn mark_broken(&mut self, section: &'static str, name: Text) {
-        self.broken.entry(section).or_default().insert(name);
+    pub(super) fn mark_invalid(&mut self, section: &'static str, name: SharedStr) {
+        self.invalid.entry(section).or_default().insert(name);
     }
 
-    pub(super) fn is_broken(&self, section: &str, name: &str) -> bool {
-        self.broken.get(section).is_some_and(|names| names.contains(name))
+    pub(super) fn is_invalid(&self, section: &str, name: &str) -> bool {
+        self.invalid.get(section).is_some_and(|names| names.contains(name))
     }
 
-    /// The entries of a section; none where there are none.
+    /// Returns the entries of a section, or `None` if it is missing or not a mapping.
     pub(super) fn entries(&self, section: &str) -> Option<&'a Named<Entry>> {
         self.document.entries(section)
     }
 
-    /// The entries of a section whose shape is sound.
-    pub(super) fn sound_entries(&self, section: &'static str) -> Vec<(&'a Text, &'a Entry)> {
+    /// Returns the entries of a section that have a valid structure.
+    pub(super) fn valid_entries(&self, section: &'static str) -> Vec<(&'a SharedStr, &'a Entry)> {
         let entries = self.entries(section).into_iter().flatten();
-        self.effort
-            .within(entries)
-            .filter(|(name, _)| !self.is_broken(section, name))
+        self.parse_budget
+            .until_exceeded(entries)
+            .filter(|(name, _)| !self.is_invalid(section, name))
             .collect()
     }
 
-    /// The names of a section's entries, sound or not.
+    /// Returns the names of all entries of a section, including invalid ones.
     pub(super) fn names(&self, section: &str) -> impl Iterator<Item = &'a str> + use<'a> {
         self.document
             .entries(section)
@@ -211,26 +221,26 @@ impl<'a> Context<'a> {
             .map(|name| &**name)
     }
 
-    /// The names of all types that a property may be of.
+    /// Returns the names of all types that a property may have.
     pub(super) fn type_names(&self) -> Vec<&'a str> {
         let mut names: Vec<&'a str> = primitive_types().collect();
         names.extend(self.names("data_types"));
         names
     }
 
-    /// Whether a section has an entry of that name, sound or not.
-    pub(super) fn has(&self, section: &str, name: &str) -> bool {
+    /// Returns whether a section has an entry with this name, even an invalid one.
+    pub(super) fn has_entry(&self, section: &str, name: &str) -> bool {
         self.entries(section).is_some_and(|entries| entries.contains_key(name))
     }
 
-    /// A section that is taken as it is.
+    /// Returns a section's value unchanged.
     pub(super) fn plain_value(&self, section: &str) -> Value {
         self.document
             .section(section)
             .map_or(Value::Null, |section| Value::from(&section.to_node()))
     }
 
-    /// A section that is taken as it is and is a mapping in the plan.
+    /// Returns a section's value unchanged if it is a mapping, and an empty mapping otherwise.
     pub(super) fn map_value(&self, section: &str) -> Map {
         match self.plain_value(section) {
             Value::Map(map) => map,
@@ -238,91 +248,94 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Checks that the version of the language has something; true if it has.
-    pub(super) fn allows(&mut self, what: &str, since: u32, path: &str, place: Place) -> bool {
+    /// Returns whether the DSL version supports a feature, and reports an error if it does not.
+    pub(super) fn check_version(&mut self, feature: &str, since: u32, path: &str, position: SourcePosition) -> bool {
         match self.minor {
             Some(minor) if minor < since => {
-                self.fail(version_fault(what, minor, since, path), place);
+                self.fail(unsupported_version_error(feature, minor, since, path), position);
                 false
             }
             _ => true,
         }
     }
 
-    /// Reports what does not fit a schema. `owner` is what has the properties, `node` where they are written, if anywhere.
+    /// Reports schema violations. `owner` describes the element that has the properties, and `node` is the YAML node of
+    /// the properties, if there is one.
     pub(super) fn fail_properties(
         &mut self,
-        faults: Vec<PropertyFault>,
+        errors: Vec<PropertyError>,
         owner: &str,
         path: &str,
         node: Option<&Node>,
-        otherwise: Place,
+        fallback: SourcePosition,
     ) {
-        for fault in faults {
-            let below = fault.dotted();
-            let full = if below.is_empty() {
+        for error in errors {
+            let property_path = error.dotted_path();
+            let full = if property_path.is_empty() {
                 path.to_owned()
             } else {
-                format!("{path}.{below}")
+                format!("{path}.{property_path}")
             };
-            let place = match fault.problem {
-                Problem::Undefined(_) => key_below(node, &fault.path).unwrap_or(otherwise),
-                _ => place_below(node, &fault.path, otherwise),
+            let position = match error.kind {
+                PropertyErrorKind::Undefined(_) => key_position(node, &error.path).unwrap_or(fallback),
+                _ => value_position(node, &error.path, fallback),
             };
-            let suggestion = match (&fault.problem, fault.path.last()) {
-                (Problem::Undefined(known), Some(name)) => nearest(name, known.iter().map(|known| &**known)),
-                (Problem::WrongType { value, .. }, _) => nearest_call(value),
+            let suggestion = match (&error.kind, error.path.last()) {
+                (PropertyErrorKind::Undefined(known), Some(name)) => {
+                    closest_name(name, known.iter().map(|known| &**known))
+                }
+                (PropertyErrorKind::WrongType { value, .. }, _) => suggest_function(value),
                 _ => None,
             };
-            let report = Fault::logic(fault.code(), fault.message(owner), full);
-            self.report.add_with(report, place, suggestion);
+            let report = BlueprintError::logic(error.code(), error.message(owner), full);
+            self.report.add_with_suggestion(report, position, suggestion);
         }
     }
 
-    /// A known name near to one that a message puts in quotes or words.
+    /// Returns a name from the section that is similar to one of the words in an error message.
     pub(super) fn suggest_from_message(&self, message: &str, section: &str) -> Option<String> {
         let words = message.split(|c: char| c.is_whitespace() || matches!(c, '\'' | '"' | '[' | ']' | ',' | '(' | ')'));
         words
             .map(|word| word.trim_end_matches(['.', ':', ';']))
             .filter(|word| word.len() > 2)
-            .find_map(|word| nearest(word, self.names(section)))
+            .find_map(|word| closest_name(word, self.names(section)))
     }
 }
 
-/// The function that a mapping of one key may have meant to call.
-pub(super) fn nearest_call(value: &Value) -> Option<String> {
+/// Returns the function whose name is similar to the key of a single-key mapping.
+pub(super) fn suggest_function(value: &Value) -> Option<String> {
     let map = value.as_map().filter(|map| map.len() == 1)?;
-    nearest(
+    closest_name(
         map.keys().next()?,
         FunctionName::ALL.into_iter().map(FunctionName::as_str),
     )
 }
 
-/// The place of the last name of a path.
-fn key_below(node: Option<&Node>, path: &[Text]) -> Option<Place> {
+/// Returns the position of the last key of a path.
+fn key_position(node: Option<&Node>, path: &[SharedStr]) -> Option<SourcePosition> {
     let (last, before) = path.split_last()?;
     let owner = before.iter().try_fold(node?, |node, name| node.get(name))?;
     owner
         .entry(last)
-        .map(|(key, _)| key.place)
-        .filter(|place| place.line > 0)
+        .map(|(key, _)| key.position)
+        .filter(|position| position.line > 0)
 }
 
-/// The place of what a path of names leads to, or as near to it as the text goes.
-pub(super) fn place_below(node: Option<&Node>, path: &[Text], otherwise: Place) -> Place {
-    let Some(mut node) = node else { return otherwise };
-    let mut place = node.place;
+/// Returns the position of the value at a path, or of its closest ancestor that exists in the source.
+pub(super) fn value_position(node: Option<&Node>, path: &[SharedStr], fallback: SourcePosition) -> SourcePosition {
+    let Some(mut node) = node else { return fallback };
+    let mut position = node.position;
     for name in path {
         let Some((key, value)) = node.entry(name) else { break };
-        place = if matches!(value.kind, conclave_yaml::Kind::Map(_) | conclave_yaml::Kind::Null) {
-            key.place
+        position = if matches!(value.kind, conclave_yaml::Kind::Map(_) | conclave_yaml::Kind::Null) {
+            key.position
         } else {
-            value.place
+            value.position
         };
         node = value;
     }
-    if place.line == 0 { otherwise } else { place }
+    if position.line == 0 { fallback } else { position }
 }
 
-/// The version field of a section is looked up by name in one table only.
+/// Sections and their minimum versions are looked up by name in this one table, so it must be a struct.
 const _: () = assert!(matches!(BLUEPRINT.form, Form::Struct(_)));

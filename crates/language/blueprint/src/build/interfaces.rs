@@ -1,26 +1,27 @@
-//! Operations of interfaces as text says them, and what overrides what (docs/reference/language.md#operations).
+//! Parses interfaces and their operations, and implements the rules for overriding them
+//! (docs/reference/language.md#operations).
 
 use std::sync::Arc;
 
-use conclave_yaml::{Kind as NodeKind, Node, Place, Text};
+use conclave_yaml::{Kind as NodeKind, Node, SharedStr, SourcePosition};
 
 use super::context::Context;
-use super::properties::{Kind, Schemas};
+use super::properties::{SchemaKind, SchemaReader};
 use crate::document::Named;
 use crate::schema::DataTypes;
-use crate::{Class, Fault, Map, Value};
+use crate::{BlueprintError, ErrorClass, Map, Value};
 
-/// An operation before it is resolved against plugins. In types `inputs` are schemas, in templates values.
+/// An operation before it is resolved against plugins. `inputs` contains schemas in a type and values in a template.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct RawOperation {
-    pub(super) implementation: Text,
+    pub(super) implementation: SharedStr,
     pub(super) inputs: Map,
     pub(super) executor: Value,
     pub(super) max_retries: Value,
     pub(super) retry_interval: Value,
     pub(super) timeout: Value,
     pub(super) timeout_recoverable: Value,
-    pub(super) place: Place,
+    pub(super) position: SourcePosition,
 }
 
 /// Operations by name.
@@ -29,8 +30,8 @@ pub(super) type Interface = Arc<Named<Arc<RawOperation>>>;
 pub(super) type Interfaces = Arc<Named<Interface>>;
 
 impl RawOperation {
-    /// One that does nothing.
-    pub(super) fn no_op(place: Place) -> Self {
+    /// Returns an operation that does nothing.
+    pub(super) fn no_op(position: SourcePosition) -> Self {
         Self {
             implementation: "".into(),
             inputs: Map::new(),
@@ -39,7 +40,7 @@ impl RawOperation {
             retry_interval: Value::Null,
             timeout: Value::Null,
             timeout_recoverable: Value::Null,
-            place,
+            position,
         }
     }
 
@@ -53,7 +54,7 @@ impl RawOperation {
             && self.timeout_recoverable.is_null()
     }
 
-    /// As plans show it.
+    /// Returns the operation in plan format.
     pub(super) fn to_map(&self) -> Map {
         Map::from_iter([
             ("implementation", Value::from(&self.implementation)),
@@ -69,21 +70,21 @@ impl RawOperation {
 
 /// Reads interfaces.
 pub(super) struct InterfaceReader<'t> {
-    /// Data types, where inputs are schemas.
+    /// The data types, if inputs are schemas; `None` if inputs are values.
     pub(super) schemas: Option<&'t DataTypes>,
 }
 
 impl InterfaceReader<'_> {
-    /// Reads all interfaces of an element whose shape is sound.
+    /// Reads all interfaces of an element whose structure has been validated.
     pub(super) fn read(&self, context: &mut Context<'_>, node: Option<&Node>, path: &str) -> Named<Interface> {
         let mut interfaces = Named::default();
         for (key, value) in node.and_then(Node::as_map).unwrap_or_default() {
-            let Some(name) = key.as_text() else { continue };
+            let Some(name) = key.as_shared_str() else { continue };
             let mut interface = Named::default();
             for (key, value) in value.as_map().unwrap_or_default() {
-                let Some(operation) = key.as_text() else { continue };
+                let Some(operation) = key.as_shared_str() else { continue };
                 let path = || format!("{path}.{name}.{operation}");
-                let raw = self.operation(context, value, key.place, &path);
+                let raw = self.operation(context, value, key.position, &path);
                 interface.insert(operation.clone(), Arc::new(raw));
             }
             interfaces.insert(name.clone(), Arc::new(interface));
@@ -95,17 +96,17 @@ impl InterfaceReader<'_> {
         &self,
         context: &mut Context<'_>,
         node: &Node,
-        place: Place,
+        position: SourcePosition,
         path: &dyn Fn() -> String,
     ) -> RawOperation {
         match &node.kind {
             NodeKind::Str(implementation) => RawOperation {
                 implementation: implementation.clone(),
                 inputs: context.empty.clone(),
-                ..RawOperation::no_op(node.place)
+                ..RawOperation::no_op(node.position)
             },
-            NodeKind::Map(_) => self.operation_of_map(context, node, place, path),
-            _ => RawOperation::no_op(place),
+            NodeKind::Map(_) => self.operation_of_map(context, node, position, path),
+            _ => RawOperation::no_op(position),
         }
     }
 
@@ -113,18 +114,18 @@ impl InterfaceReader<'_> {
         &self,
         context: &mut Context<'_>,
         node: &Node,
-        place: Place,
+        position: SourcePosition,
         path: &dyn Fn() -> String,
     ) -> RawOperation {
-        let mut raw = RawOperation::no_op(place);
+        let mut raw = RawOperation::no_op(position);
         for (key, value) in node.as_map().unwrap_or_default() {
             if value.is_null() {
                 continue;
             }
             match key.as_str().unwrap_or_default() {
                 "implementation" => {
-                    raw.implementation = value.as_text().cloned().unwrap_or(raw.implementation);
-                    raw.place = value.place;
+                    raw.implementation = value.as_shared_str().cloned().unwrap_or(raw.implementation);
+                    raw.position = value.position;
                 }
                 "inputs" => raw.inputs = self.inputs(context, value, path),
                 "executor" => {
@@ -157,14 +158,14 @@ impl InterfaceReader<'_> {
                 _ => context.empty.clone(),
             };
         };
-        let schemas = Schemas {
+        let schemas = SchemaReader {
             types,
-            kind: Kind::Input,
+            kind: SchemaKind::Input,
         };
         let path = path();
         let properties = schemas.read_all(context, Some(node), &path, &format!("{path}.inputs"));
         for (key, input) in node.as_map().unwrap_or_default() {
-            let path = format!("{path}.inputs.{}", key.key_text());
+            let path = format!("{path}.inputs.{}", key.key_string());
             check_display(context, key, input, &path);
             check_hidden(context, key, input, &path);
         }
@@ -172,28 +173,28 @@ impl InterfaceReader<'_> {
     }
 }
 
-/// An input that nobody sees must not be one that must be given.
+/// Checks that a hidden, required input has a default.
 pub(super) fn check_hidden(context: &mut Context<'_>, key: &Node, input: &Node, path: &str) {
-    let is = |key: &str, otherwise: bool| input.get(key).map_or(otherwise, |value| Value::from(value).is_truthy());
-    if is("required", true) && is("hidden", false) && input.get("default").is_none() {
-        let name = key.key_text();
+    let flag = |key: &str, default: bool| input.get(key).map_or(default, |value| Value::from(value).is_truthy());
+    if flag("required", true) && flag("hidden", false) && input.get("default").is_none() {
+        let name = key.key_string();
         let message = format!("Input is both hidden and required thus it should have a default value: '{name}'.");
-        context.fail(Fault::logic(215, message, path), key.place);
+        context.fail(BlueprintError::logic(215, message, path), key.position);
     }
 }
 
-/// How many rows an input is shown in is of use only where there may be many.
+/// Checks that `display`, which sets the number of rows, is used only on `textarea` inputs.
 pub(super) fn check_display(context: &mut Context<'_>, key: &Node, input: &Node, path: &str) {
     let type_name = input.get("type").and_then(Node::as_str);
     if input.get("display").is_some_and(super::data_types::is_map) && type_name != Some("textarea") {
         let message = format!(
             "`display` property defined for unsupported input type ({}) for input `{}`.",
             type_name.unwrap_or("none"),
-            key.key_text()
+            key.key_string()
         );
         context.fail(
-            Fault::coded(Class::InputType, 216, message, format!("{path}.display")),
-            key.place,
+            BlueprintError::with_code(ErrorClass::InputType, 216, message, format!("{path}.display")),
+            key.position,
         );
     }
 }
@@ -207,32 +208,33 @@ fn check_executor(context: &mut Context<'_>, value: &Node, path: &dyn Fn() -> St
             "Operation '{path}' has an illegal executor value '{name}'. valid values are [{}]",
             EXECUTORS.join(",")
         );
-        context.fail_name(
-            Fault::logic(28, message, format!("{path}.executor")),
-            value.place,
+        context.fail_unknown_name(
+            BlueprintError::logic(28, message, format!("{path}.executor")),
+            value.position,
             name,
             EXECUTORS,
         );
     }
 }
 
-fn check_number(context: &mut Context<'_>, key: &str, value: &Node, least: f64, path: &dyn Fn() -> String) {
+fn check_number(context: &mut Context<'_>, key: &str, value: &Node, min: f64, path: &dyn Fn() -> String) {
     let number = match &value.kind {
         NodeKind::Int(number) => *number as f64,
         NodeKind::BigInt(digits) => digits.parse().unwrap_or(0.0),
         NodeKind::Float(number) => *number,
         _ => return,
     };
-    if number < least {
-        let message = format!("'{key}' value must be {least} or more but got {}.", value.to_json());
+    if number < min {
+        let message = format!("'{key}' value must be {min} or more but got {}.", value.to_json());
         context.fail(
-            Fault::new(Class::Value, message, format!("{}.{key}", path())),
-            value.place,
+            BlueprintError::new(ErrorClass::Value, message, format!("{}.{key}", path())),
+            value.position,
         );
     }
 }
 
-/// The interfaces of a type over those of its parent: an operation replaces the whole inherited one.
+/// Merges the interfaces of a type over those of its parent. An operation completely replaces the inherited operation
+/// of the same name.
 pub(super) fn inherit(parent: &Interfaces, own: Named<Interface>) -> Interfaces {
     if own.is_empty() {
         return parent.clone();
@@ -254,13 +256,14 @@ pub(super) fn inherit(parent: &Interfaces, own: Named<Interface>) -> Interfaces 
     Arc::new(merged)
 }
 
-/// What a template's operation becomes over that of its type; names of inputs without a value.
+/// Merges a template's operation over the operation of its type. Also returns the names of the inputs that have no
+/// value.
 pub(super) fn merge(
     of_type: Option<&RawOperation>,
     of_template: Option<&Arc<RawOperation>>,
-) -> (Arc<RawOperation>, Vec<Text>) {
+) -> (Arc<RawOperation>, Vec<SharedStr>) {
     let (of_type, of_template) = match (of_type, of_template) {
-        (None, None) => return (Arc::new(RawOperation::no_op(Place::default())), Vec::new()),
+        (None, None) => return (Arc::new(RawOperation::no_op(SourcePosition::default())), Vec::new()),
         (None, Some(own)) => return (own.clone(), Vec::new()),
         (Some(of_type), None) => {
             let (inputs, missing) = merge_inputs(&of_type.inputs, &Map::new());
@@ -279,23 +282,23 @@ pub(super) fn merge(
     if !is_inherited && of_template.implementation != of_type.implementation {
         return (of_template.clone(), Vec::new());
     }
-    let either = |own: &Value, inherited: &Value| if own.is_null() { inherited.clone() } else { own.clone() };
+    let own_or_inherited = |own: &Value, inherited: &Value| if own.is_null() { inherited.clone() } else { own.clone() };
     let (inputs, missing) = merge_inputs(&of_type.inputs, &of_template.inputs);
     let merged = RawOperation {
         implementation: of_type.implementation.clone(),
         inputs,
-        executor: either(&of_template.executor, &of_type.executor),
-        max_retries: either(&of_template.max_retries, &of_type.max_retries),
-        retry_interval: either(&of_template.retry_interval, &of_type.retry_interval),
-        timeout: either(&of_template.timeout, &of_type.timeout),
-        timeout_recoverable: either(&of_template.timeout_recoverable, &of_type.timeout_recoverable),
-        place: of_template.place,
+        executor: own_or_inherited(&of_template.executor, &of_type.executor),
+        max_retries: own_or_inherited(&of_template.max_retries, &of_type.max_retries),
+        retry_interval: own_or_inherited(&of_template.retry_interval, &of_type.retry_interval),
+        timeout: own_or_inherited(&of_template.timeout, &of_type.timeout),
+        timeout_recoverable: own_or_inherited(&of_template.timeout_recoverable, &of_type.timeout_recoverable),
+        position: of_template.position,
     };
     (Arc::new(merged), missing)
 }
 
-/// Defaults below values; the declared type is written into values that are mappings.
-fn merge_inputs(schemas: &Map, values: &Map) -> (Map, Vec<Text>) {
+/// Merges input values over the defaults. The declared type is added to values that are mappings.
+fn merge_inputs(schemas: &Map, values: &Map) -> (Map, Vec<SharedStr>) {
     if schemas.is_empty() {
         return (values.clone(), Vec::new());
     }
@@ -318,7 +321,7 @@ fn merge_inputs(schemas: &Map, values: &Map) -> (Map, Vec<Text>) {
     (merged, missing)
 }
 
-/// Interfaces as plans show them.
+/// Returns the interfaces in plan format.
 pub(super) fn to_map(interfaces: &Named<Interface>) -> Map {
     let operations = |interface: &Interface| -> Map {
         interface
@@ -341,12 +344,12 @@ mod tests {
             implementation: implementation.into(),
             inputs: Value::from(inputs).as_map().unwrap().clone(),
             max_retries,
-            ..RawOperation::no_op(Place::default())
+            ..RawOperation::no_op(SourcePosition::default())
         }
     }
 
     #[test]
-    fn the_same_implementation_merges_and_another_replaces() {
+    fn same_implementation_merges_and_different_implementation_replaces() {
         let schemas = serde_json::json!({"a": {"default": 1}, "b": {"type": "dict", "default": {}}, "c": {}});
         let of_type = raw("p.f", schemas, Value::Int(3));
         let own = Arc::new(raw("", serde_json::json!({"c": 2, "d": 4}), Value::Int(0)));
@@ -359,11 +362,11 @@ mod tests {
             serde_json::json!({"a": 1, "b": {"type": "dict"}, "c": 2, "d": 4})
         );
         let (_, missing) = merge(Some(&of_type), None);
-        assert_eq!(missing, [Text::from("c")]);
+        assert_eq!(missing, [SharedStr::from("c")]);
         let other = Arc::new(raw("p.g", serde_json::json!({}), Value::Null));
         let (merged, missing) = merge(Some(&of_type), Some(&other));
         assert_eq!((merged, missing.is_empty()), (other, true));
-        let no_op = Arc::new(RawOperation::no_op(Place::default()));
+        let no_op = Arc::new(RawOperation::no_op(SourcePosition::default()));
         assert!(merge(Some(&of_type), Some(&no_op)).0.is_no_op());
     }
 }

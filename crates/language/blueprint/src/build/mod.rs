@@ -1,15 +1,14 @@
-//! From a merged document to a plan: elements in the order of their dependencies, every fault reported (docs/reference/language.md#the-plan).
+//! Builds a plan from a merged document (docs/reference/language.md#the-plan). Elements are built in dependency order,
+//! and every error is reported.
 //!
-//! An element that is at fault is left out and remembered, so that what refers to it is not blamed as well.
+//! An invalid element is omitted from the plan but remembered, so that references to it do not cause further errors.
 
-mod bases;
-mod call_place;
 mod containment;
 mod context;
 mod data_types;
 mod inputs;
 mod interfaces;
-mod order;
+mod plugin_usage;
 mod policies;
 mod properties;
 mod relationships;
@@ -18,10 +17,12 @@ mod scalable;
 mod scaling;
 mod schedules;
 mod sections;
+mod source_path;
 mod template_relationships;
 mod templates;
+mod topological_sort;
+mod type_operations;
 mod types;
-mod usage;
 mod workflows;
 
 pub(crate) use schedules::Today;
@@ -29,30 +30,30 @@ pub(crate) use schedules::Today;
 use context::Context;
 use resolve::Plugins;
 
-use crate::diagnostic::{Report, Stage};
-use crate::document::{Loaded, locate_value};
-use crate::effort::Effort;
-use crate::functions::{self, LeftOut};
+use crate::diagnostic::{ErrorReport, Stage};
+use crate::document::{LoadedBlueprint, locate_value};
+use crate::functions::{self, OmittedEntries};
+use crate::parse_budget::ParseBudget;
 use crate::plan::Plan;
 use crate::resolver::Resolver;
 use crate::version::plan_version;
-use crate::{Class, Fault, Map, Text, Value};
+use crate::{BlueprintError, ErrorClass, Map, Text, Value};
 
-/// How a document is read.
-pub(crate) struct Settings<'a> {
+/// Settings for building a plan.
+pub(crate) struct BuildSettings<'a> {
     pub(crate) resolver: &'a dyn Resolver,
-    pub(crate) effort: &'a Effort<'a>,
-    /// Whether the version of the language matters.
+    pub(crate) parse_budget: &'a ParseBudget<'a>,
+    /// Whether features are checked against the DSL version.
     pub(crate) checks_version: bool,
-    /// Whether calls and defaults of inputs are checked; not in imported blueprints.
+    /// Whether function calls and input defaults are checked. They are not checked in imported blueprints.
     pub(crate) checks_calls: bool,
     pub(crate) today: Today,
 }
 
-/// Makes the plan. It is complete only if the report gained no faults.
-pub(crate) fn build(loaded: &Loaded, settings: &Settings<'_>, report: &mut Report) -> Plan {
-    let faults_before = report.count();
-    report.enter(Stage::Build);
+/// Builds the plan. The plan is complete only if no errors were added to the report.
+pub(crate) fn build(loaded: &LoadedBlueprint, settings: &BuildSettings<'_>, report: &mut ErrorReport) -> Plan {
+    let errors_before = report.error_count();
+    report.set_stage(Stage::Build);
     let mut context = Context::new(loaded, report, settings);
     context.check_shapes();
     let data_types = data_types::build(&mut context);
@@ -66,7 +67,7 @@ pub(crate) fn build(loaded: &Loaded, settings: &Settings<'_>, report: &mut Repor
     let policies = policies::build_policies(&mut context, &groups);
     let scaling_groups = scaling::build(&mut context, &policies, &groups, &nodes);
     let workflows = workflows::build(&mut context, &data_types, &plugins);
-    let usage = usage::whole_plan(&nodes);
+    let usage = plugin_usage::plan_plugins(&nodes);
     let mut plan = Plan {
         version: plan_version(&loaded.version, loaded.minor),
         description: context.plain_value("description"),
@@ -89,73 +90,73 @@ pub(crate) fn build(loaded: &Loaded, settings: &Settings<'_>, report: &mut Repor
         deployment_settings: schedules::settings(&mut context, &settings.today),
         deployment_plugins_to_install: usage.deployment,
         host_agent_plugins_to_install: usage.host_agent,
-        imported_blueprints: texts(&context.plain_value("imported_blueprints")),
+        imported_blueprints: string_list(&context.plain_value("imported_blueprints")),
         namespaces_mapping: context.map_value("namespaces_mapping"),
         requirements: Map::new(),
         nodes,
     };
-    context.report_all_held();
+    context.report_all_deferred();
     context.check_sections();
-    let is_clean = context.report.count() == faults_before;
-    context.report.enter(Stage::Check);
-    if settings.checks_calls && settings.effort.excess().is_none() {
+    let is_clean = context.report.error_count() == errors_before;
+    context.report.set_stage(Stage::Check);
+    if settings.checks_calls && settings.parse_budget.limit_error().is_none() {
         inputs::check_defaults(&mut context, &mut plan.inputs);
-        let faults = if is_clean {
+        let errors = if is_clean {
             functions::check_plan(&plan)
         } else {
             functions::check_partial_plan(&plan, &context)
         };
-        let mut told = Vec::new();
-        for mut fault in faults {
-            fault.path = call_place::written(&loaded.document, &fault.path);
-            // Operations stand in a plan under two names.
-            if !told.contains(&(fault.class, fault.path.clone())) {
-                told.push((fault.class, fault.path.clone()));
-                report_call(&mut context, fault);
+        let mut reported = Vec::new();
+        for mut error in errors {
+            error.path = source_path::to_source_path(&loaded.document, &error.path);
+            // An operation appears in a plan under two names, so its errors are deduplicated.
+            if !reported.contains(&(error.class, error.path.clone())) {
+                reported.push((error.class, error.path.clone()));
+                report_call_error(&mut context, error);
             }
         }
     }
     if is_clean {
         plan.requirements = functions::requirements(&plan);
     }
-    context.report.enter(Stage::Load);
+    context.report.set_stage(Stage::Load);
     plan
 }
 
-/// Reports the faults of shape alone: what there is to say of a document of which a part could not be read. What it refers to may
-/// stand in that part.
-pub(crate) fn check_shapes(loaded: &Loaded, settings: &Settings<'_>, report: &mut Report) {
-    report.enter(Stage::Build);
+/// Reports only structure errors. This is used if part of the blueprint could not be loaded, because references may
+/// point into the missing part.
+pub(crate) fn check_shapes(loaded: &LoadedBlueprint, settings: &BuildSettings<'_>, report: &mut ErrorReport) {
+    report.set_stage(Stage::Build);
     let mut context = Context::new(loaded, report, settings);
     context.check_shapes();
-    context.report_all_held();
+    context.report_all_deferred();
     context.check_sections();
-    context.report.enter(Stage::Load);
+    context.report.set_stage(Stage::Load);
 }
 
-fn texts(list: &Value) -> Vec<Text> {
+fn string_list(list: &Value) -> Vec<Text> {
     let items = list.as_list().unwrap_or_default();
     items.iter().filter_map(Value::as_str).map(Text::from).collect()
 }
 
-/// A blueprint at fault still says which names there are.
-impl LeftOut for Context<'_> {
-    fn input(&self, name: &str) -> bool {
-        self.has("inputs", name)
+/// Even an invalid blueprint still shows which names it declares.
+impl OmittedEntries for Context<'_> {
+    fn has_input(&self, name: &str) -> bool {
+        self.has_entry("inputs", name)
     }
 
-    fn node(&self, name: &str) -> bool {
-        self.has("node_templates", name)
+    fn has_node(&self, name: &str) -> bool {
+        self.has_entry("node_templates", name)
     }
 }
 
-/// Reports the fault of a call where the text has it.
-fn report_call(context: &mut Context<'_>, fault: Fault) {
-    let place = locate_value(context.document, &fault.path);
-    let suggestion = match fault.class {
-        Class::UnknownInput => context.suggest_from_message(&fault.message, "inputs"),
-        Class::Key => context.suggest_from_message(&fault.message, "node_templates"),
+/// Reports an error in a function call at the call's source position.
+fn report_call_error(context: &mut Context<'_>, error: BlueprintError) {
+    let position = locate_value(context.document, &error.path);
+    let suggestion = match error.class {
+        ErrorClass::UnknownInput => context.suggest_from_message(&error.message, "inputs"),
+        ErrorClass::Key => context.suggest_from_message(&error.message, "node_templates"),
         _ => None,
     };
-    context.report.add_with(fault, place, suggestion);
+    context.report.add_with_suggestion(error, position, suggestion);
 }

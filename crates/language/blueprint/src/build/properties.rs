@@ -1,33 +1,32 @@
 //! Reads schemas of properties, inputs and parameters (docs/reference/language.md#properties-and-data-types).
 
-use conclave_yaml::{Node, Place, Text};
+use conclave_yaml::{Node, SharedStr, SourcePosition};
 
 use super::context::Context;
-use crate::constraint::{Beside, check_form};
+use crate::constraint::{ExtraKeys, validate_definition};
 use crate::primitive::{ID_TYPES_1_4, ID_TYPES_1_5, is_primitive, primitive_types};
-use crate::schema::{Completion, DataTypes, Properties, Property, Settled};
-use crate::{Class, Fault, Map, Value};
+use crate::schema::{Completion, DataTypes, DefaultValidity, Properties, Property};
+use crate::{BlueprintError, ErrorClass, Map, Value};
 
-/// Whose schema is read.
+/// The kind of element that a schema describes.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Kind {
-    /// A property: its default is completed as far as it goes, and what is of a data type always has one.
+pub(super) enum SchemaKind {
+    /// A property. Its default is completed as far as possible, and a property of a data type always has a default.
     Property,
-    /// An input of a blueprint or operation: its default is complete.
+    /// An input of a blueprint or operation. Its default must be complete.
     Input,
-    /// A parameter of a workflow: the same, but constraints carry no message.
+    /// A workflow parameter. It is like an input, but its constraints cannot have an error message.
     Parameter,
 }
 
-/// Reads properties by name.
-pub(super) struct Schemas<'t> {
+/// Reads schemas.
+pub(super) struct SchemaReader<'t> {
     pub(super) types: &'t DataTypes,
-    /// Names of data types that are at fault themselves.
-    pub(super) kind: Kind,
+    pub(super) kind: SchemaKind,
 }
 
-impl Schemas<'_> {
-    /// Reads all schemas of an element; one that is at fault is left out.
+impl SchemaReader<'_> {
+    /// Reads all schemas of an element and omits the invalid ones.
     pub(super) fn read_all(
         &self,
         context: &mut Context<'_>,
@@ -37,60 +36,66 @@ impl Schemas<'_> {
     ) -> Properties {
         let mut properties = Properties::default();
         for (key, value) in node.and_then(Node::as_map).unwrap_or_default() {
-            let Some(name) = key.as_text() else { continue };
+            let Some(name) = key.as_shared_str() else { continue };
             let path = format!("{path}.{name}");
-            if let Some(property) = self.read(context, name, value, key.place, owner, &path) {
+            if let Some(property) = self.read(context, name, value, key.position, owner, &path) {
                 properties.insert(name.clone(), property);
             }
         }
         properties
     }
 
-    /// Reads one schema. None when it is at fault.
+    /// Reads one schema. Returns `None` if it is invalid.
     pub(super) fn read(
         &self,
         context: &mut Context<'_>,
-        name: &Text,
+        name: &SharedStr,
         node: &Node,
-        place: Place,
+        position: SourcePosition,
         owner: &str,
         path: &str,
     ) -> Option<Property> {
         let type_node = node.get("type").filter(|value| !value.is_null());
-        let type_name = type_node.and_then(Node::as_text);
-        if self.kind != Kind::Property {
-            self.check_extras(context, node, type_name, path)?;
+        let type_name = type_node.and_then(Node::as_shared_str);
+        if self.kind != SchemaKind::Property {
+            self.check_input_keys(context, node, type_name, path)?;
         }
         if let Some((type_name, node)) = type_name.zip(type_node) {
-            self.check_type(context, type_name, node.place, &format!("{path}.type"))?;
+            self.check_type(context, type_name, node.position, &format!("{path}.type"))?;
         }
-        let faults = context.report.count();
-        let default = self.default(context, node, type_name, name, owner, path, place);
-        if context.report.count() > faults {
+        let errors_before = context.report.error_count();
+        let default = self.read_default(context, node, type_name, name, owner, path, position);
+        if context.report.error_count() > errors_before {
             return None;
         }
-        let mut written = Map::with_capacity(node.as_map().map_or(0, <[_]>::len) + 1);
+        let mut plan_form = Map::with_capacity(node.as_map().map_or(0, <[_]>::len) + 1);
         for (key, value) in node.as_map().unwrap_or_default() {
-            if let Some(key) = key.as_text() {
-                written.insert(key.clone(), Value::from(value));
+            if let Some(key) = key.as_shared_str() {
+                plan_form.insert(key.clone(), Value::from(value));
             }
         }
         if let Some(default) = &default {
-            written.insert("default", default.clone());
+            plan_form.insert("default", default.clone());
         }
         let mut property = Property {
             type_name: type_name.cloned(),
             own_default: node.get("default").map(Value::from).filter(|value| !value.is_null()),
-            required: written.get("required").is_none_or(Value::is_truthy),
+            required: plan_form.get("required").is_none_or(Value::is_truthy),
             default,
-            written,
-            is_settled: Settled::default(),
+            plan_form,
+            default_validity: DefaultValidity::default(),
         };
-        property.settle(self.types);
+        property.cache_default_validity(self.types);
         Some(property)
     }
 
-    fn check_type(&self, context: &mut Context<'_>, name: &Text, place: Place, path: &str) -> Option<()> {
+    fn check_type(
+        &self,
+        context: &mut Context<'_>,
+        name: &SharedStr,
+        position: SourcePosition,
+        path: &str,
+    ) -> Option<()> {
         if is_primitive(name) {
             let since = if ID_TYPES_1_5.contains(&&**name) {
                 5
@@ -100,54 +105,60 @@ impl Schemas<'_> {
                 0
             };
             return context
-                .allows(&format!("type '{name}'"), since, path, place)
+                .check_version(&format!("type '{name}'"), since, path, position)
                 .then_some(());
         }
         if self.types.get(name).is_some() {
             return Some(());
         }
-        if !context.has("data_types", name) {
+        if !context.has_entry("data_types", name) {
             let known = context.type_names();
-            let fault = Fault::logic(103, format!("Illegal type name '{name}'"), path);
-            context.fail_name(fault, place, name, known);
+            let error = BlueprintError::logic(103, format!("Illegal type name '{name}'"), path);
+            context.fail_unknown_name(error, position, name, known);
         }
         None
     }
 
     #[expect(clippy::too_many_arguments)]
-    fn default(
+    fn read_default(
         &self,
         context: &mut Context<'_>,
         node: &Node,
-        type_name: Option<&Text>,
-        name: &Text,
+        type_name: Option<&SharedStr>,
+        name: &SharedStr,
         owner: &str,
         path: &str,
-        place: Place,
+        position: SourcePosition,
     ) -> Option<Value> {
-        let written = node.get("default");
-        let is_property = self.kind == Kind::Property;
+        let declared = node.get("default");
+        let is_property = self.kind == SchemaKind::Property;
         let is_data_type = type_name.is_some_and(|name| !is_primitive(name));
-        let value = match written {
+        let value = match declared {
             Some(value) if !value.is_null() => Value::from(value),
             _ if is_property && is_data_type => context.empty.clone().into(),
             other => return other.map(Value::from),
         };
         let mut completion = Completion::new(self.types, is_property);
         let completed = completion.value(&value, None, type_name.map(|name| &**name));
-        let faults = std::mem::take(&mut completion.faults);
+        let errors = std::mem::take(&mut completion.errors);
         let owner = if is_property {
             format!("default of property '{name}' of '{owner}'")
         } else {
             format!("input '{name}'")
         };
-        context.fail_properties(faults, &owner, &format!("{path}.default"), written, place);
+        context.fail_properties(errors, &owner, &format!("{path}.default"), declared, position);
         Some(completed)
     }
 
-    /// What inputs and parameters may say besides.
-    fn check_extras(&self, context: &mut Context<'_>, node: &Node, type_name: Option<&Text>, path: &str) -> Option<()> {
-        let faults = context.report.count();
+    /// Validates the keys that only inputs and parameters have: `constraints` and `item_type`.
+    fn check_input_keys(
+        &self,
+        context: &mut Context<'_>,
+        node: &Node,
+        type_name: Option<&SharedStr>,
+        path: &str,
+    ) -> Option<()> {
+        let errors_before = context.report.error_count();
         let constraints = node.get("constraints").and_then(Node::as_seq).unwrap_or_default();
         for (index, constraint) in constraints.iter().enumerate() {
             self.check_constraint(context, constraint, &format!("{path}.constraints.{index}"));
@@ -159,35 +170,38 @@ impl Schemas<'_> {
                     "Property item_type defined for unsupported type: '{}'",
                     type_name.map_or("none", |name| name)
                 );
-                context.fail(Fault::logic(218, message, path), item_type.place);
+                context.fail(BlueprintError::logic(218, message, path), item_type.position);
             } else if !is_primitive(name) {
-                let fault = Fault::logic(217, format!("Illegal item_type '{name}'"), path);
-                context.fail_name(fault, item_type.place, name, primitive_types().collect::<Vec<_>>());
+                let error = BlueprintError::logic(217, format!("Illegal item_type '{name}'"), path);
+                context.fail_unknown_name(error, item_type.position, name, primitive_types().collect::<Vec<_>>());
             }
         }
-        (context.report.count() == faults).then_some(())
+        (context.report.error_count() == errors_before).then_some(())
     }
 
     fn check_constraint(&self, context: &mut Context<'_>, constraint: &Node, path: &str) {
         let Value::Map(definition) = Value::from(constraint) else {
             let message = "a constraint must be a mapping with one operator";
-            context.fail(Fault::new(Class::Type, message, path), constraint.place);
+            context.fail(
+                BlueprintError::new(ErrorClass::Type, message, path),
+                constraint.position,
+            );
             return;
         };
-        let beside = match context.minor {
-            _ if self.kind == Kind::Parameter => Beside::Nothing,
-            None => Beside::Nothing,
-            Some(minor) if minor >= 5 => Beside::Message,
-            Some(_) => Beside::Gated,
+        let extra_keys = match context.minor {
+            _ if self.kind == SchemaKind::Parameter => ExtraKeys::Forbidden,
+            None => ExtraKeys::Forbidden,
+            Some(minor) if minor >= 5 => ExtraKeys::ErrorMessage,
+            Some(_) => ExtraKeys::UnsupportedInVersion,
         };
-        if let Err(fault) = check_form(&definition, beside, path) {
-            context.fail(fault, constraint.place);
+        if let Err(error) = validate_definition(&definition, extra_keys, path) {
+            context.fail(error, constraint.position);
         }
     }
 }
 
-/// The properties of a type over those of its parent: an own schema replaces the inherited one of the same name, but keeps the
-/// parent's default per field where both are of one data type.
+/// Merges the properties of a type over those of its parent. A schema replaces the inherited schema of the same name,
+/// but if both have the same data type, it inherits the parent's default field by field.
 pub(super) fn inherit(parent: &Properties, mut own: Properties, types: &DataTypes) -> Properties {
     for (name, inherited) in parent {
         let Some(property) = own.get_mut(name) else {
@@ -207,19 +221,19 @@ pub(super) fn inherit(parent: &Properties, mut own: Properties, types: &DataType
         let value = property.own_default.clone().unwrap_or_else(|| Map::new().into());
         let mut completion = Completion::new(types, true);
         let completed = completion.value(&value, Some(default), Some(type_name));
-        if completed.is_truthy() && completion.faults.is_empty() {
-            property.written.insert("default", completed.clone());
+        if completed.is_truthy() && completion.errors.is_empty() {
+            property.plan_form.insert("default", completed.clone());
             property.default = Some(completed);
-            property.settle(types);
+            property.cache_default_validity(types);
         }
     }
     own
 }
 
-/// Properties as plans show them.
+/// Returns the properties in plan format.
 pub(super) fn to_map(properties: &Properties) -> Map {
     properties
         .iter()
-        .map(|(name, property)| (name.clone(), property.written.clone()))
+        .map(|(name, property)| (name.clone(), property.plan_form.clone()))
         .collect()
 }

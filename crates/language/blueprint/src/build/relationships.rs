@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use conclave_yaml::Text;
+use conclave_yaml::SharedStr;
 
 use super::context::Context;
 use super::data_types::DataTypes;
 use super::interfaces::{self, Interfaces};
 use super::properties::to_map;
-use super::resolve::{Plugins, Subject, report};
+use super::resolve::{Plugins, Subject, report_resolve_error};
 use super::types::{hierarchy, is_empty_type, ordered_types, parent_of, read_interfaces, read_properties};
 use crate::document::Named;
 use crate::schema::Properties;
@@ -16,22 +16,22 @@ use crate::{Map, Value};
 
 const SECTION: &str = "relationships";
 
-/// A relationship type with all that it inherits.
+/// A relationship type, including everything that it inherits.
 pub(super) struct RelationshipType {
-    pub(super) name: Text,
-    pub(super) hierarchy: Arc<Vec<Text>>,
+    pub(super) name: SharedStr,
+    pub(super) hierarchy: Arc<Vec<SharedStr>>,
     pub(super) properties: Arc<Properties>,
     pub(super) source_interfaces: Interfaces,
     pub(super) target_interfaces: Interfaces,
     parent: Value,
 }
 
-/// Relationship types by name, without those that are at fault.
+/// The valid relationship types by name.
 #[derive(Default)]
 pub(super) struct RelationshipTypes {
     types: Named<Arc<RelationshipType>>,
-    /// In the order of the text.
-    names: Vec<Text>,
+    /// The type names in document order.
+    names: Vec<SharedStr>,
 }
 
 impl RelationshipTypes {
@@ -39,27 +39,33 @@ impl RelationshipTypes {
         self.types.get(name)
     }
 
-    /// As plans show them.
+    /// Returns the relationship types in plan format.
     pub(super) fn to_map(&self) -> Map {
-        let shown = |name: &Text| {
-            let of = self.types.get(name)?;
+        let plan_entry = |name: &SharedStr| {
+            let relationship_type = self.types.get(name)?;
             let mut map = Map::from_iter([
-                ("properties", Value::Map(to_map(&of.properties))),
-                ("source_interfaces", interfaces::to_map(&of.source_interfaces).into()),
-                ("target_interfaces", interfaces::to_map(&of.target_interfaces).into()),
-                ("name", Value::from(&of.name)),
-                ("type_hierarchy", of.hierarchy.iter().collect()),
+                ("properties", Value::Map(to_map(&relationship_type.properties))),
+                (
+                    "source_interfaces",
+                    interfaces::to_map(&relationship_type.source_interfaces).into(),
+                ),
+                (
+                    "target_interfaces",
+                    interfaces::to_map(&relationship_type.target_interfaces).into(),
+                ),
+                ("name", Value::from(&relationship_type.name)),
+                ("type_hierarchy", relationship_type.hierarchy.iter().collect()),
             ]);
-            if of.parent.is_truthy() {
-                map.insert("derived_from", of.parent.clone());
+            if relationship_type.parent.is_truthy() {
+                map.insert("derived_from", relationship_type.parent.clone());
             }
             Some((name.clone(), map))
         };
-        self.names.iter().filter_map(shown).collect()
+        self.names.iter().filter_map(plan_entry).collect()
     }
 }
 
-/// Reads all relationship types. Their operations must mean something, whether they are used or not.
+/// Builds all relationship types. Their operations must be resolvable, even if the type is unused.
 pub(super) fn build_types(
     context: &mut Context<'_>,
     data_types: &DataTypes,
@@ -83,17 +89,17 @@ pub(super) fn build_types(
             continue;
         };
         let path = format!("{SECTION}.{name}");
-        let faults = context.report.count();
+        let errors_before = context.report.error_count();
         let inherited = parent.map(|parent| &parent.properties);
         let properties = read_properties(context, data_types, node, "properties", name, &path, inherited);
         let inherited = parent.map(|parent| &parent.source_interfaces);
         let source = read_interfaces(context, data_types, node, "source_interfaces", &path, inherited);
         let inherited = parent.map(|parent| &parent.target_interfaces);
         let target = read_interfaces(context, data_types, node, "target_interfaces", &path, inherited);
-        context.report_held(SECTION, name);
+        context.report_deferred(SECTION, name);
         check_operations(context, plugins, &source, &format!("{path}.source_interfaces"));
         check_operations(context, plugins, &target, &format!("{path}.target_interfaces"));
-        if context.report.count() > faults {
+        if context.report.error_count() > errors_before {
             continue;
         }
         let built = RelationshipType {
@@ -118,8 +124,8 @@ fn check_operations(context: &mut Context<'_>, plugins: &Plugins<'_>, interfaces
                 code: 19,
                 path: &format!("{path}.{interface}.{name}"),
             };
-            if let Err(fault) = plugins.call(&raw.implementation, &raw.inputs, subject) {
-                report(context, fault, raw.place);
+            if let Err(error) = plugins.resolve_call(&raw.implementation, &raw.inputs, subject) {
+                report_resolve_error(context, error, raw.position);
             }
         }
     }

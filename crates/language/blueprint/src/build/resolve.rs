@@ -1,70 +1,71 @@
-//! Plugins, and which of them an operation or workflow means (docs/reference/language.md#operations).
+//! Reads plugins, and resolves the implementation of an operation or workflow to a plugin
+//! (docs/reference/language.md#operations).
 
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use conclave_yaml::{Place, Text};
+use conclave_yaml::{SharedStr, SourcePosition};
 
 use super::context::Context;
 use super::interfaces::RawOperation;
 use crate::builtin_types::TYPES;
-use crate::diagnostic::nearest;
+use crate::diagnostic::closest_name;
 use crate::document::Named;
 use crate::namespace::{DELIMITER, unprefixed};
 use crate::plan::{Operation, Plugin};
 use crate::resolver::Resolver;
-use crate::{Class, Fault, Map, Value};
+use crate::{BlueprintError, ErrorClass, Map, Value};
 
 const SECTION: &str = "plugins";
 const EXECUTORS: [&str; 2] = ["central_deployment_agent", "host_agent"];
-/// Plugins whose names end so run scripts.
-const SCRIPT: &str = "script";
+/// Plugins whose name has this suffix run scripts.
+const SCRIPT_PLUGIN_SUFFIX: &str = "script";
 const SCRIPT_PATH: &str = "script_path";
 const SCRIPT_SOURCE: &str = "script_source";
 
-/// The plugins of a blueprint, and what is known of implementations.
+/// The plugins of a blueprint, and a cache of resolved implementations.
 pub(super) struct Plugins<'a> {
     plugins: Named<Plugin>,
-    /// The first one that runs scripts.
-    script: Option<Text>,
+    /// The first plugin that runs scripts.
+    script: Option<SharedStr>,
     resolver: &'a dyn Resolver,
     main: &'a str,
-    /// Name spaces of imported blueprints, whose scripts were checked there.
+    /// Namespaces of imported blueprints. Their scripts were already checked as part of those blueprints.
     remote_namespaces: Map,
-    known: RefCell<HashMap<Text, Meaning>>,
+    cache: RefCell<HashMap<SharedStr, Resolution>>,
 }
 
-/// What an implementation text means.
+/// The result of resolving an implementation string.
 #[derive(Debug, Clone, PartialEq)]
-enum Meaning {
-    /// A script, under this input.
+enum Resolution {
+    /// A script, which is passed in the input with this name.
     Script(&'static str),
     /// A function of a plugin.
     Function {
-        plugin: Text,
-        function: Text,
+        plugin: SharedStr,
+        function: SharedStr,
     },
-    /// Several plugins' names fit.
-    Ambiguous(Vec<Text>),
+    /// Several plugin names match.
+    Ambiguous(Vec<SharedStr>),
     Unknown,
 }
 
-/// What an operation or workflow runs.
-pub(super) struct Call {
-    pub(super) plugin: Text,
-    pub(super) function: Text,
-    /// The input that the script goes into.
+/// The plugin function that an operation or workflow runs.
+pub(super) struct PluginCall {
+    pub(super) plugin: SharedStr,
+    pub(super) function: SharedStr,
+    /// The input that receives the script.
     pub(super) script_input: Option<&'static str>,
 }
 
-/// What is resolved, in the words of messages.
+/// The operation or workflow that is being resolved, as described in error messages.
 #[derive(Clone, Copy)]
 pub(super) struct Subject<'a> {
     /// `operation` or `workflow`.
     pub(super) kind: &'a str,
     pub(super) name: &'a str,
-    /// The number of the fault of meaning nothing.
+    /// The error code for an implementation that cannot be resolved.
     pub(super) code: i32,
     pub(super) path: &'a str,
 }
@@ -77,12 +78,15 @@ impl<'a> Plugins<'a> {
             plugins.insert(name.clone(), Plugin(fields));
         }
         Self {
-            script: plugins.keys().find(|name| name.ends_with(SCRIPT)).cloned(),
+            script: plugins
+                .keys()
+                .find(|name| name.ends_with(SCRIPT_PLUGIN_SUFFIX))
+                .cloned(),
             plugins,
             resolver,
             main,
             remote_namespaces: context.map_value("namespaces_mapping"),
-            known: RefCell::default(),
+            cache: RefCell::default(),
         }
     }
 
@@ -90,27 +94,27 @@ impl<'a> Plugins<'a> {
         self.plugins.get(name)
     }
 
-    /// Finds out what an implementation runs. `inputs` are those that it is given.
+    /// Resolves an implementation to a plugin function. `inputs` are the inputs of the operation or workflow.
     ///
     /// # Errors
-    /// 60, 61, 91, or the subject's number, with a name that may have been meant.
-    pub(super) fn call(
+    /// 60, 61, 91 or the subject's error code, with an optional suggested name.
+    pub(super) fn resolve_call(
         &self,
-        text: &Text,
+        text: &SharedStr,
         inputs: &Map,
         subject: Subject<'_>,
-    ) -> Result<Call, (Fault, Option<String>)> {
+    ) -> Result<PluginCall, (BlueprintError, Option<String>)> {
         let Subject { kind, name, path, .. } = subject;
-        let fail = |code, message: String| Err((Fault::logic(code, message, path), None));
-        match self.meaning(text) {
-            Meaning::Script(input) => {
-                if let Some(given) = [SCRIPT_PATH, SCRIPT_SOURCE]
+        let fail = |code, message: String| Err((BlueprintError::logic(code, message, path), None));
+        match self.resolution(text) {
+            Resolution::Script(input) => {
+                if let Some(reserved_input) = [SCRIPT_PATH, SCRIPT_SOURCE]
                     .into_iter()
                     .find(|key| inputs.contains_key(*key))
                 {
                     return fail(
                         60,
-                        format!("Cannot define '{given}' property in '{text}' for {kind} '{name}'"),
+                        format!("Cannot define '{reserved_input}' property in '{text}' for {kind} '{name}'"),
                     );
                 }
                 let Some(plugin) = self.script.clone() else {
@@ -127,59 +131,59 @@ impl<'a> Plugins<'a> {
                 } else {
                     "script_runner.tasks.run"
                 };
-                Ok(Call {
+                Ok(PluginCall {
                     plugin,
                     function: function.into(),
                     script_input: Some(input),
                 })
             }
-            Meaning::Function { plugin, function } => Ok(Call {
+            Resolution::Function { plugin, function } => Ok(PluginCall {
                 plugin,
                 function,
                 script_input: None,
             }),
-            Meaning::Ambiguous(candidates) => fail(
+            Resolution::Ambiguous(candidates) => fail(
                 91,
                 format!(
                     "Ambiguous operation mapping. [operation={name}, plugins=[{}]]",
                     candidates.join(", ")
                 ),
             ),
-            Meaning::Unknown => {
+            Resolution::Unknown => {
                 let message = format!(
                     "Could not extract plugin or a script resource is not found from {kind} mapping/script-path '{text}', \
                      which is declared for {kind} '{name}'"
                 );
                 let first = text.split('.').next().unwrap_or_default();
-                let suggestion = nearest(first, self.plugins.keys().map(|name| &**name))
+                let suggestion = closest_name(first, self.plugins.keys().map(|name| &**name))
                     .map(|plugin| format!("{plugin}{}", text.strip_prefix(first).unwrap_or_default()));
-                Err((Fault::logic(subject.code, message, path), suggestion))
+                Err((BlueprintError::logic(subject.code, message, path), suggestion))
             }
         }
     }
 
-    fn meaning(&self, text: &Text) -> Meaning {
-        if let Some(known) = self.known.borrow().get(text) {
-            return known.clone();
+    fn resolution(&self, text: &SharedStr) -> Resolution {
+        if let Some(cached) = self.cache.borrow().get(text) {
+            return cached.clone();
         }
-        let meaning = self.find_meaning(text);
-        self.known.borrow_mut().insert(text.clone(), meaning.clone());
-        meaning
+        let resolution = self.resolve_uncached(text);
+        self.cache.borrow_mut().insert(text.clone(), resolution.clone());
+        resolution
     }
 
-    fn find_meaning(&self, text: &Text) -> Meaning {
+    fn resolve_uncached(&self, text: &SharedStr) -> Resolution {
         if is_url(text) || self.resolver.has_script(self.main, &unprefixed(text)) {
-            return Meaning::Script(SCRIPT_PATH);
+            return Resolution::Script(SCRIPT_PATH);
         }
         if text.trim().contains('\n') {
-            return Meaning::Script(SCRIPT_SOURCE);
+            return Resolution::Script(SCRIPT_SOURCE);
         }
         let ends = text
             .bytes()
             .enumerate()
             .filter(|(_, byte)| *byte == b'.')
-            .map(|(at, _)| at);
-        let mut candidates: Vec<Text> = ends
+            .map(|(index, _)| index);
+        let mut candidates: Vec<SharedStr> = ends
             .filter_map(|end| self.plugins.get_key_value(&text[..end]))
             .map(|(name, _)| name.clone())
             .collect();
@@ -187,33 +191,33 @@ impl<'a> Plugins<'a> {
             0 => {
                 let namespace = text.split_once(DELIMITER).map(|(namespace, _)| namespace);
                 if namespace.is_some_and(|namespace| self.remote_namespaces.contains_key(namespace)) {
-                    Meaning::Script(SCRIPT_PATH)
+                    Resolution::Script(SCRIPT_PATH)
                 } else {
-                    Meaning::Unknown
+                    Resolution::Unknown
                 }
             }
             1 => {
                 let plugin = candidates.remove(0);
                 let function = text[plugin.len() + 1..].into();
-                Meaning::Function { plugin, function }
+                Resolution::Function { plugin, function }
             }
-            _ => Meaning::Ambiguous(candidates),
+            _ => Resolution::Ambiguous(candidates),
         }
     }
 
     /// Resolves an operation.
     ///
     /// # Errors
-    /// As [`Plugins::call`].
-    pub(super) fn operation(
+    /// See [`Plugins::resolve_call`].
+    pub(super) fn resolve_operation(
         &self,
         raw: &RawOperation,
         subject: Subject<'_>,
-    ) -> Result<Operation, (Fault, Option<String>)> {
+    ) -> Result<Operation, (BlueprintError, Option<String>)> {
         if raw.implementation.is_empty() {
             return Ok(Operation::no_op());
         }
-        let call = self.call(&raw.implementation, &raw.inputs, subject)?;
+        let call = self.resolve_call(&raw.implementation, &raw.inputs, subject)?;
         let mut inputs = raw.inputs.clone();
         let types: Map = inputs
             .iter()
@@ -246,7 +250,7 @@ impl<'a> Plugins<'a> {
     }
 }
 
-fn read(context: &mut Context<'_>, name: &Text, entry: &crate::document::Entry) -> Map {
+fn read(context: &mut Context<'_>, name: &SharedStr, entry: &crate::document::Entry) -> Map {
     const FIELDS: [&str; 10] = [
         "source",
         "executor",
@@ -273,7 +277,7 @@ fn read(context: &mut Context<'_>, name: &Text, entry: &crate::document::Entry) 
     fields.insert("install", install.clone());
     fields.insert("properties", properties);
     fields.insert("name", name);
-    if context.is_broken(SECTION, name) {
+    if context.is_invalid(SECTION, name) {
         return fields;
     }
     let path = format!("{SECTION}.{name}");
@@ -287,19 +291,19 @@ fn read(context: &mut Context<'_>, name: &Text, entry: &crate::document::Entry) 
             "Plugin '{name}' has an illegal 'executor' value '{executor}'; value must be either '{}' or '{}'",
             EXECUTORS[0], EXECUTORS[1]
         );
-        let place = node.get("executor").map_or(entry.key.place, |node| node.place);
-        context.fail_name(
-            Fault::logic(18, message, format!("{path}.executor")),
-            place,
+        let position = node.get("executor").map_or(entry.key.position, |node| node.position);
+        context.fail_unknown_name(
+            BlueprintError::logic(18, message, format!("{path}.executor")),
+            position,
             &executor,
             EXECUTORS,
         );
     }
-    let is_given = |key: &str| fields.get(key).is_some_and(Value::is_truthy);
-    if install.is_truthy() && !is_given("source") && !is_given("package_name") {
+    let is_set = |key: &str| fields.get(key).is_some_and(Value::is_truthy);
+    if install.is_truthy() && !is_set("source") && !is_set("package_name") {
         let message =
             format!("Plugin '{name}' needs to be installed, but does not declare a source or package_name property");
-        context.fail(Fault::logic(50, message, &*path), entry.key.place);
+        context.fail(BlueprintError::logic(50, message, &*path), entry.key.position);
     }
     check_properties(context, node, &path);
     fields
@@ -318,16 +322,16 @@ fn check_properties(context: &mut Context<'_>, node: &conclave_yaml::Node, path:
         let Some(type_name) = type_node.as_str().filter(|name| !name.is_empty()) else {
             continue;
         };
-        if !is_primitive(type_name) && !context.has("data_types", type_name) {
-            let path = format!("{path}.properties.{}.type", key.key_text());
+        if !is_primitive(type_name) && !context.has_entry("data_types", type_name) {
+            let path = format!("{path}.properties.{}.type", key.key_string());
             let known = context.type_names();
-            let fault = Fault::logic(103, format!("Illegal type name '{type_name}'"), path);
-            context.fail_name(fault, type_node.place, type_name, known);
+            let error = BlueprintError::logic(103, format!("Illegal type name '{type_name}'"), path);
+            context.fail_unknown_name(error, type_node.position, type_name, known);
         }
     }
 }
 
-/// Whether a text begins with a scheme, as the original's reader of addresses sees it: white space of lines does not count.
+/// Returns whether a string starts with a URL scheme. Like Cloudify's URL parser, this ignores tabs and line breaks.
 fn is_url(text: &str) -> bool {
     let text = text.trim_start_matches(|c: char| c <= ' ');
     let Some(colon) = text.find(':') else { return false };
@@ -336,18 +340,22 @@ fn is_url(text: &str) -> bool {
         && scheme.all(|c| c.is_ascii_alphanumeric() || matches!(c, '+' | '-' | '.'))
 }
 
-/// Reports what resolving an implementation met.
-pub(super) fn report(context: &mut Context<'_>, (fault, suggestion): (Fault, Option<String>), place: Place) {
-    context.report.add_with(fault, place, suggestion);
+/// Reports an error from resolving an implementation.
+pub(super) fn report_resolve_error(
+    context: &mut Context<'_>,
+    (error, suggestion): (BlueprintError, Option<String>),
+    position: SourcePosition,
+) {
+    context.report.add_with_suggestion(error, position, suggestion);
 }
 
-/// The fault of a workflow that says nothing.
-pub(super) fn empty_mapping(name: &str) -> Fault {
+/// Returns the error for a workflow with an empty mapping.
+pub(super) fn empty_mapping_error(name: &str) -> BlueprintError {
     let message = format!("the workflow '{name}' has no mapping");
-    Fault::new(Class::Value, message, format!("workflows.{name}"))
+    BlueprintError::new(ErrorClass::Value, message, format!("workflows.{name}"))
 }
 
-/// Operations that are shared by all that have the same.
+/// A reference-counted operation, shared by the templates that use it.
 pub(super) type SharedOperation = Arc<Operation>;
 
 #[cfg(test)]
@@ -355,7 +363,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_begin_with_a_scheme() {
+    fn urls_are_recognized_by_their_scheme() {
         for text in [
             "http://x/y.sh",
             "file:///x",

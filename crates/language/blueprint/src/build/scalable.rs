@@ -1,22 +1,22 @@
-//! How many instances a node or group may have (docs/reference/language.md#groups-and-scaling).
+//! Instance counts and limits of nodes and groups (docs/reference/language.md#groups-and-scaling).
 
-use conclave_yaml::{Kind, Node, Place};
+use conclave_yaml::{Kind, Node, SourcePosition};
 
-use super::context::{Context, nearest_call};
-use crate::functions::{check_shape, is_call};
-use crate::{Fault, Map, Value};
+use super::context::{Context, suggest_function};
+use crate::functions::{check_call_arguments, is_call};
+use crate::{BlueprintError, Map, Value};
 
-/// As many as anyone wants.
+/// The value of `max_instances` that means no limit.
 const UNBOUNDED: i64 = -1;
 const UNBOUNDED_TEXT: &str = "UNBOUNDED";
 
-/// The properties of a group or node that says nothing.
+/// Returns the properties of a group or node that specifies none.
 pub(super) fn defaults() -> Map {
     properties(1i64.into(), 0i64.into(), UNBOUNDED.into())
 }
 
-/// The properties of a node that says `instances: {deploy: …}`.
-pub(super) fn of_deploy(count: Value) -> Map {
+/// Returns the properties of a node that specifies `instances: {deploy: …}`.
+pub(super) fn from_deploy_count(count: Value) -> Map {
     properties(count, 0i64.into(), UNBOUNDED.into())
 }
 
@@ -30,52 +30,52 @@ fn properties(default: Value, min: Value, max: Value) -> Map {
     ])
 }
 
-/// Reads the properties, whose shape is sound.
-pub(super) fn read(context: &mut Context<'_>, node: Option<&Node>, path: &str, place: Place) -> Map {
-    let faults = context.report.count();
-    let mut number = |key: &str, least: i64, otherwise: i64| {
+/// Reads the properties. Their structure has already been validated.
+pub(super) fn read(context: &mut Context<'_>, node: Option<&Node>, path: &str, position: SourcePosition) -> Map {
+    let errors_before = context.report.error_count();
+    let mut number = |key: &str, minimum: i64, fallback: i64| {
         let value = node.and_then(|node| node.get(key)).filter(|value| !value.is_null());
-        value.map_or(otherwise.into(), |value| count(context, key, value, least, path))
+        value.map_or(fallback.into(), |value| count(context, key, value, minimum, path))
     };
     let default = number("default_instances", 0, 1);
     let min = number("min_instances", 0, 0);
     let max = number("max_instances", 1, UNBOUNDED);
-    if context.report.count() == faults {
-        let place = node.map_or(place, |node| node.place);
-        check_order(context, &default, &min, &max, path, place);
+    if context.report.error_count() == errors_before {
+        let position = node.map_or(position, |node| node.position);
+        check_order(context, &default, &min, &max, path, position);
     }
     properties(default, min, max)
 }
 
-fn count(context: &mut Context<'_>, key: &str, node: &Node, least: i64, path: &str) -> Value {
+fn count(context: &mut Context<'_>, key: &str, node: &Node, minimum: i64, path: &str) -> Value {
     let path = format!("{path}.{key}");
     let value = Value::from(node);
     match &node.kind {
         Kind::Map(_) if is_call(&value) => {
-            if let Err(fault) = check_shape(&value, &path) {
-                context.fail(fault, node.place);
+            if let Err(error) = check_call_arguments(&value, &path) {
+                context.fail(error, node.position);
             }
         }
         Kind::Map(_) => {
             let message = format!("{key} should be a valid intrinsic function or a value.");
-            let suggestion = nearest_call(&value);
+            let suggestion = suggest_function(&value);
             context
                 .report
-                .add_with(Fault::logic(210, message, path), node.place, suggestion);
+                .add_with_suggestion(BlueprintError::logic(210, message, path), node.position, suggestion);
         }
         Kind::Str(text) if &**text == UNBOUNDED_TEXT => return UNBOUNDED.into(),
         Kind::Str(_) => {
             let message = format!("The only valid string for {key} is {UNBOUNDED_TEXT}.");
-            context.fail(Fault::logic(208, message, path), node.place);
+            context.fail(BlueprintError::logic(208, message, path), node.position);
         }
         _ => {
             let number = number(&value);
             let is_unbounded = key == "max_instances" && number == Some(UNBOUNDED);
-            if !is_unbounded && number.is_some_and(|number| number < least) {
-                let what = if least == 0 { "non negative" } else { "positive" };
+            if !is_unbounded && number.is_some_and(|number| number < minimum) {
+                let requirement = if minimum == 0 { "non negative" } else { "positive" };
                 context.fail(
-                    Fault::logic(207, format!("{key} should be a {what} value."), path),
-                    node.place,
+                    BlueprintError::logic(207, format!("{key} should be a {requirement} value."), path),
+                    node.position,
                 );
             }
         }
@@ -83,7 +83,7 @@ fn count(context: &mut Context<'_>, key: &str, node: &Node, least: i64, path: &s
     value
 }
 
-/// A whole number; truth values count as such, calls do not.
+/// Returns the value as an integer. Booleans count as integers; function calls do not.
 fn number(value: &Value) -> Option<i64> {
     match value {
         Value::Int(number) => Some(*number),
@@ -93,7 +93,14 @@ fn number(value: &Value) -> Option<i64> {
     }
 }
 
-fn check_order(context: &mut Context<'_>, default: &Value, min: &Value, max: &Value, path: &str, place: Place) {
+fn check_order(
+    context: &mut Context<'_>,
+    default: &Value,
+    min: &Value,
+    max: &Value,
+    path: &str,
+    position: SourcePosition,
+) {
     let (default, min) = (number(default), number(min));
     let max = number(max).filter(|max| *max != UNBOUNDED);
     let is_below =
@@ -107,5 +114,5 @@ fn check_order(context: &mut Context<'_>, default: &Value, min: &Value, max: &Va
     } else {
         return;
     };
-    context.fail(Fault::logic(207, message, path), place);
+    context.fail(BlueprintError::logic(207, message, path), position);
 }

@@ -1,52 +1,53 @@
-//! Scaling groups: what scaling policies target, without members that follow their containers (docs/reference/language.md#groups-and-scaling).
+//! Builds the scaling groups: the groups that scaling policies target, without the members that scale with their
+//! containers (docs/reference/language.md#groups-and-scaling).
 
 use std::collections::{HashMap, HashSet};
 use std::hash::BuildHasherDefault;
 
-use conclave_yaml::Text;
+use conclave_yaml::SharedStr;
 
 use super::containment::container;
 use super::context::Context;
-use super::order::order;
-use super::template_relationships::Targets;
-use super::types::place_of;
+use super::template_relationships::NodeIndex;
+use super::topological_sort::topological_sort;
+use super::types::entry_position;
 use crate::document::Named;
 use crate::plan::Node;
-use crate::{Fault, Map, Value};
+use crate::{BlueprintError, Map, Value};
 
 type FastMap<K, V> = HashMap<K, V, BuildHasherDefault<rustc_hash::FxHasher>>;
 
 /// A group that a policy targets.
 struct Group {
-    members: Vec<Text>,
+    members: Vec<SharedStr>,
     properties: Value,
 }
 
-/// Makes the scaling groups.
+/// Builds the scaling groups.
 pub(super) fn build(context: &mut Context<'_>, policies: &Map, groups: &Map, nodes: &[Node]) -> Map {
-    let mut scaling = targeted(policies, groups);
+    let mut scaling = targeted_groups(policies, groups);
     let Some(parents) = parents(context, &scaling) else {
         return Map::new();
     };
     if !context.report.is_clean() {
-        // Who contains whom is certain only where nodes are.
+        // Containment is only reliable if all nodes were built without errors.
         return Map::new();
     }
-    let targets = Targets::new(nodes);
+    let targets = NodeIndex::new(nodes);
     let forest = Forest::new(nodes, &targets);
     check_containment(context, &scaling, &parents, &forest);
     remove_contained(&mut scaling, &parents, &forest);
-    let shown = |(name, group): (Text, Group)| {
+    let plan_entry = |(name, group): (SharedStr, Group)| {
         let map = Map::from_iter([
             ("members", Value::from_iter(group.members)),
             ("properties", group.properties),
         ]);
         (name, map)
     };
-    scaling.into_iter().map(shown).collect()
+    scaling.into_iter().map(plan_entry).collect()
 }
 
-fn targeted(policies: &Map, groups: &Map) -> Named<Group> {
+fn targeted_groups(policies: &Map, groups: &Map) -> Named<Group> {
     let mut scaling = Named::default();
     for policy in policies.values() {
         let properties = policy.get("properties").cloned().unwrap_or_default();
@@ -55,7 +56,7 @@ fn targeted(policies: &Map, groups: &Map) -> Named<Group> {
             let members = groups.get(name).and_then(|group| group.get("members"));
             let members = members.and_then(Value::as_list).unwrap_or_default();
             let group = Group {
-                members: members.iter().filter_map(Value::as_str).map(Text::from).collect(),
+                members: members.iter().filter_map(Value::as_str).map(SharedStr::from).collect(),
                 properties: properties.clone(),
             };
             scaling.insert(name.into(), group);
@@ -64,9 +65,9 @@ fn targeted(policies: &Map, groups: &Map) -> Named<Group> {
     scaling
 }
 
-/// The one group of each member. None when there are circles, or members of several groups.
-fn parents(context: &mut Context<'_>, scaling: &Named<Group>) -> Option<FastMap<Text, Text>> {
-    let faults = context.report.count();
+/// Returns the parent group of each member. Returns `None` if the groups form a cycle or a member is in several groups.
+fn parents(context: &mut Context<'_>, scaling: &Named<Group>) -> Option<FastMap<SharedStr, SharedStr>> {
+    let errors_before = context.report.error_count();
     let edges: Vec<Vec<usize>> = scaling
         .values()
         .map(|group| {
@@ -77,14 +78,22 @@ fn parents(context: &mut Context<'_>, scaling: &Named<Group>) -> Option<FastMap<
                 .collect()
         })
         .collect();
-    let name_of = |at: usize| scaling.get_index(at).map(|(name, _)| name.clone()).unwrap_or_default();
-    for circle in order(&edges).circles {
-        let names: Vec<Text> = circle.iter().map(|at| name_of(*at)).collect();
-        let place = place_of(context, "groups", &names[0]);
+    let name_of = |index: usize| {
+        scaling
+            .get_index(index)
+            .map(|(name, _)| name.clone())
+            .unwrap_or_default()
+    };
+    for cycle in topological_sort(&edges).cycles {
+        let names: Vec<SharedStr> = cycle.iter().map(|index| name_of(*index)).collect();
+        let position = entry_position(context, "groups", &names[0]);
         let message = format!("Illegal group cycles found: {}", names.join(", "));
-        context.fail(Fault::logic(200, message, format!("groups.{}", names[0])), place);
+        context.fail(
+            BlueprintError::logic(200, message, format!("groups.{}", names[0])),
+            position,
+        );
     }
-    let mut parents: FastMap<Text, Text> = FastMap::default();
+    let mut parents: FastMap<SharedStr, SharedStr> = FastMap::default();
     for (name, group) in scaling {
         for member in &group.members {
             if let Some(other) = parents.insert(member.clone(), name.clone()) {
@@ -92,101 +101,101 @@ fn parents(context: &mut Context<'_>, scaling: &Named<Group>) -> Option<FastMap<
                     "Nodes and groups cannot be members in multiple groups, but member '{member}' belongs to the following \
                      multiple groups: {other}, {name}"
                 );
-                let place = place_of(context, "groups", name);
-                context.fail(Fault::logic(201, message, format!("groups.{name}")), place);
+                let position = entry_position(context, "groups", name);
+                context.fail(BlueprintError::logic(201, message, format!("groups.{name}")), position);
             }
         }
     }
-    (context.report.count() == faults).then_some(parents)
+    (context.report.error_count() == errors_before).then_some(parents)
 }
 
-/// Nodes with what contains them.
+/// The containment trees of the nodes.
 struct Forest<'n> {
     nodes: &'n [Node],
-    positions: FastMap<Text, usize>,
+    positions: FastMap<SharedStr, usize>,
     containers: Vec<Option<usize>>,
-    /// The outermost container, or the node itself.
+    /// For each node, its outermost container, or the node itself.
     roots: Vec<usize>,
 }
 
 impl<'n> Forest<'n> {
-    fn new(nodes: &'n [Node], targets: &Targets) -> Self {
+    fn new(nodes: &'n [Node], targets: &NodeIndex) -> Self {
         let containers: Vec<Option<usize>> = nodes.iter().map(|node| container(node, targets)).collect();
         let mut roots: Vec<Option<usize>> = vec![None; nodes.len()];
         for start in 0..nodes.len() {
             let mut chain = Vec::new();
-            let mut at = start;
+            let mut index = start;
             let root = loop {
-                match (roots[at], containers[at]) {
+                match (roots[index], containers[index]) {
                     (Some(root), _) => break root,
-                    // Circles are reported elsewhere; here it is enough that they end.
+                    // Cycles are reported elsewhere. This bound only ensures that the loop terminates.
                     (None, Some(next)) if chain.len() <= nodes.len() => {
-                        chain.push(at);
-                        at = next;
+                        chain.push(index);
+                        index = next;
                     }
-                    _ => break at,
+                    _ => break index,
                 }
             };
-            roots[at] = Some(root);
-            for below in chain {
-                roots[below] = Some(root);
+            roots[index] = Some(root);
+            for contained_node in chain {
+                roots[contained_node] = Some(root);
             }
         }
         Self {
             positions: nodes
                 .iter()
                 .enumerate()
-                .map(|(at, node)| (node.name.clone(), at))
+                .map(|(index, node)| (node.name.clone(), index))
                 .collect(),
             roots: roots
                 .into_iter()
                 .enumerate()
-                .map(|(at, root)| root.unwrap_or(at))
+                .map(|(index, root)| root.unwrap_or(index))
                 .collect(),
             containers,
             nodes,
         }
     }
 
-    /// The containers of a node, the nearest first.
-    fn above(&self, node: usize) -> impl Iterator<Item = usize> + '_ {
-        let mut at = node;
-        let mut left = self.nodes.len();
+    /// Returns the containers of a node, innermost first.
+    fn ancestors(&self, node: usize) -> impl Iterator<Item = usize> + '_ {
+        let mut index = node;
+        let mut remaining = self.nodes.len();
         std::iter::from_fn(move || {
-            at = self.containers[at]?;
-            left = left.checked_sub(1)?;
-            Some(at)
+            index = self.containers[index]?;
+            remaining = remaining.checked_sub(1)?;
+            Some(index)
         })
     }
 }
 
-/// The groups around a member, the nearest first.
-fn groups_above<'p>(parents: &'p FastMap<Text, Text>, member: &str) -> Vec<&'p Text> {
+/// Returns the groups that enclose a member, innermost first.
+fn enclosing_groups<'p>(parents: &'p FastMap<SharedStr, SharedStr>, member: &str) -> Vec<&'p SharedStr> {
     let mut groups = Vec::new();
-    let mut at = parents.get(member);
-    while let Some(group) = at {
+    let mut index = parents.get(member);
+    while let Some(group) = index {
         groups.push(group);
-        at = parents.get(group);
+        index = parents.get(group);
     }
     groups
 }
 
-/// Nodes of one group must scale together: two of them are both uncontained, or share a container, or the outermost container
-/// of a contained one is in the group too.
+/// Checks that the nodes of each group can scale together. Any two of them must both be uncontained, or share a
+/// container, or the outermost container of a contained node must be in the group too.
 fn check_containment(
     context: &mut Context<'_>,
     scaling: &Named<Group>,
-    parents: &FastMap<Text, Text>,
+    parents: &FastMap<SharedStr, SharedStr>,
     forest: &Forest<'_>,
 ) {
-    let outermost = |member: &str| groups_above(parents, member).last().map(|group| (*group).clone());
-    let mut members: FastMap<Text, Vec<usize>> = FastMap::default();
+    let outermost = |member: &str| enclosing_groups(parents, member).last().map(|group| (*group).clone());
+    let mut members: FastMap<SharedStr, Vec<usize>> = FastMap::default();
     for member in parents.keys().filter(|member| !scaling.contains_key(&***member)) {
-        let Some(at) = forest.positions.get(member) else {
+        let Some(index) = forest.positions.get(member) else {
             continue;
         };
-        for group in groups_above(parents, member) {
-            members.entry(group.clone()).or_default().push(*at);
+        for group in enclosing_groups(parents, member) {
+            members.entry(group.clone()).or_default().push(*index);
         }
     }
     for name in scaling.keys() {
@@ -196,13 +205,13 @@ fn check_containment(
             continue;
         }
         let top = outermost(name).unwrap_or_else(|| name.clone());
-        let stands_alone = |node: &&usize| {
+        let has_root_outside_group = |node: &&usize| {
             let root = forest.roots[**node];
             root != **node && outermost(&forest.nodes[root].name).as_ref() != Some(&top)
         };
         let Some(one) = nodes
             .iter()
-            .filter(stands_alone)
+            .filter(has_root_outside_group)
             .min_by_key(|node| &forest.nodes[**node].name)
         else {
             continue;
@@ -214,26 +223,26 @@ fn check_containment(
              ancestor node of theirs.",
             forest.nodes[*one].name
         );
-        let place = place_of(context, "groups", name);
-        context.fail(Fault::logic(202, message, format!("groups.{name}")), place);
+        let position = entry_position(context, "groups", name);
+        context.fail(BlueprintError::logic(202, message, format!("groups.{name}")), position);
     }
 }
 
-/// A member that is contained in another one of the same group follows that one and needs no mention. Where the container is in
-/// an outer group, it is the inner group that follows.
-fn remove_contained(scaling: &mut Named<Group>, parents: &FastMap<Text, Text>, forest: &Forest<'_>) {
-    let mut removed: FastMap<Text, HashSet<Text>> = FastMap::default();
+/// Removes each member that is contained in another member of the same group, because it scales with its container. If
+/// the container is in an outer group, the inner group is removed from that group instead.
+fn remove_contained(scaling: &mut Named<Group>, parents: &FastMap<SharedStr, SharedStr>, forest: &Forest<'_>) {
+    let mut removed: FastMap<SharedStr, HashSet<SharedStr>> = FastMap::default();
     for (member, direct) in parents {
-        let Some(at) = forest.positions.get(member) else {
+        let Some(index) = forest.positions.get(member) else {
             continue;
         };
-        let own = groups_above(parents, member);
-        for container in forest.above(*at) {
+        let own = enclosing_groups(parents, member);
+        for container in forest.ancestors(*index) {
             let name = &forest.nodes[container].name;
             if !parents.contains_key(name) {
                 continue;
             }
-            let others: HashSet<&Text> = groups_above(parents, name).into_iter().collect();
+            let others: HashSet<&SharedStr> = enclosing_groups(parents, name).into_iter().collect();
             let Some(shared_at) = own.iter().position(|group| others.contains(group)) else {
                 continue;
             };

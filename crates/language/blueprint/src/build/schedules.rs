@@ -1,19 +1,19 @@
-//! Settings of deployments, and times of schedules (docs/reference/language.md#outputs-labels-and-settings).
+//! Deployment settings and the times of their schedules (docs/reference/language.md#outputs-labels-and-settings).
 
-use conclave_yaml::{Node, Text};
+use conclave_yaml::{Node, SharedStr};
 use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::{Disambiguation, TimeZone, TimeZoneDatabase};
 
 use super::context::Context;
-use crate::{Class, Fault, Map, Value};
+use crate::{BlueprintError, ErrorClass, Map, Value};
 
 const SECTION: &str = "deployment_settings";
 
-/// What a time without a date belongs to; the language has no clock of its own.
+/// The date and time zone for schedule times that omit them. The parser does not read the system clock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Today {
     pub(crate) date: Date,
-    /// Where a schedule names no zone.
+    /// The time zone for schedules that do not specify one.
     pub(crate) zone: TimeZone,
 }
 
@@ -31,7 +31,7 @@ pub(super) fn settings(context: &mut Context<'_>, today: &Today) -> Map {
     let Some(section) = context.document.section(SECTION) else {
         return Map::new();
     };
-    if context.is_broken(SECTION, SECTION) {
+    if context.is_invalid(SECTION, SECTION) {
         return Map::new();
     }
     let node = section.to_node();
@@ -39,13 +39,13 @@ pub(super) fn settings(context: &mut Context<'_>, today: &Today) -> Map {
         return Map::new();
     };
     let mut schedules = Map::new();
-    let written = node.get("default_schedules");
-    for (key, schedule) in written.and_then(Node::as_map).unwrap_or_default() {
-        let Some(name) = key.as_text() else { continue };
+    let declared = node.get("default_schedules");
+    for (key, schedule) in declared.and_then(Node::as_map).unwrap_or_default() {
+        let Some(name) = key.as_shared_str() else { continue };
         let path = format!("{SECTION}.default_schedules.{name}");
         if schedule.is_null() {
             let message = format!("the schedule '{name}' is expected to be a dictionary");
-            context.fail(Fault::new(Class::Type, message, path), key.place);
+            context.fail(BlueprintError::new(ErrorClass::Type, message, path), key.position);
             continue;
         }
         let schedule = read(context, schedule, &path, today);
@@ -64,17 +64,17 @@ fn read(context: &mut Context<'_>, node: &Node, path: &str, today: &Today) -> Ma
         .and_then(Node::as_str)
         .filter(|zone| !zone.is_empty());
     for key in ["since", "until"] {
-        let Some(written) = node.get(key) else { continue };
-        let Some(text) = written.as_str().filter(|text| key == "since" || !text.is_empty()) else {
+        let Some(declared) = node.get(key) else { continue };
+        let Some(text) = declared.as_str().filter(|text| key == "since" || !text.is_empty()) else {
             continue;
         };
-        match moment(text, zone, today) {
+        match normalize_time(text, zone, today) {
             Ok(time) => {
                 schedule.insert(key, time);
             }
             Err(message) => context.fail(
-                Fault::new(Class::NonRecoverable, message, format!("{path}.{key}")),
-                written.place,
+                BlueprintError::new(ErrorClass::NonRecoverable, message, format!("{path}.{key}")),
+                declared.position,
             ),
         }
     }
@@ -84,8 +84,8 @@ fn read(context: &mut Context<'_>, node: &Node, path: &str, today: &Today) -> Ma
         if !text.is_empty() && !is_delta(text) {
             let message = format!("{text} is not a legal time delta");
             context.fail(
-                Fault::new(Class::NonRecoverable, message, format!("{path}.recurrence")),
-                recurrence.place,
+                BlueprintError::new(ErrorClass::NonRecoverable, message, format!("{path}.recurrence")),
+                recurrence.position,
             );
         }
     }
@@ -99,25 +99,29 @@ fn check_weekdays(context: &mut Context<'_>, node: &Node, path: &str) {
     for day in node.get("weekdays").and_then(Node::as_seq).unwrap_or_default() {
         let Some(text) = day.as_str() else {
             let message = "a weekday must be a string";
-            context.fail(Fault::new(Class::Type, message, format!("{path}.weekdays")), day.place);
+            context.fail(
+                BlueprintError::new(ErrorClass::Type, message, format!("{path}.weekdays")),
+                day.position,
+            );
             continue;
         };
         let lower = text.to_lowercase();
-        let start = lower.char_indices().rev().nth(1).map_or(0, |(at, _)| at);
+        let start = lower.char_indices().rev().nth(1).map_or(0, |(offset, _)| offset);
         if !DAYS.contains(&&lower[start..]) {
             let message = format!(
                 "{text} is not a valid weekday value. Accepted values: {}",
                 DAYS.join(", ")
             );
             context.fail(
-                Fault::coded(Class::Parsing, 1, message, format!("{path}.weekdays")),
-                day.place,
+                BlueprintError::with_code(ErrorClass::Parsing, 1, message, format!("{path}.weekdays")),
+                day.position,
             );
         }
     }
 }
 
-/// Parameters are fixed when a deployment is made, before there are attributes.
+/// Rejects `get_attribute` in workflow parameters. They are evaluated when the deployment is created, before attributes
+/// exist.
 fn check_parameters(context: &mut Context<'_>, node: &Node, path: &str) {
     let Some(parameters) = node.get("workflow_parameters") else {
         return;
@@ -133,19 +137,22 @@ fn check_parameters(context: &mut Context<'_>, node: &Node, path: &str) {
         let message =
             "`workflow_parameters` cannot contain a runtime property. Please remove the `get_attribute` function";
         let path = format!("{path}.workflow_parameters");
-        context.fail(Fault::coded(Class::Parsing, 1, message, path), parameters.place);
+        context.fail(
+            BlueprintError::with_code(ErrorClass::Parsing, 1, message, path),
+            parameters.position,
+        );
     }
 }
 
-/// A time as plans show it: relative ones as they are, absolute ones in UTC.
-fn moment(text: &str, zone: Option<&str>, today: &Today) -> Result<Text, String> {
+/// Converts a time to plan format. Relative times are unchanged, and absolute times are converted to UTC.
+fn normalize_time(text: &str, zone: Option<&str>, today: &Today) -> Result<SharedStr, String> {
     if text.starts_with('+') {
         return match deltas(text).find(|delta| !is_delta(delta)) {
-            Some(wrong) => Err(format!("{wrong} is not a legal time delta")),
+            Some(invalid) => Err(format!("{invalid} is not a legal time delta")),
             None => Ok(text.into()),
         };
     }
-    let time = absolute(text, today.date)
+    let time = parse_absolute_time(text, today.date)
         .ok_or_else(|| format!("{text} is not a legal time format. accepted formats are YYYY-MM-DD HH:MM | HH:MM"))?;
     let zone = match zone {
         Some(name) => TimeZoneDatabase::bundled()
@@ -163,8 +170,8 @@ fn moment(text: &str, zone: Option<&str>, today: &Today) -> Result<Text, String>
     Ok(utc.strftime("%Y-%m-%d %H:%M:%S").to_string().into())
 }
 
-/// `YYYY-MM-DD HH:MM`, or `HH:MM` of today.
-fn absolute(text: &str, today: Date) -> Option<DateTime> {
+/// Parses `YYYY-MM-DD HH:MM`, or `HH:MM` on the date `today`.
+fn parse_absolute_time(text: &str, today: Date) -> Option<DateTime> {
     let clock = |text: &str| {
         let (hour, minute) = text.split_once(':')?;
         Time::new(number(hour, 2)?, number(minute, 2)?, 0, 0).ok()
@@ -181,12 +188,12 @@ fn absolute(text: &str, today: Date) -> Option<DateTime> {
     }
 }
 
-fn number<N: std::str::FromStr>(text: &str, length_max: usize) -> Option<N> {
-    let fits = (1..=length_max).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
-    if fits { text.parse().ok() } else { None }
+fn number<N: std::str::FromStr>(text: &str, max_length: usize) -> Option<N> {
+    let is_valid = (1..=max_length).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
+    if is_valid { text.parse().ok() } else { None }
 }
 
-/// The parts of `+1 day+2h`, without their signs; a blank that stands behind a part belongs to it.
+/// Splits `+1 day+2h` into its parts, without the plus signs. A space after a part belongs to that part.
 fn deltas(text: &str) -> impl Iterator<Item = &str> {
     text.split('+').skip(1).filter_map(|part| {
         let digits = part.bytes().take_while(u8::is_ascii_digit).count();
@@ -202,7 +209,7 @@ fn deltas(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// A number and a unit, such as `2 weeks` or `10min`.
+/// Returns whether the string is a number and a unit, such as `2 weeks` or `10min`.
 fn is_delta(text: &str) -> bool {
     const UNITS: [&str; 12] = [
         "min", "minute", "h", "hour", "d", "day", "w", "week", "mo", "month", "y", "year",
@@ -220,31 +227,36 @@ fn is_delta(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn at(text: &str, zone: Option<&str>) -> Result<String, ()> {
+    fn normalize(text: &str, zone: Option<&str>) -> Result<String, ()> {
         let today = Today {
             date: Date::constant(2024, 5, 6),
             ..Today::default()
         };
-        moment(text, zone, &today).map(|time| time.to_string()).map_err(|_| ())
+        normalize_time(text, zone, &today)
+            .map(|time| time.to_string())
+            .map_err(|_| ())
     }
 
     #[test]
-    fn absolute_times_are_in_utc() {
-        assert_eq!(at("2024-01-02 03:04", None), Ok("2024-01-02 03:04:00".into()));
-        assert_eq!(at("3:04", None), Ok("2024-05-06 03:04:00".into()));
+    fn absolute_times_are_converted_to_utc() {
+        assert_eq!(normalize("2024-01-02 03:04", None), Ok("2024-01-02 03:04:00".into()));
+        assert_eq!(normalize("3:04", None), Ok("2024-05-06 03:04:00".into()));
         assert_eq!(
-            at("2024-07-02 03:04", Some("Asia/Jerusalem")),
+            normalize("2024-07-02 03:04", Some("Asia/Jerusalem")),
             Ok("2024-07-02 00:04:00".into())
         );
-        assert_eq!(at("2024-01-02 03:04", Some("EST")), Ok("2024-01-02 08:04:00".into()));
-        assert_eq!(at("2024-01-02 03:04", Some("Nowhere/City")), Err(()));
-        // The hour that comes twice is the second one, in standard time.
         assert_eq!(
-            at("2024-11-03 01:30", Some("America/New_York")),
+            normalize("2024-01-02 03:04", Some("EST")),
+            Ok("2024-01-02 08:04:00".into())
+        );
+        assert_eq!(normalize("2024-01-02 03:04", Some("Nowhere/City")), Err(()));
+        // When daylight saving time ends, the ambiguous hour resolves to its second occurrence, in standard time.
+        assert_eq!(
+            normalize("2024-11-03 01:30", Some("America/New_York")),
             Ok("2024-11-03 06:30:00".into())
         );
         assert_eq!(
-            at("2024-03-10 02:30", Some("America/New_York")),
+            normalize("2024-03-10 02:30", Some("America/New_York")),
             Ok("2024-03-10 07:30:00".into())
         );
         for text in [
@@ -255,17 +267,17 @@ mod tests {
             "",
             "24-01-02 03:04",
         ] {
-            assert_eq!(at(text, None), Err(()), "{text}");
+            assert_eq!(normalize(text, None), Err(()), "{text}");
         }
     }
 
     #[test]
-    fn relative_times_stay() {
+    fn relative_times_are_validated_and_unchanged() {
         for text in ["+1 day", "+2weeks", "+1h+30min", "+10 minutes", "+x"] {
-            assert_eq!(at(text, None), Ok(text.into()));
+            assert_eq!(normalize(text, None), Ok(text.into()));
         }
         for text in ["+1 day +2h", "+1 parsec", "+1 dayss"] {
-            assert_eq!(at(text, None), Err(()), "{text}");
+            assert_eq!(normalize(text, None), Err(()), "{text}");
         }
         assert!(is_delta("2 weeks") && is_delta("1mo") && !is_delta("+1 day") && !is_delta("day"));
     }

@@ -3,12 +3,12 @@
 use conclave_yaml::{Kind, Node};
 
 use super::context::Context;
-use crate::{Class, Fault, Map, Value};
+use crate::{BlueprintError, ErrorClass, Map, Value};
 
-/// Outputs or capabilities: what is written.
+/// Returns the outputs or capabilities as written.
 pub(super) fn outputs(context: &Context<'_>, section: &'static str) -> Map {
     context
-        .sound_entries(section)
+        .valid_entries(section)
         .into_iter()
         .map(|(name, entry)| {
             let value = match Value::from(&entry.value) {
@@ -20,20 +20,23 @@ pub(super) fn outputs(context: &Context<'_>, section: &'static str) -> Map {
         .collect()
 }
 
-/// Labels of deployments or blueprints.
+/// Reads deployment labels or blueprint labels.
 pub(super) fn labels(context: &mut Context<'_>, section: &'static str) -> Map {
     let mut labels = Map::new();
-    for (name, entry) in context.sound_entries(section) {
+    for (name, entry) in context.valid_entries(section) {
         let path = format!("{section}.{name}");
         let Some(values) = entry.value.get("values").and_then(Node::as_seq) else {
             let message = format!("the label '{name}' has no values");
-            context.fail(Fault::new(Class::Type, message, path), entry.key.place);
+            context.fail(BlueprintError::new(ErrorClass::Type, message, path), entry.key.position);
             continue;
         };
         for value in values {
-            if let Some(message) = refusal(value, section == "blueprint_labels") {
+            if let Some(message) = label_value_error(value, section == "blueprint_labels") {
                 let message = format!("{message} Please modify the values of {name}");
-                context.fail(Fault::coded(Class::Parsing, 1, message, path.clone()), value.place);
+                context.fail(
+                    BlueprintError::with_code(ErrorClass::Parsing, 1, message, path.clone()),
+                    value.position,
+                );
             }
         }
         labels.insert(name.clone(), Value::from(&entry.value));
@@ -41,11 +44,11 @@ pub(super) fn labels(context: &mut Context<'_>, section: &'static str) -> Map {
     labels
 }
 
-/// Why a value cannot be that of a label.
-fn refusal(value: &Node, of_blueprint: bool) -> Option<&'static str> {
+/// Returns the reason why a value is not a valid label value.
+fn label_value_error(value: &Node, is_blueprint_label: bool) -> Option<&'static str> {
     match &value.kind {
         Kind::Str(_) => None,
-        _ if of_blueprint => Some("The blueprint label's value must be a string."),
+        _ if is_blueprint_label => Some("The blueprint label's value must be a string."),
         Kind::Map(_) if value.get("get_attribute").is_some() => Some("The label's value cannot be a runtime property."),
         Kind::Map(_) => None,
         _ => Some("The label's value must be a string or an intrinsic function."),

@@ -3,31 +3,31 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use conclave_yaml::{Node as Yaml, Place, Text};
+use conclave_yaml::{Node as Yaml, SharedStr, SourcePosition};
 
-use super::bases::{Base, Resolver};
-use super::containment::{hosts, report_circles};
+use super::containment::{assign_hosts, report_cycles};
 use super::context::Context;
 use super::data_types::DataTypes;
 use super::interfaces::{Interface, InterfaceReader};
-use super::order::order;
 use super::relationships::RelationshipTypes;
 use super::resolve::Plugins;
-use super::template_relationships::{RelationshipReader, Targets};
+use super::template_relationships::{NodeIndex, RelationshipReader};
+use super::topological_sort::topological_sort;
+use super::type_operations::{OperationResolver, TypeOperations};
 use super::types::{NodeType, NodeTypes};
-use super::{scalable, usage};
+use super::{plugin_usage, scalable};
 use crate::document::{Entry, Named};
 use crate::plan::{Capabilities, Node, Scalable};
 use crate::schema::{Completion, Properties};
-use crate::{Class, Fault, Map, Value};
+use crate::{BlueprintError, ErrorClass, Map, Value};
 
 const SECTION: &str = "node_templates";
 
-/// What templates of a node type share.
-struct TypeParts {
+/// Cached data that all templates of one node type share.
+struct CachedType {
     node_type: Arc<NodeType>,
-    base: Base,
-    /// The properties of a template that gives none, if that is in order.
+    base: TypeOperations,
+    /// The properties of a template that specifies none, if the defaults alone are valid.
     defaults: Option<Map>,
 }
 
@@ -42,7 +42,7 @@ pub(super) fn build(
     let mut reader = TemplateReader {
         data_types,
         node_types,
-        resolver: Resolver::new(plugins, 10),
+        resolver: OperationResolver::new(plugins, 10),
         relationships: RelationshipReader::new(data_types, plugins, relationship_types),
         types: HashMap::default(),
         default_capabilities: Capabilities {
@@ -52,33 +52,33 @@ pub(super) fn build(
         },
         no_plugins: Arc::default(),
     };
-    let entries = context.sound_entries(SECTION);
-    for (name, entry) in context.effort.within(entries.iter().rev()) {
-        reader.find_type(context, name, &entry.value);
+    let entries = context.valid_entries(SECTION);
+    for (name, entry) in context.parse_budget.until_exceeded(entries.iter().rev()) {
+        reader.cache_type(context, name, &entry.value);
     }
-    let mut made: Vec<Option<(Node, bool)>> = Vec::new();
-    made.resize_with(entries.len(), || None);
-    for at in context.effort.within(reading_order(&entries)) {
-        let (name, entry) = entries[at];
-        made[at] = reader.read(context, name, entry);
-        if made[at].is_none() {
-            context.mark_broken(SECTION, name.clone());
+    let mut built: Vec<Option<(Node, bool)>> = Vec::new();
+    built.resize_with(entries.len(), || None);
+    for index in context.parse_budget.until_exceeded(reading_order(&entries)) {
+        let (name, entry) = entries[index];
+        built[index] = reader.read(context, name, entry);
+        if built[index].is_none() {
+            context.mark_invalid(SECTION, name.clone());
         }
     }
-    let (mut nodes, hosts_by_type): (Vec<Node>, Vec<bool>) = made.into_iter().flatten().unzip();
-    let targets = Targets::new(&nodes);
-    report_circles(context, &nodes, &targets);
-    hosts(&mut nodes, &targets, &hosts_by_type);
-    usage::set_plugins(context, &mut nodes, &targets, &hosts_by_type, plugins);
+    let (mut nodes, hosts_by_type): (Vec<Node>, Vec<bool>) = built.into_iter().flatten().unzip();
+    let targets = NodeIndex::new(&nodes);
+    report_cycles(context, &nodes, &targets);
+    assign_hosts(&mut nodes, &targets, &hosts_by_type);
+    plugin_usage::set_plugins(context, &mut nodes, &targets, &hosts_by_type, plugins);
     nodes
 }
 
-/// Targets of relationships before what has the relationships, and circles last.
-fn reading_order(entries: &[(&Text, &Entry)]) -> Vec<usize> {
+/// Returns the order in which to read templates: relationship targets before their sources, and cycles last.
+fn reading_order(entries: &[(&SharedStr, &Entry)]) -> Vec<usize> {
     let positions: HashMap<&str, usize> = entries
         .iter()
         .enumerate()
-        .map(|(at, (name, _))| (&***name, at))
+        .map(|(index, (name, _))| (&***name, index))
         .collect();
     let edges: Vec<Vec<usize>> = entries
         .iter()
@@ -94,53 +94,57 @@ fn reading_order(entries: &[(&Text, &Entry)]) -> Vec<usize> {
             targets
         })
         .collect();
-    let mut reading = order(&edges).order;
+    let mut reading = topological_sort(&edges).order;
     let mut is_read = vec![false; entries.len()];
-    reading.iter().for_each(|at| is_read[*at] = true);
-    reading.extend((0..entries.len()).filter(|at| !is_read[*at]));
+    reading.iter().for_each(|index| is_read[*index] = true);
+    reading.extend((0..entries.len()).filter(|index| !is_read[*index]));
     reading
 }
 
 struct TemplateReader<'t> {
     data_types: &'t DataTypes,
     node_types: &'t NodeTypes,
-    resolver: Resolver<'t>,
+    resolver: OperationResolver<'t>,
     relationships: RelationshipReader<'t>,
-    types: HashMap<Text, TypeParts, std::hash::BuildHasherDefault<rustc_hash::FxHasher>>,
+    types: HashMap<SharedStr, CachedType, std::hash::BuildHasherDefault<rustc_hash::FxHasher>>,
     default_capabilities: Capabilities,
     no_plugins: crate::plan::PluginList,
 }
 
 impl TemplateReader<'_> {
-    /// Reads one template; with whether its type is that of a host. None when it cannot be made sense of.
-    fn read(&mut self, context: &mut Context<'_>, name: &Text, entry: &Entry) -> Option<(Node, bool)> {
-        let (node, place) = (&entry.value, entry.key.place);
-        let path = Path { name };
+    /// Reads one template, and returns it with whether its type is a host type. Returns `None` if the template cannot
+    /// be built.
+    fn read(&mut self, context: &mut Context<'_>, name: &SharedStr, entry: &Entry) -> Option<(Node, bool)> {
+        let (node, position) = (&entry.value, entry.key.position);
+        let path = TemplatePath { name };
         if node.is_null() {
             let message = format!("the node template '{name}' has no type");
-            context.fail(Fault::coded(Class::Format, 1, message, path.of("type")), place);
+            context.fail(
+                BlueprintError::with_code(ErrorClass::Format, 1, message, path.child("type")),
+                position,
+            );
             return None;
         }
-        let type_name = node.get("type").and_then(Yaml::as_text)?;
-        let parts = self.types.get(type_name)?;
-        let properties = self.properties(context, parts, name, node, place);
-        let (capabilities, instances) = self.capabilities(context, name, node, place);
+        let type_name = node.get("type").and_then(Yaml::as_shared_str)?;
+        let cached = self.types.get(type_name)?;
+        let properties = self.properties(context, cached, name, node, position);
+        let (capabilities, instances) = self.capabilities(context, name, node, position);
         let own = read_interfaces(context, node, "interfaces", &path);
-        let relationships = self.relationships.read_all(context, name, node, place);
-        if context.report_held(SECTION, name) {
+        let relationships = self.relationships.read_all(context, name, node, position);
+        if context.report_deferred(SECTION, name) {
             return None;
         }
         let resolved = self
             .resolver
-            .resolve(context, &parts.base, &own, &path.of("interfaces"), place);
-        let node_type = &parts.node_type;
+            .resolve(context, &cached.base, &own, &path.child("interfaces"), position);
+        let node_type = &cached.node_type;
         let node = Node {
             name: name.clone(),
             id: name.clone(),
             type_name: node_type.name.clone(),
             type_hierarchy: node_type.hierarchy.clone(),
             properties,
-            interfaces: resolved.shown,
+            interfaces: resolved.plan_form,
             operations: resolved.operations,
             relationships,
             capabilities,
@@ -153,21 +157,21 @@ impl TemplateReader<'_> {
         Some((node, node_type.is_host))
     }
 
-    /// Sees to it that the type's parts are there.
-    fn find_type(&mut self, context: &mut Context<'_>, name: &str, node: &Yaml) -> Option<()> {
-        let path = Path { name };
+    /// Ensures that the shared data of the type is cached.
+    fn cache_type(&mut self, context: &mut Context<'_>, name: &str, node: &Yaml) -> Option<()> {
+        let path = TemplatePath { name };
         let type_node = node.get("type")?;
-        let type_name = type_node.as_text()?;
+        let type_name = type_node.as_shared_str()?;
         if self.types.contains_key(type_name) {
             return Some(());
         }
         let Some(node_type) = self.node_types.get(type_name) else {
-            if !context.has("node_types", type_name) {
+            if !context.has_entry("node_types", type_name) {
                 let message = format!("Could not locate node type: '{type_name}' of node '{name}'");
                 let known: Vec<&str> = context.names("node_types").collect();
-                context.fail_name(
-                    Fault::logic(7, message, path.of("type")),
-                    type_node.place,
+                context.fail_unknown_name(
+                    BlueprintError::logic(7, message, path.child("type")),
+                    type_node.position,
                     type_name,
                     known,
                 );
@@ -176,21 +180,28 @@ impl TemplateReader<'_> {
         };
         let mut completion = Completion::new(&self.data_types.types, false);
         let defaults = completion.properties(&context.empty, &node_type.properties, None);
-        let parts = TypeParts {
+        let cached = CachedType {
             base: self
                 .resolver
                 .base(&node_type.interfaces, &format!("node_types.{type_name}.interfaces")),
-            defaults: completion.faults.is_empty().then_some(defaults),
+            defaults: completion.errors.is_empty().then_some(defaults),
             node_type: node_type.clone(),
         };
-        self.types.insert(type_name.clone(), parts);
+        self.types.insert(type_name.clone(), cached);
         Some(())
     }
 
-    fn properties(&self, context: &mut Context<'_>, parts: &TypeParts, name: &str, node: &Yaml, place: Place) -> Map {
-        let written = node.get("properties").filter(|properties| !properties.is_null());
-        let is_empty = written.is_none_or(|node| node.as_map().is_some_and(<[_]>::is_empty));
-        if let Some(defaults) = parts.defaults.as_ref().filter(|_| is_empty) {
+    fn properties(
+        &self,
+        context: &mut Context<'_>,
+        cached: &CachedType,
+        name: &str,
+        node: &Yaml,
+        position: SourcePosition,
+    ) -> Map {
+        let declared = node.get("properties").filter(|properties| !properties.is_null());
+        let is_empty = declared.is_none_or(|node| node.as_map().is_some_and(<[_]>::is_empty));
+        if let Some(defaults) = cached.defaults.as_ref().filter(|_| is_empty) {
             return defaults.clone();
         }
         let owner = || format!("'{name}' node");
@@ -198,15 +209,21 @@ impl TemplateReader<'_> {
         complete_properties(
             context,
             self.data_types,
-            &parts.node_type.properties,
-            written,
+            &cached.node_type.properties,
+            declared,
             &owner,
             &path,
-            place,
+            position,
         )
     }
 
-    fn capabilities(&self, context: &mut Context<'_>, name: &str, node: &Yaml, place: Place) -> (Capabilities, Map) {
+    fn capabilities(
+        &self,
+        context: &mut Context<'_>,
+        name: &str,
+        node: &Yaml,
+        position: SourcePosition,
+    ) -> (Capabilities, Map) {
         let deploy = node.get("instances").and_then(|instances| instances.entry("deploy"));
         let capabilities = node.entry("capabilities").filter(|(_, value)| !value.is_null());
         let instances = match deploy {
@@ -223,69 +240,77 @@ impl TemplateReader<'_> {
                 if value.as_i64().is_some_and(|count| count < 0) {
                     let path = format!("{SECTION}.{name}.instances.deploy");
                     let message = "deploy instances must be a non-negative number";
-                    context.fail(Fault::coded(Class::Format, 1, message, path), key.place);
+                    context.fail(
+                        BlueprintError::with_code(ErrorClass::Format, 1, message, path),
+                        key.position,
+                    );
                 }
-                scaled(scalable::of_deploy(value))
+                scaled(scalable::from_deploy_count(value))
             }
             (Some(_), Some((key, _))) => {
                 let message = format!(
                     "Node '{name}' defines both instances.deploy and capabilities.scalable (Note: instances.deploy is deprecated)"
                 );
                 context.fail(
-                    Fault::logic(209, message, format!("{SECTION}.{name}.capabilities")),
-                    key.place,
+                    BlueprintError::logic(209, message, format!("{SECTION}.{name}.capabilities")),
+                    key.position,
                 );
                 self.default_capabilities.clone()
             }
             (None, Some((_, value))) => {
                 let properties = value.get("scalable").and_then(|scalable| scalable.get("properties"));
                 let path = format!("{SECTION}.{name}.capabilities.scalable.properties");
-                scaled(scalable::read(context, properties, &path, place))
+                scaled(scalable::read(context, properties, &path, position))
             }
         };
         (result, instances)
     }
 }
 
-/// The dotted path of a template, made only where it is shown.
-pub(super) struct Path<'n> {
+/// The dotted path of a template, which is formatted only when it is needed.
+pub(super) struct TemplatePath<'n> {
     pub(super) name: &'n str,
 }
 
-impl Path<'_> {
-    pub(super) fn of(&self, part: &str) -> String {
+impl TemplatePath<'_> {
+    pub(super) fn child(&self, part: &str) -> String {
         format!("{SECTION}.{}.{part}", self.name)
     }
 }
 
-/// The interfaces that a template or its relationship writes.
-pub(super) fn read_interfaces(context: &mut Context<'_>, node: &Yaml, key: &str, path: &Path<'_>) -> Named<Interface> {
+/// Reads the interfaces that a template or one of its relationships declares.
+pub(super) fn read_interfaces(
+    context: &mut Context<'_>,
+    node: &Yaml,
+    key: &str,
+    path: &TemplatePath<'_>,
+) -> Named<Interface> {
     match node.get(key).filter(|interfaces| !interfaces.is_null()) {
         None => Named::default(),
-        Some(interfaces) => InterfaceReader { schemas: None }.read(context, Some(interfaces), &path.of(key)),
+        Some(interfaces) => InterfaceReader { schemas: None }.read(context, Some(interfaces), &path.child(key)),
     }
 }
 
-/// Values over defaults, with everything that does not fit reported.
+/// Merges property values over their defaults, and reports all schema violations.
 pub(super) fn complete_properties(
     context: &mut Context<'_>,
     data_types: &DataTypes,
     schema: &Properties,
-    written: Option<&Yaml>,
+    declared: Option<&Yaml>,
     owner: &dyn Fn() -> String,
     path: &dyn Fn() -> String,
-    place: Place,
+    position: SourcePosition,
 ) -> Map {
-    context.effort.copy(schema.len());
-    let given = match written.map(Value::from) {
+    context.parse_budget.record_copies(schema.len());
+    let values = match declared.map(Value::from) {
         Some(Value::Map(map)) => map,
         _ => context.empty.clone(),
     };
     let mut completion = Completion::new(&data_types.types, false);
-    let completed = completion.properties(&given, schema, None);
-    if !completion.faults.is_empty() {
-        let faults = std::mem::take(&mut completion.faults);
-        context.fail_properties(faults, &owner(), &path(), written, place);
+    let completed = completion.properties(&values, schema, None);
+    if !completion.errors.is_empty() {
+        let errors = std::mem::take(&mut completion.errors);
+        context.fail_properties(errors, &owner(), &path(), declared, position);
     }
     completed
 }

@@ -1,76 +1,83 @@
-//! Node types (docs/reference/language.md#nodes-and-relationships), and what node and relationship types have in common.
+//! Node types (docs/reference/language.md#nodes-and-relationships), and helpers that node types and relationship types
+//! share.
 
 use std::sync::Arc;
 
-use conclave_yaml::{Node, Place, Text};
+use conclave_yaml::{Node, SharedStr, SourcePosition};
 
 use super::context::Context;
-use super::data_types::{DataTypes, check_written};
+use super::data_types::{DataTypes, reject_null_schemas};
 use super::interfaces::{self, Interface, InterfaceReader, Interfaces};
-use super::order::{circle_text, order};
-use super::properties::{Kind, Schemas, inherit};
+use super::properties::{SchemaKind, SchemaReader, inherit};
+use super::topological_sort::{cycle_message, topological_sort};
 use crate::document::{Entry, Named};
 use crate::schema::Properties;
-use crate::{Class, Fault};
+use crate::{BlueprintError, ErrorClass};
 
-/// Part of the names of all types that are hosts, or derived from one.
+/// A type is a host type if its name, or the name of an ancestor, contains this string.
 const HOST: &str = "cloudify.nodes.Compute";
 
-/// A node type with all that it inherits.
+/// A node type, including everything that it inherits.
 pub(super) struct NodeType {
-    pub(super) name: Text,
-    pub(super) hierarchy: Arc<Vec<Text>>,
+    pub(super) name: SharedStr,
+    pub(super) hierarchy: Arc<Vec<SharedStr>>,
     pub(super) properties: Arc<Properties>,
     runtime_properties: Arc<Properties>,
     pub(super) interfaces: Interfaces,
     pub(super) is_host: bool,
 }
 
-/// Node types by name, without those that are at fault.
+/// The valid node types by name.
 pub(super) type NodeTypes = Named<Arc<NodeType>>;
 
-/// The entries of a section of types, parents before children. Circles are reported and left out.
+/// Returns the entries of a type section, parents before children. Cycles are reported and omitted.
 pub(super) fn ordered_types<'a>(
     context: &mut Context<'a>,
     section: &'static str,
-) -> impl Iterator<Item = (&'a Text, &'a Entry)> + use<'a> {
-    let entries = context.sound_entries(section);
+) -> impl Iterator<Item = (&'a SharedStr, &'a Entry)> + use<'a> {
+    let entries = context.valid_entries(section);
     let mut positions: Named<usize> = Named::default();
-    for (at, (name, _)) in entries.iter().enumerate() {
-        positions.insert((*name).clone(), at);
+    for (index, (name, _)) in entries.iter().enumerate() {
+        positions.insert((*name).clone(), index);
     }
     let parent = |entry: &Entry| positions.get(entry.value.get("derived_from")?.as_str()?).copied();
     let edges: Vec<Vec<usize>> = entries
         .iter()
         .map(|(_, entry)| parent(entry).into_iter().collect())
         .collect();
-    let ordered = order(&edges);
-    for circle in &ordered.circles {
-        let message = circle_text(circle, |at| entries[at].0);
-        let (name, entry) = entries[circle[0]];
-        context.fail(Fault::logic(100, message, format!("{section}.{name}")), entry.key.place);
+    let ordered = topological_sort(&edges);
+    for cycle in &ordered.cycles {
+        let message = cycle_message(cycle, |index| entries[index].0);
+        let (name, entry) = entries[cycle[0]];
+        context.fail(
+            BlueprintError::logic(100, message, format!("{section}.{name}")),
+            entry.key.position,
+        );
     }
-    context.effort.within(ordered.order).map(move |at| entries[at])
+    context
+        .parse_budget
+        .until_exceeded(ordered.order)
+        .map(move |index| entries[index])
 }
 
-/// A type that says nothing at all, which the original stumbles over.
+/// Returns whether a type's definition is null, and reports an error if so. Cloudify also fails on such a type.
 pub(super) fn is_empty_type(context: &mut Context<'_>, section: &str, name: &str, entry: &Entry) -> bool {
     if !entry.value.is_null() {
         return false;
     }
     let message = format!("the type '{name}' is expected to be a dictionary: write '{{}}' for an empty type");
     context.fail(
-        Fault::new(Class::Key, message, format!("{section}.{name}")),
-        entry.key.place,
+        BlueprintError::new(ErrorClass::Key, message, format!("{section}.{name}")),
+        entry.key.position,
     );
     true
 }
 
-/// The parent that a type names. `Err` when there is none of that name, or it is at fault itself.
+/// Returns the parent of a type. Returns `Err` if the parent is undefined or invalid.
 pub(super) fn parent_of<'t, T>(
     context: &mut Context<'_>,
     section: &'static str,
-    what: &str,
+    kind: &str,
     name: &str,
     node: &Node,
     known: &'t Named<Arc<T>>,
@@ -82,50 +89,50 @@ pub(super) fn parent_of<'t, T>(
     if let Some(found) = known.get(parent_name) {
         return Ok(Some(found));
     }
-    if !context.has(section, parent_name) {
+    if !context.has_entry(section, parent_name) {
         let message =
-            format!("Missing definition for {what} '{parent_name}' which is declared as derived by {what} '{name}'");
-        let fault = Fault::logic(103, message, format!("{section}.{name}.derived_from"));
+            format!("Missing definition for {kind} '{parent_name}' which is declared as derived by {kind} '{name}'");
+        let error = BlueprintError::logic(103, message, format!("{section}.{name}.derived_from"));
         let names: Vec<&str> = context.names(section).collect();
-        context.fail_name(fault, parent.place, parent_name, names);
+        context.fail_unknown_name(error, parent.position, parent_name, names);
     }
     Err(())
 }
 
-/// From the root type to the own one.
-pub(super) fn hierarchy(parent: Option<&Arc<Vec<Text>>>, name: &Text) -> Arc<Vec<Text>> {
+/// Returns the type names from the root type to this type.
+pub(super) fn hierarchy(parent: Option<&Arc<Vec<SharedStr>>>, name: &SharedStr) -> Arc<Vec<SharedStr>> {
     let mut hierarchy = parent.map_or_else(Vec::new, |parent| (**parent).clone());
     hierarchy.push(name.clone());
     Arc::new(hierarchy)
 }
 
-/// Properties with those that are inherited.
+/// Reads the properties of a type and merges them with the inherited ones.
 pub(super) fn read_properties(
     context: &mut Context<'_>,
     data_types: &DataTypes,
     node: &Node,
     key: &str,
-    name: &Text,
+    name: &SharedStr,
     path: &str,
     parent: Option<&Arc<Properties>>,
 ) -> Arc<Properties> {
-    let schemas = Schemas {
+    let schemas = SchemaReader {
         types: &data_types.types,
-        kind: Kind::Property,
+        kind: SchemaKind::Property,
     };
-    check_written(context, node.get(key), path);
+    reject_null_schemas(context, node.get(key), path);
     let own = schemas.read_all(context, node.get(key), name, &format!("{path}.{key}"));
     match parent {
         Some(parent) if own.is_empty() => parent.clone(),
         Some(parent) => {
-            context.effort.copy(parent.len());
+            context.parse_budget.record_copies(parent.len());
             Arc::new(inherit(parent, own, &data_types.types))
         }
         None => Arc::new(own),
     }
 }
 
-/// Interfaces with those that are inherited.
+/// Reads the interfaces of a type and merges them with the inherited ones.
 pub(super) fn read_interfaces(
     context: &mut Context<'_>,
     data_types: &DataTypes,
@@ -142,8 +149,8 @@ pub(super) fn read_interfaces(
         Some(parent) => {
             if !own.is_empty() {
                 context
-                    .effort
-                    .copy(parent.values().map(|interface| interface.len()).sum());
+                    .parse_budget
+                    .record_copies(parent.values().map(|interface| interface.len()).sum());
             }
             interfaces::inherit(parent, own)
         }
@@ -163,20 +170,20 @@ pub(super) fn build_node_types(context: &mut Context<'_>, data_types: &DataTypes
             continue;
         };
         let path = format!("{SECTION}.{name}");
-        let faults = context.report.count();
-        let parts = |context: &mut Context<'_>, key, parent: Option<&Arc<Properties>>| {
+        let errors_before = context.report.error_count();
+        let read_section = |context: &mut Context<'_>, key, parent: Option<&Arc<Properties>>| {
             read_properties(context, data_types, &entry.value, key, name, &path, parent)
         };
-        let properties = parts(context, "properties", parent.map(|parent| &parent.properties));
-        let runtime_properties = parts(
+        let properties = read_section(context, "properties", parent.map(|parent| &parent.properties));
+        let runtime_properties = read_section(
             context,
             "runtime_properties",
             parent.map(|parent| &parent.runtime_properties),
         );
         let inherited = parent.map(|parent| &parent.interfaces);
         let interfaces = read_interfaces(context, data_types, &entry.value, "interfaces", &path, inherited);
-        context.report_held(SECTION, name);
-        if context.report.count() > faults {
+        context.report_deferred(SECTION, name);
+        if context.report.error_count() > errors_before {
             continue;
         }
         let node_type = NodeType {
@@ -192,10 +199,10 @@ pub(super) fn build_node_types(context: &mut Context<'_>, data_types: &DataTypes
     types
 }
 
-/// Where an element's name stands.
-pub(super) fn place_of(context: &Context<'_>, section: &str, name: &str) -> Place {
+/// Returns the source position of an entry's name.
+pub(super) fn entry_position(context: &Context<'_>, section: &str, name: &str) -> SourcePosition {
     context
         .entries(section)
         .and_then(|entries| entries.get(name))
-        .map_or_else(Place::default, |entry| entry.key.place)
+        .map_or_else(SourcePosition::default, |entry| entry.key.position)
 }

@@ -3,22 +3,22 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use conclave_yaml::{Node, Text};
+use conclave_yaml::{Node, SharedStr};
 
 use super::context::Context;
 use super::data_types::DataTypes;
-use super::properties::{Kind, Schemas, to_map};
-use super::resolve::{Plugins, Subject, empty_mapping, report};
+use super::properties::{SchemaKind, SchemaReader, to_map};
+use super::resolve::{Plugins, Subject, empty_mapping_error, report_resolve_error};
 use crate::document::Entry;
 use crate::plan::PluginList;
-use crate::{Class, Fault, Map, Value};
+use crate::{BlueprintError, ErrorClass, Map, Value};
 
 const SECTION: &str = "workflows";
 
 /// The workflows of a plan.
 pub(super) struct Workflows {
     pub(super) entries: Map,
-    /// The plugins that they use, one per name.
+    /// The plugins that the workflows use, one per name.
     pub(super) plugins: PluginList,
 }
 
@@ -26,13 +26,13 @@ pub(super) struct Workflows {
 pub(super) fn build(context: &mut Context<'_>, data_types: &DataTypes, plugins: &Plugins<'_>) -> Workflows {
     let mut entries = Map::new();
     let mut used = Vec::new();
-    let mut known = HashSet::new();
-    for (name, entry) in context.sound_entries(SECTION) {
+    let mut seen = HashSet::new();
+    for (name, entry) in context.valid_entries(SECTION) {
         let Some((plugin, workflow)) = read(context, data_types, plugins, name, entry) else {
             continue;
         };
         entries.insert(name.clone(), workflow);
-        if known.insert(plugin.clone()) {
+        if seen.insert(plugin.clone()) {
             used.extend(plugins.get(&plugin).cloned());
         }
     }
@@ -46,27 +46,30 @@ fn read(
     context: &mut Context<'_>,
     data_types: &DataTypes,
     plugins: &Plugins<'_>,
-    name: &Text,
+    name: &SharedStr,
     entry: &Entry,
-) -> Option<(Text, Map)> {
+) -> Option<(SharedStr, Map)> {
     let node = &entry.value;
     let path = format!("{SECTION}.{name}");
     if node.is_null() {
         let message = format!("'{name}' key is required but it is currently missing");
-        context.fail(Fault::coded(Class::Format, 1, message, path), entry.key.place);
+        context.fail(
+            BlueprintError::with_code(ErrorClass::Format, 1, message, path),
+            entry.key.position,
+        );
         return None;
     }
-    let mapping = node.as_text().or_else(|| node.get("mapping")?.as_text())?;
-    let place = node.get("mapping").map_or(node.place, |mapping| mapping.place);
+    let mapping = node.as_shared_str().or_else(|| node.get("mapping")?.as_shared_str())?;
+    let position = node.get("mapping").map_or(node.position, |mapping| mapping.position);
     let mut parameters = parameters(context, data_types, node, name, &path);
     let cascading = node.get("is_cascading").map_or(Value::Bool(false), Value::from);
     let rules = node.get("availability_rules").map_or(Value::Null, Value::from);
     check_rules(context, node, &path);
-    if context.report_held(SECTION, name) {
+    if context.report_deferred(SECTION, name) {
         return None;
     }
     if mapping.is_empty() {
-        context.fail(empty_mapping(name), place);
+        context.fail(empty_mapping_error(name), position);
         return None;
     }
     let subject = Subject {
@@ -75,10 +78,10 @@ fn read(
         code: 21,
         path: &path,
     };
-    let call = match plugins.call(mapping, &parameters, subject) {
+    let call = match plugins.resolve_call(mapping, &parameters, subject) {
         Ok(call) => call,
-        Err(fault) => {
-            report(context, fault, place);
+        Err(error) => {
+            report_resolve_error(context, error, position);
             return None;
         }
     };
@@ -99,10 +102,10 @@ fn read(
     Some((call.plugin, workflow))
 }
 
-fn parameters(context: &mut Context<'_>, data_types: &DataTypes, node: &Node, name: &Text, path: &str) -> Map {
-    let schemas = Schemas {
+fn parameters(context: &mut Context<'_>, data_types: &DataTypes, node: &Node, name: &SharedStr, path: &str) -> Map {
+    let schemas = SchemaReader {
         types: &data_types.types,
-        kind: Kind::Parameter,
+        kind: SchemaKind::Parameter,
     };
     let properties = schemas.read_all(context, node.get("parameters"), name, &format!("{path}.parameters"));
     to_map(&properties)
@@ -124,7 +127,7 @@ fn check_rules(context: &mut Context<'_>, node: &Node, path: &str) {
                 STATES.join(", ")
             );
             let path = format!("{path}.availability_rules.node_instances_active");
-            context.fail_name(Fault::logic(103, message, path), value.place, state, STATES);
+            context.fail_unknown_name(BlueprintError::logic(103, message, path), value.position, state, STATES);
         }
     }
 }

@@ -1,36 +1,36 @@
-//! The other deployments that a deployment names: the calls of `get_capability` in its plan.
+//! Finds a deployment's dependencies on other deployments, which are the `get_capability` calls in its plan.
 
 use rustc_hash::FxHashMap as HashMap;
 use serde_json::json;
 
-use crate::functions::{EarlyContext, FunctionName, each_call, each_spot};
+use crate::functions::{FunctionName, PlanContext, for_each_call, for_each_scan_target};
 use crate::topology::Instance;
-use crate::{Class, Fault, Plan, Text, Value};
+use crate::{BlueprintError, ErrorClass, Plan, Text, Value};
 
-/// A call that names another deployment, in one of the contexts that it is evaluated in.
+/// A call that refers to another deployment, in one of the contexts in which it is evaluated.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Dependency {
-    /// The place of the call, and `.get_capability`.
+    /// The path of the call, followed by `.get_capability`.
     pub function_identifier: Text,
-    /// The other deployment's id, unless a function gives it.
+    /// The ID of the other deployment, or `None` if a function computes it.
     pub target: Option<Value>,
-    /// What the call names: an id or a function.
+    /// The first argument of the call: an ID or a function call.
     pub target_expression: Value,
-    /// The instance that SELF means.
+    /// The instance that `SELF` refers to.
     pub self_id: Option<Text>,
-    /// The ends that SOURCE and TARGET mean.
-    pub ends: Option<(Text, Text)>,
+    /// The instances that `SOURCE` and `TARGET` refer to.
+    pub source_and_target: Option<(Text, Text)>,
 }
 
 impl Dependency {
-    /// `function_identifier`, `target_deployment` and `context`.
+    /// Returns a JSON object with `function_identifier`, `target_deployment` and `context`.
     pub fn to_json(&self) -> serde_json::Value {
         let target = self.target.as_ref().map(Value::to_json);
         let mut context = serde_json::Map::new();
         if let Some(id) = &self.self_id {
             context.insert("self".into(), json!(**id));
         }
-        if let Some((source, target)) = &self.ends {
+        if let Some((source, target)) = &self.source_and_target {
             context.insert("source".into(), json!(**source));
             context.insert("target".into(), json!(**target));
         }
@@ -42,16 +42,16 @@ impl Dependency {
     }
 }
 
-/// A call of `get_capability` in a plan.
-pub(super) struct Naming {
-    place: Text,
+/// A `get_capability` call in a plan.
+pub(super) struct CapabilityCall {
+    location: Text,
     target: Value,
     literal: bool,
-    whose: Whose,
+    owner: CallOwner,
 }
 
-enum Whose {
-    Nobody,
+enum CallOwner {
+    Deployment,
     Node(Text),
     Relationship {
         source: Text,
@@ -60,11 +60,11 @@ enum Whose {
     },
 }
 
-/// The calls in the scanned places of a plan with evaluated functions.
-pub(super) fn find(plan: &Plan) -> Vec<Naming> {
+/// Returns the `get_capability` calls in the scanned parts of an evaluated plan.
+pub(super) fn find(plan: &Plan) -> Vec<CapabilityCall> {
     let mut found = Vec::new();
-    each_spot(plan, &mut |spot| {
-        each_call(spot.values, &spot.place, &mut |_, call, place| {
+    for_each_scan_target(plan, &mut |scan_target| {
+        for_each_call(scan_target.values, &scan_target.location, &mut |_, call, location| {
             if call.name != FunctionName::GetCapability {
                 return;
             }
@@ -72,10 +72,10 @@ pub(super) fn find(plan: &Plan) -> Vec<Naming> {
                 return;
             };
             let name = |node: usize| plan.nodes.get(node).map(|node| node.name.clone());
-            let whose = match (spot.context, spot.relationship) {
-                (EarlyContext::Node { node, .. }, _) => name(node).map(Whose::Node),
-                (EarlyContext::Relationship { source, .. }, Some(relationship)) => {
-                    name(source).map(|source| Whose::Relationship {
+            let owner = match (scan_target.context, scan_target.relationship) {
+                (PlanContext::Node { node, .. }, _) => name(node).map(CallOwner::Node),
+                (PlanContext::Relationship { source, .. }, Some(relationship)) => {
+                    name(source).map(|source| CallOwner::Relationship {
                         source,
                         target: relationship.target_id.clone(),
                         type_name: relationship.type_name.clone(),
@@ -83,23 +83,27 @@ pub(super) fn find(plan: &Plan) -> Vec<Naming> {
                 }
                 _ => None,
             };
-            found.push(Naming {
-                place: format!("{place}.{}", call.name).into(),
+            found.push(CapabilityCall {
+                location: format!("{location}.{}", call.name).into(),
                 target: target.clone(),
                 literal: !crate::functions::is_call(target),
-                whose: whose.unwrap_or(Whose::Nobody),
+                owner: owner.unwrap_or(CallOwner::Deployment),
             });
         });
     });
     found
 }
 
-/// The calls in each context that they are evaluated in: once for each instance of the node that they belong to.
+/// Expands the calls into one dependency per evaluation context, that is, per instance of the node that contains the
+/// call.
 ///
 /// # Errors
-/// When an instance lacks the relationship that a call belongs to: its target has no instances, or another relationship to the
-/// same target took its place.
-pub(super) fn of_instances(calls: &[Naming], instances: &[Instance]) -> Result<Vec<Dependency>, Fault> {
+/// If an instance lacks the relationship that contains a call. This happens if the target has no instances, or another
+/// relationship to the same target replaced it.
+pub(super) fn expand_for_instances(
+    calls: &[CapabilityCall],
+    instances: &[Instance],
+) -> Result<Vec<Dependency>, BlueprintError> {
     if calls.is_empty() {
         return Ok(Vec::new());
     }
@@ -110,20 +114,20 @@ pub(super) fn of_instances(calls: &[Naming], instances: &[Instance]) -> Result<V
     let of_node = |node: &str| by_node.get(node).map(Vec::as_slice).unwrap_or_default();
     let mut dependencies = Vec::new();
     for call in calls {
-        let bare = Dependency {
-            function_identifier: call.place.clone(),
+        let base = Dependency {
+            function_identifier: call.location.clone(),
             target: call.literal.then(|| call.target.clone()),
             target_expression: call.target.clone(),
             self_id: None,
-            ends: None,
+            source_and_target: None,
         };
-        match &call.whose {
-            Whose::Nobody => dependencies.push(bare),
-            Whose::Node(node) => dependencies.extend(of_node(node).iter().map(|instance| Dependency {
+        match &call.owner {
+            CallOwner::Deployment => dependencies.push(base),
+            CallOwner::Node(node) => dependencies.extend(of_node(node).iter().map(|instance| Dependency {
                 self_id: Some(instance.id.clone()),
-                ..bare.clone()
+                ..base.clone()
             })),
-            Whose::Relationship {
+            CallOwner::Relationship {
                 source,
                 target,
                 type_name,
@@ -136,12 +140,12 @@ pub(super) fn of_instances(calls: &[Naming], instances: &[Instance]) -> Result<V
                         .map(|relationship| relationship.target_id.clone())
                         .ok_or_else(|| {
                             let message = format!("'{}' has no relationship {type_name} to '{target}'", instance.id);
-                            Fault::new(Class::Key, message, call.place.to_string())
+                            BlueprintError::new(ErrorClass::Key, message, call.location.to_string())
                         })?;
                     dependencies.push(Dependency {
                         self_id: Some(instance.id.clone()),
-                        ends: Some((instance.id.clone(), target)),
-                        ..bare.clone()
+                        source_and_target: Some((instance.id.clone(), target)),
+                        ..base.clone()
                     });
                 }
             }

@@ -1,46 +1,61 @@
-//! The plan with every function evaluated that needs no running deployment.
+//! Evaluates all functions in a plan that do not need a running deployment.
 
 use std::sync::Arc;
 
-use crate::functions::{Early, EarlyContext, Engine, Place, Quiet, Scope, Site, call};
+use crate::functions::{CallFreeCache, CallSite, Engine, PlanContext, PlanEvaluator, Scope, ValuePath, call};
 use crate::plan::{Operation, Operations};
-use crate::{Fault, Map, Plan, Value};
+use crate::{BlueprintError, Map, Plan, Value};
 
-/// Evaluates the scanned places of a plan in order: those of each node, then the sections.
+/// Evaluates the scanned parts of a plan in order: first those of each node, then the other sections.
 ///
-/// What holds no call is shared with `plan`, not copied.
-pub(super) fn evaluate(plan: &Plan, inputs: Map, runtime_only: bool) -> Result<Plan, Fault> {
+/// Values without function calls are shared with `plan` instead of being copied.
+pub(super) fn evaluate(plan: &Plan, inputs: Map, runtime_only: bool) -> Result<Plan, BlueprintError> {
     let mut result = plan.clone();
     let mut evaluation = Evaluation {
-        early: Early::new(&plan.nodes, inputs, runtime_only),
-        quiet: Quiet::default(),
+        evaluator: PlanEvaluator::new(&plan.nodes, inputs, runtime_only),
+        call_free: CallFreeCache::default(),
     };
     for (index, node) in result.nodes.iter_mut().enumerate() {
         let name = node.name.clone();
         if let Some(properties) = evaluation
-            .early
-            .evaluate_properties(index, &Place::Root(&["nodes", &name, "properties"]))?
+            .evaluator
+            .evaluate_properties(index, &ValuePath::Root(&["nodes", &name, "properties"]))?
         {
             node.properties = properties;
         }
-        let own = EarlyContext::Node {
+        let node_context = PlanContext::Node {
             node: index,
             operation: false,
         };
-        let place = Place::Root(&["nodes", &name, "capabilities", "scalable"]);
+        let location = ValuePath::Root(&["nodes", &name, "capabilities", "scalable"]);
         let scalable = &mut node.capabilities.scalable.properties;
-        evaluation.map(scalable, Scope::Node, own, &place)?;
-        let own = EarlyContext::Node {
+        evaluation.map(scalable, Scope::Node, node_context, &location)?;
+        let node_context = PlanContext::Node {
             node: index,
             operation: true,
         };
-        evaluation.operations(&mut node.operations, Scope::Node, own, &["nodes", &name, "operations"])?;
+        evaluation.operations(
+            &mut node.operations,
+            Scope::Node,
+            node_context,
+            &["nodes", &name, "operations"],
+        )?;
         for relationship in &mut node.relationships {
-            let target = evaluation.early.node(&relationship.target_id);
-            let ends = EarlyContext::Relationship { source: index, target };
+            let target = evaluation.evaluator.node(&relationship.target_id);
+            let relationship_context = PlanContext::Relationship { source: index, target };
             let path = ["nodes", &name, &relationship.type_name.clone()];
-            evaluation.operations(&mut relationship.source_operations, Scope::Relationship, ends, &path)?;
-            evaluation.operations(&mut relationship.target_operations, Scope::Relationship, ends, &path)?;
+            evaluation.operations(
+                &mut relationship.source_operations,
+                Scope::Relationship,
+                relationship_context,
+                &path,
+            )?;
+            evaluation.operations(
+                &mut relationship.target_operations,
+                Scope::Relationship,
+                relationship_context,
+                &path,
+            )?;
         }
     }
     let section = Scope::Section;
@@ -59,36 +74,48 @@ pub(super) fn evaluate(plan: &Plan, inputs: Map, runtime_only: bool) -> Result<P
     )?;
     evaluation.section(&mut result.capabilities, section("capabilities"), "capabilities", None)?;
     evaluation.section(&mut result.labels, section("labels"), "labels", None)?;
-    let place = Place::Root(&["deployment_settings"]);
+    let location = ValuePath::Root(&["deployment_settings"]);
     let settings = &mut result.deployment_settings;
-    evaluation.map(settings, section("deployment_settings"), EarlyContext::Nobody, &place)?;
-    result.inputs = evaluation.early.into_inputs();
+    evaluation.map(settings, section("deployment_settings"), PlanContext::Global, &location)?;
+    result.inputs = evaluation.evaluator.into_inputs();
     Ok(result)
 }
 
 struct Evaluation<'p> {
-    early: Early<'p>,
-    quiet: Quiet,
+    evaluator: PlanEvaluator<'p>,
+    call_free: CallFreeCache,
 }
 
 impl Evaluation<'_> {
     /// Evaluates the values of a mapping.
-    fn map(&mut self, map: &mut Map, scope: Scope, context: EarlyContext, place: &Place<'_>) -> Result<(), Fault> {
-        let site = Site {
+    fn map(
+        &mut self,
+        map: &mut Map,
+        scope: Scope,
+        context: PlanContext,
+        location: &ValuePath<'_>,
+    ) -> Result<(), BlueprintError> {
+        let site = CallSite {
             scope,
             context: &context,
-            place,
+            location,
             depth: 0,
             in_place: true,
         };
-        if let Some(changed) = self.early.evaluate_entries(map, &site)? {
+        if let Some(changed) = self.evaluator.evaluate_entries(map, &site)? {
             *map = changed;
         }
         Ok(())
     }
 
-    /// Evaluates the entries of a section, or the mapping that each has under `inner`.
-    fn section(&mut self, section: &mut Map, scope: Scope, name: &str, inner: Option<&str>) -> Result<(), Fault> {
+    /// Evaluates each entry of a section, or only the mapping under the entry's key `inner`.
+    fn section(
+        &mut self,
+        section: &mut Map,
+        scope: Scope,
+        name: &str,
+        inner: Option<&str>,
+    ) -> Result<(), BlueprintError> {
         let mut changed: Vec<(crate::Text, Value)> = Vec::new();
         for (key, entry) in section.iter() {
             let values = match inner {
@@ -99,8 +126,8 @@ impl Evaluation<'_> {
             let mut path = vec![name, key];
             path.extend(inner);
             let mut evaluated = values.clone();
-            self.map(&mut evaluated, scope, EarlyContext::Nobody, &Place::Root(&path))?;
-            if evaluated.is_same(values) {
+            self.map(&mut evaluated, scope, PlanContext::Global, &ValuePath::Root(&path))?;
+            if evaluated.ptr_eq(values) {
                 continue;
             }
             let entry = match (inner, entry) {
@@ -119,22 +146,22 @@ impl Evaluation<'_> {
         Ok(())
     }
 
-    /// Evaluates the inputs of operations, and marks those that are left with a call for later.
+    /// Evaluates the inputs of operations, and marks the operations that still contain a call to evaluate at run time.
     fn operations(
         &mut self,
         operations: &mut Operations,
         scope: Scope,
-        context: EarlyContext,
+        context: PlanContext,
         path: &[&str],
-    ) -> Result<(), Fault> {
-        if self.quiet.operations(operations) {
+    ) -> Result<(), BlueprintError> {
+        if self.call_free.operations(operations) {
             return Ok(());
         }
-        // An operation stands under its full and its short name: it is evaluated once.
+        // An operation appears under its qualified name and its short name, but it is evaluated only once.
         let mut done: Vec<(Arc<Operation>, Arc<Operation>)> = Vec::new();
         let mut changed = Vec::new();
         for (name, operation) in operations.iter() {
-            if self.quiet.mapping(&operation.inputs) {
+            if self.call_free.mapping(&operation.inputs) {
                 continue;
             }
             if let Some((_, result)) = done.iter().find(|(before, _)| Arc::ptr_eq(before, operation)) {
@@ -144,15 +171,15 @@ impl Evaluation<'_> {
             let mut parts = path.to_vec();
             parts.extend([&**name, "inputs"]);
             let mut inputs = operation.inputs.clone();
-            self.early.take_waiting();
-            self.map(&mut inputs, scope, context, &Place::Root(&parts))?;
-            let waiting = self.early.take_waiting() || inputs.values().any(waits);
-            if inputs.is_same(&operation.inputs) && !waiting {
+            self.evaluator.take_deferred_flag();
+            self.map(&mut inputs, scope, context, &ValuePath::Root(&parts))?;
+            let has_deferred_calls = self.evaluator.take_deferred_flag() || inputs.values().any(has_runtime_call);
+            if inputs.ptr_eq(&operation.inputs) && !has_deferred_calls {
                 continue;
             }
             let result = Arc::new(Operation {
                 inputs,
-                has_intrinsic_functions: operation.has_intrinsic_functions || waiting,
+                has_intrinsic_functions: operation.has_intrinsic_functions || has_deferred_calls,
                 ..(**operation).clone()
             });
             done.push((operation.clone(), result.clone()));
@@ -165,11 +192,12 @@ impl Evaluation<'_> {
     }
 }
 
-/// Whether a call that needs a running deployment is left in the value, wherever it came from.
-fn waits(value: &Value) -> bool {
+/// Returns whether the value still contains a call that needs a running deployment, regardless of where the call came
+/// from.
+fn has_runtime_call(value: &Value) -> bool {
     match value {
-        Value::List(items) => items.iter().any(waits),
-        Value::Map(map) => call(value).is_some_and(|call| !call.name.is_hybrid()) || map.values().any(waits),
+        Value::List(items) => items.iter().any(has_runtime_call),
+        Value::Map(map) => call(value).is_some_and(|call| !call.name.is_hybrid()) || map.values().any(has_runtime_call),
         _ => false,
     }
 }

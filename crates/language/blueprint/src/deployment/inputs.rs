@@ -1,20 +1,24 @@
-//! The values of a deployment's inputs (docs/reference/language.md#inputs).
+//! Resolves and validates the input values of a deployment (docs/reference/language.md#inputs).
 
 use super::DeploymentRequest;
-use super::constraints::{Search, check_value};
+use super::constraints::{EntitySearch, check_value};
 use crate::functions::python_literal;
 use crate::schema::{DataTypes, complete};
-use crate::{Class, Fault, Map, Plan, Text, Value};
+use crate::{BlueprintError, ErrorClass, Map, Plan, Text, Value};
 
-/// The code of an input that violates its type.
+/// The error code for an input that violates its type.
 const VIOLATES_TYPE: i32 = 214;
 
-/// A value for every declared input: what is given, else the default, else what the data type gives by itself, else null where
-/// the input is not required.
+/// Returns a value for every declared input. It uses the provided value, then the default, then the defaults of the
+/// data type, and finally null if the input is optional.
 ///
 /// # Errors
-/// When inputs are missing, given but not declared, of a wrong type, or against their constraints.
-pub(super) fn take(plan: &Plan, request: &DeploymentRequest, search: Option<&dyn Search>) -> Result<Map, Fault> {
+/// If inputs are missing, undeclared or of the wrong type, or violate their constraints.
+pub(super) fn resolve_inputs(
+    plan: &Plan,
+    request: &DeploymentRequest,
+    search: Option<&dyn EntitySearch>,
+) -> Result<Map, BlueprintError> {
     let types = DataTypes::new(&plan.data_types);
     let mut values = request.inputs.clone();
     let mut missing: Vec<&Text> = Vec::new();
@@ -23,10 +27,10 @@ pub(super) fn take(plan: &Plan, request: &DeploymentRequest, search: Option<&dyn
         let schema = schema.as_map().unwrap_or(&empty);
         let type_name = schema.get("type").and_then(Value::as_str);
         let path = format!("inputs.{name}");
-        let given = values
+        let provided = values
             .get(name)
             .or_else(|| schema.get("default").filter(|default| !default.is_null()));
-        let value = match given {
+        let value = match provided {
             Some(value) => value.clone(),
             None => {
                 let by_type = complete(&Value::from(Map::new()), type_name, &types, &path).ok();
@@ -44,50 +48,53 @@ pub(super) fn take(plan: &Plan, request: &DeploymentRequest, search: Option<&dyn
             }
         };
         let value = if request.auto_correct {
-            corrected(value, type_name)
+            coerce(value, type_name)
         } else {
             value
         };
         check_value(name, schema, &value, search)?;
-        let value = complete(&value, type_name, &types, &path).map_err(|fault| match fault.class {
-            Class::Logic => Fault::coded(Class::Parsing, VIOLATES_TYPE, fault.message, fault.path),
-            _ => fault,
+        let value = complete(&value, type_name, &types, &path).map_err(|error| match error.class {
+            ErrorClass::Logic => {
+                BlueprintError::with_code(ErrorClass::Parsing, VIOLATES_TYPE, error.message, error.path)
+            }
+            _ => error,
         })?;
         values.insert(name.clone(), value);
     }
-    refuse(plan, &missing, &values)?;
+    reject_missing_and_unknown(plan, &missing, &values)?;
     Ok(values)
 }
 
-fn refuse(plan: &Plan, missing: &[&Text], values: &Map) -> Result<(), Fault> {
-    let shown = |names: &mut dyn Iterator<Item = &Text>| python_literal(&names.map(Value::from).collect());
-    let expected = || shown(&mut plan.inputs.keys());
+fn reject_missing_and_unknown(plan: &Plan, missing: &[&Text], values: &Map) -> Result<(), BlueprintError> {
+    let format_names = |names: &mut dyn Iterator<Item = &Text>| python_literal(&names.map(Value::from).collect());
+    let expected = || format_names(&mut plan.inputs.keys());
     if !missing.is_empty() {
         let message = format!(
             "Required inputs {} were not specified - expected inputs: {}",
-            shown(&mut missing.iter().copied()),
+            format_names(&mut missing.iter().copied()),
             expected()
         );
-        return Err(Fault::new(Class::MissingRequiredInput, message, "inputs"));
+        return Err(BlueprintError::new(ErrorClass::MissingRequiredInput, message, "inputs"));
     }
     let unknown: Vec<&Text> = values.keys().filter(|name| !plan.inputs.contains_key(*name)).collect();
     if !unknown.is_empty() {
         let message = format!(
             "Unknown inputs {} specified - expected inputs: {}",
-            shown(&mut unknown.into_iter()),
+            format_names(&mut unknown.into_iter()),
             expected()
         );
-        return Err(Fault::new(Class::UnknownInput, message, "inputs"));
+        return Err(BlueprintError::new(ErrorClass::UnknownInput, message, "inputs"));
     }
     Ok(())
 }
 
-/// The number or truth value that a text stands for, where the type asks for one; else the value itself.
-fn corrected(value: Value, type_name: Option<&str>) -> Value {
+/// Converts a string to a number or boolean if the type requires one and the string can be parsed. Otherwise returns
+/// the value unchanged.
+fn coerce(value: Value, type_name: Option<&str>) -> Value {
     let Value::String(text) = &value else { return value };
-    let correct = match type_name {
-        Some("integer") => whole(text),
-        Some("float") => float(text).map(Value::Float),
+    let coerced = match type_name {
+        Some("integer") => parse_integer(text),
+        Some("float") => parse_float(text).map(Value::Float),
         Some("boolean") => match &**text {
             "true" => Some(Value::Bool(true)),
             "false" => Some(Value::Bool(false)),
@@ -95,12 +102,12 @@ fn corrected(value: Value, type_name: Option<&str>) -> Value {
         },
         _ => None,
     };
-    correct.unwrap_or(value)
+    coerced.unwrap_or(value)
 }
 
-/// Digits with a sign, blanks around and single underscores between them.
-fn whole(text: &str) -> Option<Value> {
-    let digits = plain_digits(text.trim())?;
+/// Parses an integer with an optional sign, surrounding whitespace, and single underscores between digits.
+fn parse_integer(text: &str) -> Option<Value> {
+    let digits = strip_underscores(text.trim())?;
     let (sign, digits) = match digits.strip_prefix('-') {
         Some(rest) => ("-", rest.to_owned()),
         None => ("", digits.strip_prefix('+').unwrap_or(&digits).to_owned()),
@@ -120,8 +127,8 @@ fn whole(text: &str) -> Option<Value> {
     )
 }
 
-fn float(text: &str) -> Option<f64> {
-    let text = plain_digits(text.trim())?;
+fn parse_float(text: &str) -> Option<f64> {
+    let text = strip_underscores(text.trim())?;
     let unsigned = text.trim_start_matches(['+', '-']);
     match unsigned.to_ascii_lowercase().as_str() {
         "inf" | "infinity" | "nan" => text.to_ascii_lowercase().parse().ok(),
@@ -130,8 +137,8 @@ fn float(text: &str) -> Option<f64> {
     }
 }
 
-/// Without the underscores that may stand between digits; nothing where they stand elsewhere.
-fn plain_digits(text: &str) -> Option<String> {
+/// Removes the underscores between digits. Returns `None` if there is an underscore anywhere else.
+fn strip_underscores(text: &str) -> Option<String> {
     let bytes = text.as_bytes();
     let is_digit = |index: Option<usize>| index.and_then(|index| bytes.get(index)).is_some_and(u8::is_ascii_digit);
     for (index, _) in text.match_indices('_') {
@@ -147,21 +154,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_become_what_the_type_asks_for() {
-        let corrected = |text: &str, type_name: &str| corrected(text.into(), Some(type_name));
-        assert_eq!(corrected("12", "integer"), Value::Int(12));
-        assert_eq!(corrected(" -1_000 ", "integer"), Value::Int(-1000));
-        assert_eq!(corrected("007", "integer"), Value::Int(7));
-        assert_eq!(corrected("1_", "integer"), "1_".into());
-        assert_eq!(corrected("1.0", "integer"), "1.0".into());
+    fn strings_are_coerced_to_the_input_type() {
+        let coerce = |text: &str, type_name: &str| coerce(text.into(), Some(type_name));
+        assert_eq!(coerce("12", "integer"), Value::Int(12));
+        assert_eq!(coerce(" -1_000 ", "integer"), Value::Int(-1000));
+        assert_eq!(coerce("007", "integer"), Value::Int(7));
+        assert_eq!(coerce("1_", "integer"), "1_".into());
+        assert_eq!(coerce("1.0", "integer"), "1.0".into());
         assert_eq!(
-            corrected("99999999999999999999", "integer"),
+            coerce("99999999999999999999", "integer"),
             Value::BigInt("99999999999999999999".into())
         );
-        assert_eq!(corrected("1e3", "float"), Value::Float(1000.0));
-        assert_eq!(corrected("-inf", "float"), Value::Float(f64::NEG_INFINITY));
-        assert_eq!(corrected("true", "boolean"), Value::Bool(true));
-        assert_eq!(corrected("True", "boolean"), "True".into());
-        assert_eq!(corrected("1", "string"), "1".into());
+        assert_eq!(coerce("1e3", "float"), Value::Float(1000.0));
+        assert_eq!(coerce("-inf", "float"), Value::Float(f64::NEG_INFINITY));
+        assert_eq!(coerce("true", "boolean"), Value::Bool(true));
+        assert_eq!(coerce("True", "boolean"), "True".into());
+        assert_eq!(coerce("1", "string"), "1".into());
     }
 }

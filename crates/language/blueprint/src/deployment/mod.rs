@@ -1,5 +1,5 @@
-//! From a plan and inputs to a deployment plan (docs/reference/language.md#the-deployment-plan): inputs are taken, functions are evaluated as far as
-//! they can be, and templates become instances.
+//! Creates a deployment plan from a plan and inputs (docs/reference/language.md#the-deployment-plan): resolves the
+//! inputs, evaluates functions as far as possible, and expands templates into instances.
 
 mod constraints;
 mod dependencies;
@@ -9,87 +9,89 @@ mod secrets;
 
 use rustc_hash::FxHashSet as HashSet;
 
-use crate::topology::{Chosen, Existing, Graph, IdSource, Instance, Template, connect, expand};
-use crate::{Fault, Map, Plan, Text, Value};
+use crate::topology::{ExistingInstance, Graph, IdSource, Instance, TargetChoice, Template, connect, expand};
+use crate::{BlueprintError, Map, Plan, Text, Value};
 
-pub use constraints::{Search, check_value};
+pub use constraints::{EntitySearch, check_value};
 pub use dependencies::Dependency;
 
-/// What a deployment is made from, besides the plan.
+/// The parameters for creating a deployment plan.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct DeploymentRequest {
-    /// Values by input.
+    /// Input values by name.
     pub inputs: Map,
-    /// Leave every function to the run time.
+    /// Whether to defer the evaluation of all functions to run time.
     pub runtime_only: bool,
-    /// Turn texts into the numbers and truth values that their inputs ask for, where they are some.
+    /// Whether to convert strings to numbers or booleans where the input type requires it and the string can be parsed.
     pub auto_correct: bool,
-    /// Ids of instances that are not to be used again.
+    /// Instance IDs that must not be reused.
     pub taken_ids: Vec<Text>,
 }
 
-/// What making a deployment has to know of the model: which secrets exist, and what ids may be given as inputs.
-pub trait Surroundings {
-    /// Whether there is a secret of that name; nothing where secrets are not supported at all.
+/// Access to the manager's data while a deployment is created: which secrets exist, and which IDs are valid input
+/// values.
+pub trait ManagerLookup {
+    /// Returns whether the secret exists, or `None` if secrets are not supported.
     ///
     /// # Errors
-    /// When the store fails.
-    fn has_secret(&self, name: &str) -> Result<Option<bool>, Fault>;
+    /// If the store fails.
+    fn has_secret(&self, name: &str) -> Result<Option<bool>, BlueprintError>;
 
-    /// The search for values of inputs that name objects of the model; nothing where it is not supported.
-    fn search(&self) -> Option<&dyn Search> {
+    /// Returns the search that validates inputs of ID types, or `None` if searching is not supported.
+    fn search(&self) -> Option<&dyn EntitySearch> {
         None
     }
 }
 
-/// Nothing is known: no secrets, no search.
+/// A [`ManagerLookup`] that supports neither secrets nor searches.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct NoSurroundings;
+pub struct NoManagerLookup;
 
-impl Surroundings for NoSurroundings {
-    fn has_secret(&self, _: &str) -> Result<Option<bool>, Fault> {
+impl ManagerLookup for NoManagerLookup {
+    fn has_secret(&self, _: &str) -> Result<Option<bool>, BlueprintError> {
         Ok(None)
     }
 }
 
-/// A plan with values, and the instances that it asks for.
+/// A plan with input values, and its node instances.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DeploymentPlan {
-    /// The plan, functions evaluated; its inputs are plain values.
+    /// The plan with its functions evaluated. Its `inputs` are values instead of schemas.
     pub plan: Plan,
-    /// In the order of their templates.
+    /// The node instances, in template order.
     pub instances: Vec<Instance>,
-    /// The other deployments that this one names, by the places where it does.
+    /// References to other deployments, for each call that makes one.
     pub dependencies: Vec<Dependency>,
 }
 
 impl DeploymentPlan {
-    /// The plan as JSON with `node_instances` and `inter_deployment_functions`, as clients see it.
+    /// Returns the JSON that clients see: the plan plus `node_instances` and `inter_deployment_functions`.
     pub fn to_json(&self) -> serde_json::Value {
         let mut json = self.plan.to_json();
-        // Lists of texts and mappings with texts for keys, which is all that could fail.
+        // Serialization cannot fail: instances contain only strings, lists and mappings with string keys.
         json["node_instances"] = serde_json::to_value(&self.instances).unwrap_or_default();
         json["inter_deployment_functions"] = self.dependencies.iter().map(Dependency::to_json).collect();
         json
     }
 }
 
-/// Makes a deployment plan.
+/// Creates a deployment plan.
 ///
 /// # Errors
-/// A fault for the first of: inputs that are missing, unknown, of a wrong type or against their constraints; a function that
-/// cannot be evaluated; secrets that do not exist; a topology that cannot be expanded. Nothing is half done.
+/// The first of these: inputs that are missing, unknown, of the wrong type or in violation of their constraints; a
+/// function that cannot be evaluated; secrets that do not exist; a topology that cannot be expanded. A failure has no
+/// partial effects.
 pub fn deployment_plan(
     plan: &Plan,
     request: &DeploymentRequest,
-    surroundings: &dyn Surroundings,
+    lookup: &dyn ManagerLookup,
     ids: &mut dyn IdSource,
-) -> Result<DeploymentPlan, Fault> {
-    let inputs = inputs::take(plan, request, surroundings.search())?;
+) -> Result<DeploymentPlan, BlueprintError> {
+    let inputs = inputs::resolve_inputs(plan, request, lookup.search())?;
     let plan = evaluation::evaluate(plan, inputs, request.runtime_only)?;
-    secrets::check(&plan, surroundings, request.runtime_only)?;
+    secrets::check(&plan, lookup, request.runtime_only)?;
     let instances = expand_plan(&plan, &request.taken_ids, ids)?;
-    let dependencies = named_deployments(&plan, &instances)?;
+    let dependencies = deployment_dependencies(&plan, &instances)?;
     Ok(DeploymentPlan {
         plan,
         instances,
@@ -97,33 +99,35 @@ pub fn deployment_plan(
     })
 }
 
-/// The other deployments that a plan with evaluated functions names, for these instances.
+/// Returns the references to other deployments in an evaluated plan, for the given instances.
 ///
 /// # Errors
-/// When an instance lacks a relationship that its node has.
-pub fn named_deployments(plan: &Plan, instances: &[Instance]) -> Result<Vec<Dependency>, Fault> {
-    dependencies::of_instances(&dependencies::find(plan), instances)
+/// If an instance lacks a relationship that its node has.
+pub fn deployment_dependencies(plan: &Plan, instances: &[Instance]) -> Result<Vec<Dependency>, BlueprintError> {
+    dependencies::expand_for_instances(&dependencies::find(plan), instances)
 }
 
-/// The instances that a plan with evaluated functions asks for.
-fn expand_plan(plan: &Plan, taken: &[Text], ids: &mut dyn IdSource) -> Result<Vec<Instance>, Fault> {
+/// Expands an evaluated plan into node instances.
+fn expand_plan(plan: &Plan, taken: &[Text], ids: &mut dyn IdSource) -> Result<Vec<Instance>, BlueprintError> {
     let templates = plan.nodes.iter().map(Template::new).collect::<Result<Vec<_>, _>>()?;
     let graph = Graph::new(&templates, &plan.scaling_groups)?;
     let taken: HashSet<Text> = taken.iter().cloned().collect();
-    let mut all_new = |vertex: usize, _: Option<&Text>| Ok((Vec::<Existing>::new(), graph.vertices[vertex].count));
+    let mut all_new =
+        |vertex: usize, _: Option<&Text>| Ok((Vec::<ExistingInstance>::new(), graph.vertices[vertex].count));
     let expansion = expand(&graph, &mut all_new, taken, ids)?;
-    let ends = connect(&graph, &expansion, &mut |_| Ok(Chosen::Any))?;
-    let mut instances = Vec::with_capacity(expansion.placed.len());
+    let targets = connect(&graph, &expansion, &mut |_| Ok(TargetChoice::Any))?;
+    let mut instances = Vec::with_capacity(expansion.instances.len());
     for vertex in 0..plan.nodes.len() {
-        for instance in &expansion.of_vertex[vertex] {
-            instances.extend(expansion.instance(&graph, *instance, &ends[*instance]));
+        for instance in &expansion.by_vertex[vertex] {
+            instances.extend(expansion.instance(&graph, *instance, &targets[*instance]));
         }
     }
     Ok(instances)
 }
 
-/// Numbers the instances of each template from 1 on, continuing after `highest` where it says so.
-pub fn indexes<'i>(instances: &'i [Instance], highest: &Map) -> impl Iterator<Item = (&'i Instance, i64)> {
+/// Numbers the instances of each template. Numbering starts at 1, or after the template's entry in `highest` if it has
+/// one.
+pub fn assign_indexes<'i>(instances: &'i [Instance], highest: &Map) -> impl Iterator<Item = (&'i Instance, i64)> {
     let mut next: rustc_hash::FxHashMap<Text, i64> = highest
         .iter()
         .filter_map(|(name, value)| Some((name.clone(), Value::as_i64(value)?)))

@@ -1,45 +1,45 @@
-//! What `imports` may hold, and what its entries say (docs/reference/language.md#imports).
+//! Parses and validates the entries of `imports` (docs/reference/language.md#imports).
 
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use conclave_yaml::{Kind, Node, Place};
+use conclave_yaml::{Kind, Node, SourcePosition};
 
-use super::{Body, Document};
-use crate::diagnostic::Report;
+use super::{Document, SectionBody};
+use crate::diagnostic::ErrorReport;
 use crate::functions::is_call;
 use crate::namespace::DELIMITER;
-use crate::shape::{Checker, IMPORT_ENTRY};
-use crate::{Class, Fault, Value};
+use crate::shape::{IMPORT_ENTRY, ShapeChecker};
+use crate::{BlueprintError, ErrorClass, Value};
 
 /// An entry of `imports`.
-pub(super) struct Entry {
-    /// As written.
+pub(super) struct ImportEntry {
+    /// The entry as written.
     pub(super) text: String,
     pub(super) namespace: Option<String>,
-    /// What stands behind the name space.
+    /// The part after the namespace.
     pub(super) resource: String,
-    pub(super) target: Target,
-    /// Values for properties of the plugins in the file.
+    pub(super) target: ImportTarget,
+    /// Values for the properties of the plugins in the imported file.
     pub(super) properties: Option<Node>,
-    pub(super) place: Place,
+    pub(super) position: SourcePosition,
 }
 
-/// What an entry names.
-pub(super) enum Target {
+/// The target of an import.
+pub(super) enum ImportTarget {
     Url(String),
     Plugin(String),
     Blueprint(String),
     Path(String),
 }
 
-impl Target {
+impl ImportTarget {
     fn parse(resource: &str) -> Self {
-        let behind = |prefix: &str| resource.strip_prefix(prefix).map(str::to_owned);
-        if let Some(spec) = behind("plugin:") {
+        let after_prefix = |prefix: &str| resource.strip_prefix(prefix).map(str::to_owned);
+        if let Some(spec) = after_prefix("plugin:") {
             return Self::Plugin(spec);
         }
-        if let Some(id) = behind("blueprint:") {
+        if let Some(id) = after_prefix("blueprint:") {
             return Self::Blueprint(id);
         }
         let scheme = resource.split(':').next().unwrap_or_default();
@@ -51,89 +51,112 @@ impl Target {
     }
 }
 
-/// The entries of a file. Those of the main file are checked in form; in others what is no import is refused where it is met.
-pub(super) fn entries_of(document: &Document, is_main: bool, minor: Option<u32>, report: &mut Report) -> Vec<Entry> {
+/// Returns the imports of a file. The entries of the main file are fully validated. In other files, an entry is
+/// rejected only if it cannot be read as an import.
+pub(super) fn parse_imports(
+    document: &Document,
+    is_main: bool,
+    minor: Option<u32>,
+    report: &mut ErrorReport,
+) -> Vec<ImportEntry> {
     let Some(section) = document.section("imports") else {
         return Vec::new();
     };
     let node = section.to_node();
     let Some(items) = node.as_seq() else {
-        let fault = if node.is_null() {
-            Fault::new(
-                Class::Type,
+        let error = if node.is_null() {
+            BlueprintError::new(
+                ErrorClass::Type,
                 "a list of imports is expected, but the section is empty",
                 "imports",
             )
         } else {
             let message = format!("Expected 'list' type but found '{}' type", node.type_name());
-            Fault::coded(Class::Format, 1, message, "imports")
+            BlueprintError::with_code(ErrorClass::Format, 1, message, "imports")
         };
-        report.add(fault, if node.is_null() { section.key.place } else { node.place });
+        report.add(
+            error,
+            if node.is_null() {
+                section.key.position
+            } else {
+                node.position
+            },
+        );
         return Vec::new();
     };
-    let mut known = HashSet::new();
+    let mut seen = HashSet::new();
     let mut entries = Vec::new();
     for item in items {
-        if is_main && !is_sound(item, minor, report) {
+        if is_main && !validate_import(item, minor, report) {
             continue;
         }
         let (text, properties) = match &item.kind {
             Kind::Str(text) => (text.to_string(), None),
-            Kind::Map(map) if !map.is_empty() => (map[0].0.key_text(), Some(map[0].1.clone())),
+            Kind::Map(map) if !map.is_empty() => (map[0].0.key_string(), Some(map[0].1.clone())),
             _ => {
                 let message = format!("an import must be a string, found '{}'", item.type_name());
-                report.add(Fault::new(Class::Type, message, "imports"), item.place);
+                report.add(BlueprintError::new(ErrorClass::Type, message, "imports"), item.position);
                 continue;
             }
         };
-        if is_main && !known.insert(text.clone()) {
+        if is_main && !seen.insert(text.clone()) {
             let message = format!("Duplicate imports: '{text}'");
-            report.add(Fault::coded(Class::Format, 2, message, "imports"), item.place);
+            report.add(
+                BlueprintError::with_code(ErrorClass::Format, 2, message, "imports"),
+                item.position,
+            );
             continue;
         }
-        match entry(text, properties.filter(|properties| !properties.is_null()), item.place) {
+        match entry(
+            text,
+            properties.filter(|properties| !properties.is_null()),
+            item.position,
+        ) {
             Ok(entry) => entries.push(entry),
-            Err(fault) => report.add(fault, item.place),
+            Err(error) => report.add(error, item.position),
         }
     }
     entries
 }
 
-fn entry(text: String, properties: Option<Node>, place: Place) -> Result<Entry, Fault> {
+fn entry(text: String, properties: Option<Node>, position: SourcePosition) -> Result<ImportEntry, BlueprintError> {
     let (namespace, resource) = match text.rsplit_once(DELIMITER) {
         Some((namespace, resource)) => (Some(namespace).filter(|namespace| !namespace.is_empty()), resource),
         None => (None, text.as_str()),
     };
     if namespace.is_some_and(|namespace| namespace.contains(DELIMITER)) {
         let message = format!("Invalid '{text}': import's namespace cannot contain namespace delimiter");
-        return Err(Fault::logic(212, message, "imports"));
+        return Err(BlueprintError::logic(212, message, "imports"));
     }
-    Ok(Entry {
+    Ok(ImportEntry {
         namespace: namespace.map(str::to_owned),
         resource: resource.to_owned(),
-        target: Target::parse(resource),
+        target: ImportTarget::parse(resource),
         properties,
-        place,
+        position,
         text,
     })
 }
 
-/// Checks the form of an entry of the main file.
-fn is_sound(item: &Node, minor: Option<u32>, report: &mut Report) -> bool {
+/// Validates the structure of an import in the main file.
+fn validate_import(item: &Node, minor: Option<u32>, report: &mut ErrorReport) -> bool {
     if item.is_null() {
         let message = "The import statement should be either a string or a dictionary";
-        report.add(Fault::coded(Class::Format, 220, message, "imports"), item.place);
+        report.add(
+            BlueprintError::with_code(ErrorClass::Format, 220, message, "imports"),
+            item.position,
+        );
         return false;
     }
-    if !Checker::new(report, minor).check_at(&["imports"], &IMPORT_ENTRY, item) {
+    if !ShapeChecker::new(report, minor).check_at(&["imports"], &IMPORT_ENTRY, item) {
         return false;
     }
     let Some(map) = item.as_map() else { return true };
-    let fault = if let Some(minor) = minor.filter(|minor| *minor < 5 && !map.is_empty()) {
-        crate::shape::version_fault("properties of imports", minor, 5, "imports")
+    let error = if let Some(minor) = minor.filter(|minor| *minor < 5 && !map.is_empty()) {
+        crate::shape::unsupported_version_error("properties of imports", minor, 5, "imports")
     } else if map.len() != 1 {
         let message = "Import with properties should be a single-entry dictionary";
-        Fault::coded(Class::Format, 220, message, "imports")
+        BlueprintError::with_code(ErrorClass::Format, 220, message, "imports")
     } else if map[0]
         .1
         .as_map()
@@ -144,9 +167,9 @@ fn is_sound(item: &Node, minor: Option<u32>, report: &mut Report) -> bool {
         return true;
     } else {
         let message = "Properties of imported node should either be strings, integers, floats, booleans, lists or intrinsic functions";
-        Fault::coded(Class::Format, 220, message, "imports")
+        BlueprintError::with_code(ErrorClass::Format, 220, message, "imports")
     };
-    report.add(fault, item.place);
+    report.add(error, item.position);
     false
 }
 
@@ -158,15 +181,15 @@ fn is_property(value: &Node) -> bool {
     }
 }
 
-/// Whether a file is one of built-in types: it defines the root of all node types itself.
+/// Returns whether a file is a built-in types file, which is one that defines the root node type itself.
 ///
 /// # Errors
-/// When the sections that tell are no mappings.
-pub(super) fn is_builtin_types(document: &Document) -> Result<bool, Fault> {
+/// If `metadata` or `node_types` is not a mapping.
+pub(super) fn is_builtin_types(document: &Document) -> Result<bool, BlueprintError> {
     for name in ["metadata", "node_types"] {
         if document.plain(name).is_some() {
             let message = format!("'{name}' is expected to be a dictionary");
-            return Err(Fault::new(Class::Value, message, name));
+            return Err(BlueprintError::new(ErrorClass::Value, message, name));
         }
     }
     let root = document
@@ -175,67 +198,74 @@ pub(super) fn is_builtin_types(document: &Document) -> Result<bool, Fault> {
     Ok(root.is_some_and(|root| !root.is_builtin))
 }
 
-/// Puts the properties of an import into the plugins of the imported file.
+/// Applies the properties of an import to the plugins in the imported file.
 ///
 /// # Errors
-/// When a property is of the wrong type or no plugin has it; with the place if it is in the imported file.
+/// If a property has the wrong type or no plugin declares it. The error includes a position if it is in the imported
+/// file.
 pub(super) fn set_plugin_properties(
     document: &mut Document,
     properties: Option<&Node>,
-) -> Result<(), (Fault, Option<Place>)> {
+) -> Result<(), (BlueprintError, Option<SourcePosition>)> {
     let Some(section) = document.sections.get_mut("plugins") else {
         return Ok(());
     };
-    let no_mapping = |what: &str, place| {
-        let message = format!("'{what}' is expected to be a dictionary");
-        Err((Fault::new(Class::Value, message, "plugins"), Some(place)))
+    let not_a_mapping = |key_name: &str, position| {
+        let message = format!("'{key_name}' is expected to be a dictionary");
+        Err((
+            BlueprintError::new(ErrorClass::Value, message, "plugins"),
+            Some(position),
+        ))
     };
-    let Body::Entries { entries, .. } = &mut section.body else {
-        return no_mapping("plugins", section.key.place);
+    let SectionBody::Entries { entries, .. } = &mut section.body else {
+        return not_a_mapping("plugins", section.key.position);
     };
     let mut problems = Vec::new();
     for (name, entry) in entries.iter_mut() {
         if entry.value.as_map().is_none() {
-            return no_mapping(name, entry.key.place);
+            return not_a_mapping(name, entry.key.position);
         }
         let Some((_, declared)) = entry.value.entry("properties") else {
             continue;
         };
         let Some(declared) = declared.as_map() else {
-            return no_mapping("properties", entry.key.place);
+            return not_a_mapping("properties", entry.key.position);
         };
         let mut declared = declared.to_vec();
-        let mut given: Vec<&(Node, Node)> = properties.and_then(Node::as_map).unwrap_or_default().iter().collect();
+        let mut provided: Vec<&(Node, Node)> = properties.and_then(Node::as_map).unwrap_or_default().iter().collect();
         for (name, property) in &mut declared {
             if property.as_map().is_none() {
-                return no_mapping(&name.key_text(), name.place);
+                return not_a_mapping(&name.key_string(), name.position);
             }
-            let Some(at) = given.iter().position(|(key, _)| key.kind == name.kind) else {
+            let Some(index) = provided.iter().position(|(key, _)| key.kind == name.kind) else {
                 continue;
             };
-            let (_, value) = given.remove(at);
+            let (_, value) = provided.remove(index);
             let type_name = property
                 .get("type")
                 .and_then(Node::as_str)
                 .unwrap_or_default()
                 .to_owned();
-            match fits_property(value, &type_name) {
+            match matches_property_type(value, &type_name) {
                 None => {
                     let message = "Properties should either be strings, integers, floats, booleans, or lists.";
-                    return Err((Fault::coded(Class::Format, 220, message, "imports"), None));
+                    return Err((
+                        BlueprintError::with_code(ErrorClass::Format, 220, message, "imports"),
+                        None,
+                    ));
                 }
                 Some(false) if !is_call(&Value::from(value)) => {
                     problems.push(format!(
                         "Property {}: value '{}' should be of type {type_name}",
-                        name.key_text(),
+                        name.key_string(),
                         value.to_json()
                     ));
                 }
                 Some(_) => set_value(property, value),
             }
         }
-        if !given.is_empty() {
-            let names: Vec<String> = given.iter().map(|(key, _)| key.key_text()).collect();
+        if !provided.is_empty() {
+            let names: Vec<String> = provided.iter().map(|(key, _)| key.key_string()).collect();
             problems.push(format!(
                 "Properties for imported plugin are redundant: {}, consider updating import lines",
                 names.join(", ")
@@ -246,18 +276,18 @@ pub(super) fn set_plugin_properties(
     if problems.is_empty() {
         Ok(())
     } else {
-        Err((Fault::logic(221, problems.join(". "), "imports"), None))
+        Err((BlueprintError::logic(221, problems.join(". "), "imports"), None))
     }
 }
 
-/// Whether a value fits the type of a plugin's property; none for a type that such properties cannot have.
-fn fits_property(value: &Node, type_name: &str) -> Option<bool> {
+/// Returns whether a value matches the type of a plugin property, or `None` if plugin properties cannot have that type.
+fn matches_property_type(value: &Node, type_name: &str) -> Option<bool> {
     let kind = &value.kind;
-    let is_whole = matches!(kind, Kind::Int(_) | Kind::BigInt(_) | Kind::Bool(_));
+    let is_integer = matches!(kind, Kind::Int(_) | Kind::BigInt(_) | Kind::Bool(_));
     Some(match type_name {
-        "string" => is_whole || matches!(kind, Kind::Str(_)),
-        "integer" => is_whole,
-        "float" => is_whole || matches!(kind, Kind::Float(_)),
+        "string" => is_integer || matches!(kind, Kind::Str(_)),
+        "integer" => is_integer,
+        "float" => is_integer || matches!(kind, Kind::Float(_)),
         "boolean" => matches!(kind, Kind::Bool(_)),
         "list" => matches!(kind, Kind::Seq(_)),
         _ => return None,
@@ -269,7 +299,7 @@ fn set_value(property: &mut Node, value: &Node) {
     let entries = Arc::make_mut(entries);
     match entries.iter_mut().find(|(key, _)| key.as_str() == Some("value")) {
         Some((_, own)) => *own = value.clone(),
-        None => entries.push((Node::text("value", value.place), value.clone())),
+        None => entries.push((Node::string("value", value.position), value.clone())),
     }
 }
 

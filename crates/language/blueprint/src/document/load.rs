@@ -1,96 +1,97 @@
-//! Reads a blueprint with all that it imports, breadth first, and merges it (docs/reference/language.md#imports).
+//! Loads a blueprint and all its imports in breadth-first order, and merges them (docs/reference/language.md#imports).
 
 use std::collections::{HashMap, VecDeque};
 
-use conclave_yaml::{Kind, Limits, Node, Place, Stage, Text, YamlError};
+use conclave_yaml::{Kind, Limits, Node, SharedStr, SourcePosition, Stage, YamlError};
 use indexmap::IndexMap;
 
-use super::imports::{Entry, Target, entries_of, is_builtin_types, set_plugin_properties};
+use super::imports::{ImportEntry, ImportTarget, is_builtin_types, parse_imports, set_plugin_properties};
 use super::merge::Merger;
 use super::{Document, Section, locate, plugin_import};
-use crate::diagnostic::Report;
-use crate::effort::Effort;
+use crate::diagnostic::ErrorReport;
 use crate::namespace::prefixed;
+use crate::parse_budget::ParseBudget;
 use crate::resolver::{Import, Resolver};
-use crate::shape::{self, Checker};
-use crate::version::{minor_of, version_error};
-use crate::{Class, Fault};
+use crate::shape::{self, ShapeChecker};
+use crate::version::{parse_minor_version, version_error};
+use crate::{BlueprintError, ErrorClass};
 
-/// More files than this are no blueprint.
-const FILES_MAX: usize = 2_000;
-/// More text than this is no blueprint.
-const BYTES_MAX: usize = 256 << 20;
-/// Name spaces may be nested so deep; a file that imports itself under a name would go on for ever.
-const NAMESPACES_MAX: usize = 24;
-/// Blueprints may import blueprints so deep.
-const BLUEPRINTS_MAX: usize = 12;
+/// Maximum number of files in a blueprint.
+const MAX_FILES: usize = 2_000;
+/// Maximum total size of the files in a blueprint.
+const MAX_TOTAL_BYTES: usize = 256 << 20;
+/// Maximum nesting depth of namespaces. Without it, a file that imports itself under a namespace would recurse forever.
+const MAX_NAMESPACE_DEPTH: usize = 24;
+/// Maximum nesting depth of `blueprint:` imports.
+const MAX_BLUEPRINT_DEPTH: usize = 12;
 
-/// What may still be read.
-pub(crate) struct Budget {
+/// The remaining number of files, bytes and nested blueprints that may be loaded.
+pub(crate) struct ImportBudget {
     files: usize,
     bytes: usize,
     blueprints: usize,
 }
 
-impl Default for Budget {
+impl Default for ImportBudget {
     fn default() -> Self {
         Self {
-            files: FILES_MAX,
-            bytes: BYTES_MAX,
-            blueprints: BLUEPRINTS_MAX,
+            files: MAX_FILES,
+            bytes: MAX_TOTAL_BYTES,
+            blueprints: MAX_BLUEPRINT_DEPTH,
         }
     }
 }
 
 /// A blueprint with all its imports merged in.
-pub(crate) struct Loaded {
+pub(crate) struct LoadedBlueprint {
     pub(crate) document: Document,
-    /// The version as the main file names it.
-    pub(crate) version: Text,
+    /// The DSL version that the main file declares.
+    pub(crate) version: SharedStr,
     pub(crate) minor: u32,
     /// The location of the main file.
     pub(crate) main: String,
-    /// Whether some file could not be read or merged in: what is missing then says nothing.
+    /// Whether a file could not be loaded. If so, a missing definition is not necessarily an error.
     pub(crate) is_partial: bool,
 }
 
-/// Checks a blueprint that another one imports; true if it is in order.
-pub(crate) type CheckImported<'c> = &'c dyn Fn(&Loaded, &mut Report) -> bool;
+/// Validates an imported blueprint and returns true if it is valid.
+pub(crate) type CheckImported<'c> = &'c dyn Fn(&LoadedBlueprint, &mut ErrorReport) -> bool;
 
-/// Reads one blueprint.
+/// Loads one blueprint.
 pub(crate) struct Loader<'a> {
     pub(crate) resolver: &'a dyn Resolver,
-    pub(crate) effort: &'a Effort<'a>,
-    pub(crate) report: &'a mut Report,
-    /// Whether the version of the language matters; not in imported blueprints.
+    pub(crate) parse_budget: &'a ParseBudget<'a>,
+    pub(crate) report: &'a mut ErrorReport,
+    /// Whether features are checked against the DSL version. They are not checked in imported blueprints.
     pub(crate) checks_version: bool,
     pub(crate) is_imported: bool,
-    pub(crate) budget: &'a mut Budget,
+    pub(crate) import_budget: &'a mut ImportBudget,
     pub(crate) check_imported: CheckImported<'a>,
 }
 
-/// One file.
+/// A loaded file.
 struct File {
     location: String,
     namespace: Option<String>,
     document: Document,
     properties: Option<Node>,
-    /// Where it is imported.
-    place: Place,
+    /// The position of the import that loaded the file.
+    position: SourcePosition,
     is_types: bool,
 }
 
 type FileKey = (String, Option<String>);
 
 impl Loader<'_> {
-    /// Reads the main file at a location and everything that it imports. None when there is nothing to go on with; the report
-    /// then says why.
-    pub(crate) fn load(&mut self, main: &str) -> Option<Loaded> {
+    /// Loads the main file and everything that it imports. Returns `None` if parsing cannot continue; the report then
+    /// contains the reason.
+    pub(crate) fn load(&mut self, main: &str) -> Option<LoadedBlueprint> {
         let text = match self.resolver.read(main) {
             Ok(text) => text,
-            Err(why) => {
-                let message = format!("the main file '{main}' cannot be read: {why}");
-                self.report.add(Fault::logic(30, message, ""), Place::default());
+            Err(reason) => {
+                let message = format!("the main file '{main}' cannot be read: {reason}");
+                self.report
+                    .add(BlueprintError::logic(30, message, ""), SourcePosition::default());
                 return None;
             }
         };
@@ -98,12 +99,12 @@ impl Loader<'_> {
         let document = self.main_document(root)?;
         let (version, minor) = self.version_of(&document)?;
         self.check_definitions(&document, minor);
-        let faults = self.report.count();
+        let errors_before = self.report.error_count();
         let mut mapping = IndexMap::new();
         let files = self.load_imports(main, document, minor, &mut mapping);
-        let imports_failed = self.report.count() > faults;
+        let imports_failed = self.report.error_count() > errors_before;
         let merged = self.merge(files, &version, minor, &mapping);
-        Some(Loaded {
+        Some(LoadedBlueprint {
             document: merged,
             version,
             minor,
@@ -113,26 +114,28 @@ impl Loader<'_> {
     }
 
     fn parse_text(&mut self, location: &str, text: String) -> Option<Node> {
-        let over = self.budget.files == 0 || text.len() > self.budget.bytes;
+        let is_over_limit = self.import_budget.files == 0 || text.len() > self.import_budget.bytes;
         let name = self.resolver.display_name(location);
-        let source = if over {
+        let source = if is_over_limit {
             None
         } else {
             self.report.add_source(&name, text.as_str().into())
         };
         let Some(source) = source else {
-            let message = format!("more than {FILES_MAX} files or {BYTES_MAX} bytes are imported");
-            self.report
-                .add(Fault::new(Class::Limit, message, "imports"), Place::default());
+            let message = format!("more than {MAX_FILES} files or {MAX_TOTAL_BYTES} bytes are imported");
+            self.report.add(
+                BlueprintError::new(ErrorClass::Limit, message, "imports"),
+                SourcePosition::default(),
+            );
             return None;
         };
-        self.budget.files -= 1;
-        self.budget.bytes -= text.len();
+        self.import_budget.files -= 1;
+        self.import_budget.bytes -= text.len();
         match conclave_yaml::parse_source(&text, source, &Limits::default()) {
             Ok(root) => Some(root),
             Err(error) => {
-                let place = error.place;
-                self.report.add(yaml_fault(error), place);
+                let position = error.position;
+                self.report.add(convert_yaml_error(error), position);
                 None
             }
         }
@@ -140,36 +143,44 @@ impl Loader<'_> {
 
     fn main_document(&mut self, root: Node) -> Option<Document> {
         match document_of(root) {
-            Ok((document, odd)) => {
-                for key in odd {
-                    let message = format!("Dict keys must be strings but found '{}'", key.key_text());
-                    self.report.add(Fault::coded(Class::Format, 1, message, ""), key.place);
+            Ok((document, non_string_keys)) => {
+                for key in non_string_keys {
+                    let message = format!("Dict keys must be strings but found '{}'", key.key_string());
+                    self.report.add(
+                        BlueprintError::with_code(ErrorClass::Format, 1, message, ""),
+                        key.position,
+                    );
                 }
                 Some(document)
             }
             Err(root) => {
                 let message = format!("Expected 'dict' type but found '{}' type", root.type_name());
-                self.report.add(Fault::coded(Class::Format, 1, message, ""), root.place);
+                self.report.add(
+                    BlueprintError::with_code(ErrorClass::Format, 1, message, ""),
+                    root.position,
+                );
                 None
             }
         }
     }
 
-    fn version_of(&mut self, document: &Document) -> Option<(Text, u32)> {
+    fn version_of(&mut self, document: &Document) -> Option<(SharedStr, u32)> {
         const VERSION: &str = "tosca_definitions_version";
         let section = document.section(VERSION);
         let value = section.map(Section::to_node);
         match value {
             Some(node) if !node.is_null() => {
-                let Some(text) = node.as_text() else {
+                let Some(text) = node.as_shared_str() else {
                     let message = format!("Expected 'string' type but found '{}' type", node.type_name());
-                    self.report
-                        .add(Fault::coded(Class::Format, 1, message, VERSION), node.place);
+                    self.report.add(
+                        BlueprintError::with_code(ErrorClass::Format, 1, message, VERSION),
+                        node.position,
+                    );
                     return None;
                 };
-                let Some(minor) = minor_of(text) else {
-                    let (fault, suggestion) = version_error(text);
-                    self.report.add_with(fault, node.place, suggestion);
+                let Some(minor) = parse_minor_version(text) else {
+                    let (error, suggestion) = version_error(text);
+                    self.report.add_with_suggestion(error, node.position, suggestion);
                     return None;
                 };
                 Some((text.clone(), minor))
@@ -177,8 +188,8 @@ impl Loader<'_> {
             _ => {
                 let message = "tosca_definitions_version field must appear in the main blueprint file, such as \
                                'tosca_definitions_version: cloudify_dsl_1_3'";
-                let place = section.map_or(document.place, |section| section.key.place);
-                self.report.add(Fault::logic(27, message, VERSION), place);
+                let position = section.map_or(document.position, |section| section.key.position);
+                self.report.add(BlueprintError::logic(27, message, VERSION), position);
                 None
             }
         }
@@ -193,12 +204,12 @@ impl Loader<'_> {
         };
         let node = section.to_node();
         let minor = self.checks_version.then_some(minor);
-        let mut checker = Checker::new(self.report, minor);
+        let mut checker = ShapeChecker::new(self.report, minor);
         checker.check_section_version(field, &section.key, node.is_null());
         checker.check_at(&["dsl_definitions"], field.element, &node);
     }
 
-    /// Reads the imports of the main file, theirs, and so on.
+    /// Loads the imports of the main file transitively.
     fn load_imports(
         &mut self,
         main: &str,
@@ -209,7 +220,7 @@ impl Loader<'_> {
         let mut files = vec![File {
             location: main.to_owned(),
             namespace: None,
-            place: document.place,
+            position: document.position,
             document,
             properties: None,
             is_types: false,
@@ -218,14 +229,14 @@ impl Loader<'_> {
         let mut queue = VecDeque::from([0]);
         while let Some(parent) = queue.pop_front() {
             let checks = self.checks_version.then_some(minor);
-            let entries = entries_of(&files[parent].document, parent == 0, checks, self.report);
-            for entry in self.effort.within(entries) {
+            let entries = parse_imports(&files[parent].document, parent == 0, checks, self.report);
+            for entry in self.parse_budget.until_exceeded(entries) {
                 let file = match self.fetch(&entry, &files[parent], minor, &seen, &files, mapping) {
                     Ok(Some(file)) => file,
                     Ok(None) => continue,
                     Err(None) => continue,
-                    Err(Some(fault)) => {
-                        self.report.add(fault, entry.place);
+                    Err(Some(error)) => {
+                        self.report.add(error, entry.position);
                         continue;
                     }
                 };
@@ -240,26 +251,27 @@ impl Loader<'_> {
         files
     }
 
-    /// Reads what an entry names. `Ok(None)` when it is there already, `Err(None)` when the report says why it failed.
+    /// Loads the target of an import. Returns `Ok(None)` if it is already loaded, and `Err(None)` if the error has
+    /// already been reported.
     fn fetch(
         &mut self,
-        entry: &Entry,
+        entry: &ImportEntry,
         parent: &File,
         minor: u32,
         seen: &HashMap<FileKey, usize>,
         files: &[File],
         mapping: &mut IndexMap<String, String>,
-    ) -> Result<Option<File>, Option<Fault>> {
+    ) -> Result<Option<File>, Option<BlueprintError>> {
         let namespace = match (&parent.namespace, &entry.namespace) {
             (Some(outer), Some(inner)) => Some(prefixed(outer, inner)),
             (outer, inner) => outer.clone().or_else(|| inner.clone()),
         };
         if namespace
             .as_ref()
-            .is_some_and(|name| name.matches("--").count() >= NAMESPACES_MAX)
+            .is_some_and(|name| name.matches("--").count() >= MAX_NAMESPACE_DEPTH)
         {
-            let message = format!("namespaces are nested deeper than {NAMESPACES_MAX} levels");
-            return Err(Some(Fault::new(Class::Limit, message, "imports")));
+            let message = format!("namespaces are nested deeper than {MAX_NAMESPACE_DEPTH} levels");
+            return Err(Some(BlueprintError::new(ErrorClass::Limit, message, "imports")));
         }
         let mut failure = None;
         for location in self.candidates(entry, parent, minor) {
@@ -270,8 +282,8 @@ impl Loader<'_> {
             let read = self.read_target(&entry.target, &location, namespace.as_deref(), minor, mapping);
             let (document, plugin_location) = match read {
                 Ok(found) => found,
-                Err(Some(fault)) if fault.code == Some(13) => {
-                    failure = Some(fault);
+                Err(Some(error)) if error.code == Some(13) => {
+                    failure = Some(error);
                     continue;
                 }
                 Err(other) => return Err(other),
@@ -283,27 +295,27 @@ impl Loader<'_> {
                 namespace: if is_types { None } else { namespace },
                 document,
                 properties: entry.properties.clone(),
-                place: entry.place,
+                position: entry.position,
                 is_types,
             }));
         }
         Err(Some(failure.unwrap_or_else(|| {
             let message = format!("Import failed: no suitable location found for import '{}'", entry.text);
-            Fault::logic(13, message, "imports")
+            BlueprintError::logic(13, message, "imports")
         })))
     }
 
-    fn candidates(&self, entry: &Entry, parent: &File, minor: u32) -> Vec<String> {
+    fn candidates(&self, entry: &ImportEntry, parent: &File, minor: u32) -> Vec<String> {
         let path = match &entry.target {
-            Target::Path(path) => path,
-            Target::Url(url) => return self.resolver.locate(Import::Url(url)).into_iter().collect(),
-            Target::Plugin(_) | Target::Blueprint(_) => return vec![entry.resource.clone()],
+            ImportTarget::Path(path) => path,
+            ImportTarget::Url(url) => return self.resolver.locate(Import::Url(url)).into_iter().collect(),
+            ImportTarget::Plugin(_) | ImportTarget::Blueprint(_) => return vec![entry.resource.clone()],
         };
         let versioned = versioned(path, minor);
         [
-            Import::Working(&versioned),
-            Import::Working(path),
-            Import::Beside {
+            Import::WorkingDirectory(&versioned),
+            Import::WorkingDirectory(path),
+            Import::Relative {
                 from: &parent.location,
                 path,
             },
@@ -317,45 +329,49 @@ impl Loader<'_> {
 
     fn read_target(
         &mut self,
-        target: &Target,
+        target: &ImportTarget,
         location: &str,
         namespace: Option<&str>,
         minor: u32,
         mapping: &mut IndexMap<String, String>,
-    ) -> Result<(Document, String), Option<Fault>> {
+    ) -> Result<(Document, String), Option<BlueprintError>> {
         let document = match target {
-            Target::Blueprint(id) => self.read_blueprint(id, location, namespace, mapping)?,
-            Target::Plugin(spec) => {
+            ImportTarget::Blueprint(id) => self.read_blueprint(id, location, namespace, mapping)?,
+            ImportTarget::Plugin(spec) => {
                 let (plugin, file) = plugin_import::find(spec, self.resolver, minor).map_err(Some)?;
                 let mut document = self.read_file(&file)?;
-                if let Some(record) = &plugin.record {
-                    plugin_import::take_record(&mut document, record, namespace);
+                if let Some(record) = &plugin.metadata {
+                    plugin_import::apply_metadata(&mut document, record, namespace);
                 }
                 document
             }
-            Target::Path(_) | Target::Url(_) => self.read_file(location)?,
+            ImportTarget::Path(_) | ImportTarget::Url(_) => self.read_file(location)?,
         };
         Ok((document, location.to_owned()))
     }
 
-    fn read_file(&mut self, location: &str) -> Result<Document, Option<Fault>> {
-        let text = self.resolver.read(location).map_err(|why| {
-            let message = format!("Import failed: Unable to open import url {location}; {why}");
-            Some(Fault::logic(13, message, "imports"))
+    fn read_file(&mut self, location: &str) -> Result<Document, Option<BlueprintError>> {
+        let text = self.resolver.read(location).map_err(|reason| {
+            let message = format!("Import failed: Unable to open import url {location}; {reason}");
+            Some(BlueprintError::logic(13, message, "imports"))
         })?;
         let root = self.parse_text(location, text).ok_or(None)?;
         match document_of(root) {
-            Ok((document, odd)) => {
-                // Keys that are no texts are no sections; the whole is checked once it is merged.
-                for key in odd {
-                    let message = format!("Dict keys must be strings but found '{}'", key.key_text());
-                    self.report.add(Fault::coded(Class::Format, 1, message, ""), key.place);
+            Ok((document, non_string_keys)) => {
+                // Non-string keys cannot be sections. The rest of the document is checked after merging.
+                for key in non_string_keys {
+                    let message = format!("Dict keys must be strings but found '{}'", key.key_string());
+                    self.report.add(
+                        BlueprintError::with_code(ErrorClass::Format, 1, message, ""),
+                        key.position,
+                    );
                 }
                 Ok(document)
             }
             Err(root) => {
                 let message = format!("a mapping of sections is expected, found '{}'", root.type_name());
-                self.report.add(Fault::new(Class::Value, message, ""), root.place);
+                self.report
+                    .add(BlueprintError::new(ErrorClass::Value, message, ""), root.position);
                 Err(None)
             }
         }
@@ -367,40 +383,40 @@ impl Loader<'_> {
         location: &str,
         namespace: Option<&str>,
         mapping: &mut IndexMap<String, String>,
-    ) -> Result<Document, Option<Fault>> {
+    ) -> Result<Document, Option<BlueprintError>> {
         let Some(namespace) = namespace else {
             let message = format!("Invalid {location}: blueprint import cannot be used without namespace");
-            return Err(Some(Fault::logic(213, message, "imports")));
+            return Err(Some(BlueprintError::logic(213, message, "imports")));
         };
         if mapping.contains_key(namespace) {
             let message = format!("Import failed {namespace}: can not use the same namespace for importing blueprints");
-            return Err(Some(Fault::logic(214, message, "imports")));
+            return Err(Some(BlueprintError::logic(214, message, "imports")));
         }
         mapping.insert(namespace.to_owned(), id.to_owned());
         let not_found = || {
-            Fault::new(
-                Class::InvalidBlueprintImport,
+            BlueprintError::new(
+                ErrorClass::InvalidBlueprintImport,
                 format!("Requested blueprint import `{id}` was not found"),
                 "imports",
             )
         };
         let main = self.resolver.blueprint(id).ok_or_else(|| Some(not_found()))?;
-        if self.budget.blueprints == 0 {
-            let message = format!("blueprints import each other deeper than {BLUEPRINTS_MAX} levels");
-            return Err(Some(Fault::new(Class::Limit, message, "imports")));
+        if self.import_budget.blueprints == 0 {
+            let message = format!("blueprints import each other deeper than {MAX_BLUEPRINT_DEPTH} levels");
+            return Err(Some(BlueprintError::new(ErrorClass::Limit, message, "imports")));
         }
-        self.budget.blueprints -= 1;
+        self.import_budget.blueprints -= 1;
         let loaded = Loader {
             resolver: self.resolver,
-            effort: self.effort,
+            parse_budget: self.parse_budget,
             report: self.report,
             checks_version: false,
             is_imported: true,
-            budget: self.budget,
+            import_budget: self.import_budget,
             check_imported: self.check_imported,
         }
         .load(&main);
-        self.budget.blueprints += 1;
+        self.import_budget.blueprints += 1;
         let loaded = loaded.ok_or(None)?;
         if (self.check_imported)(&loaded, self.report) {
             Ok(loaded.document)
@@ -409,81 +425,90 @@ impl Loader<'_> {
         }
     }
 
-    fn merge(&mut self, files: Vec<File>, version: &Text, minor: u32, mapping: &IndexMap<String, String>) -> Document {
-        let start = files.first().map_or_else(Place::default, |file| file.document.place);
+    fn merge(
+        &mut self,
+        files: Vec<File>,
+        version: &SharedStr,
+        minor: u32,
+        mapping: &IndexMap<String, String>,
+    ) -> Document {
+        let start = files
+            .first()
+            .map_or_else(SourcePosition::default, |file| file.document.position);
         let mut merged = Document {
-            place: start,
+            position: start,
             ..Document::default()
         };
-        let nowhere = Place { line: 0, ..start };
-        let text = |text: &String| Node::text(text.as_str(), nowhere);
+        let no_position = SourcePosition { line: 0, ..start };
+        let text = |text: &String| Node::string(text.as_str(), no_position);
         merged.set(
             "imported_blueprints",
-            Node::seq(mapping.values().map(text).collect(), nowhere),
+            Node::seq(mapping.values().map(text).collect(), no_position),
         );
         let pairs = mapping.iter().map(|(namespace, id)| (text(namespace), text(id)));
-        merged.set("namespaces_mapping", Node::map(pairs.collect(), nowhere));
-        for mut file in self.effort.within(files) {
+        merged.set("namespaces_mapping", Node::map(pairs.collect(), no_position));
+        for mut file in self.parse_budget.until_exceeded(files) {
             if self.checks_version {
                 self.check_import_version(&file, version, minor);
             }
-            if let Err((fault, place)) = set_plugin_properties(&mut file.document, file.properties.as_ref()) {
-                self.report.add(fault, place.unwrap_or(file.place));
+            if let Err((error, position)) = set_plugin_properties(&mut file.document, file.properties.as_ref()) {
+                self.report.add(error, position.unwrap_or(file.position));
             }
             let is_types = match is_builtin_types(&file.document) {
                 Ok(is_types) => is_types,
-                Err(fault) => {
-                    let place = locate(&file.document, &fault.path);
-                    self.report.add(fault, place);
+                Err(error) => {
+                    let position = locate(&file.document, &error.path);
+                    self.report.add(error, position);
                     continue;
                 }
             };
             Merger {
                 report: self.report,
                 minor,
-                list_inputs: !self.is_imported,
+                rename_list_inputs: !self.is_imported,
             }
             .merge(&mut merged, file.document, file.namespace.as_deref(), is_types);
         }
-        merged.set("tosca_definitions_version", Node::text(version.clone(), nowhere));
+        merged.set("tosca_definitions_version", Node::string(version.clone(), no_position));
         merged
     }
 
-    fn check_import_version(&mut self, file: &File, version: &Text, minor: u32) {
+    fn check_import_version(&mut self, file: &File, version: &SharedStr, minor: u32) {
         let Some(section) = file.document.section("tosca_definitions_version") else {
             return;
         };
         let node = section.to_node();
-        let fault = match node.as_str().map(|text| (text, minor_of(text))) {
+        let error = match node.as_str().map(|text| (text, parse_minor_version(text))) {
             Some((_, Some(own))) if own <= minor => return,
             Some((text, Some(_))) => {
                 let message = format!(
                     "An import uses a different tosca_definitions_version than the one defined in the main blueprint's file: \
                      main blueprint's file version is '{version}', version of problematic import is '{text}'"
                 );
-                Fault::logic(28, message, "tosca_definitions_version")
+                BlueprintError::logic(28, message, "tosca_definitions_version")
             }
             _ => {
-                let message = format!("'{}' is not a valid DSL version", node.key_text());
-                Fault::new(Class::Value, message, "tosca_definitions_version")
+                let message = format!("'{}' is not a valid DSL version", node.key_string());
+                BlueprintError::new(ErrorClass::Value, message, "tosca_definitions_version")
             }
         };
-        self.report.add(fault, section.key.place);
+        self.report.add(error, section.key.position);
     }
 }
 
-/// Built-in types cannot be imported under a name space of their own; below an inherited one they have none.
-fn check_types_namespace(is_types: bool, namespace: Option<&str>, parent: &File) -> Result<(), Option<Fault>> {
+/// Rejects an import of the built-in types under an explicit namespace. An inherited namespace is allowed, but is not
+/// applied to them.
+fn check_types_namespace(is_types: bool, namespace: Option<&str>, parent: &File) -> Result<(), Option<BlueprintError>> {
     match namespace {
         Some(namespace) if is_types && parent.namespace.as_deref() != Some(namespace) => {
             let message = format!("Invalid import namespace {namespace}: cannot be used on Cloudify basic types.");
-            Err(Some(Fault::logic(214, message, "imports")))
+            Err(Some(BlueprintError::logic(214, message, "imports")))
         }
         _ => Ok(()),
     }
 }
 
-/// `name_1_3.yaml` of `name.yaml`.
+/// Adds the DSL version to a file name: `name.yaml` becomes `name_1_3.yaml`.
 fn versioned(path: &str, minor: u32) -> String {
     let name_start = path.rfind('/').map_or(0, |slash| slash + 1);
     match path.rfind('.').filter(|dot| {
@@ -495,41 +520,41 @@ fn versioned(path: &str, minor: u32) -> String {
     }
 }
 
-/// The sections of a file, and keys that are none. The root itself when it is no mapping.
+/// Splits a file into its sections and its non-string keys. Returns the root node as the error if it is not a mapping.
 fn document_of(root: Node) -> Result<(Document, Vec<Node>), Node> {
-    let place = root.place;
+    let position = root.position;
     let entries = match root.kind {
         Kind::Map(entries) => entries,
         Kind::Null => Default::default(),
         _ => return Err(root),
     };
     let mut document = Document {
-        place,
+        position,
         ..Document::default()
     };
-    let mut odd = Vec::new();
+    let mut non_string_keys = Vec::new();
     for (key, value) in entries.iter() {
-        match key.as_text() {
+        match key.as_shared_str() {
             Some(name) => {
                 document
                     .sections
                     .insert(name.clone(), Section::new(key.clone(), value.clone()));
             }
-            None => odd.push(key.clone()),
+            None => non_string_keys.push(key.clone()),
         }
     }
-    Ok((document, odd))
+    Ok((document, non_string_keys))
 }
 
-fn yaml_fault(error: YamlError) -> Fault {
+fn convert_yaml_error(error: YamlError) -> BlueprintError {
     let message = error.message;
     match error.stage {
-        Stage::Parser => Fault::coded(Class::Format, -1, format!("Illegal yaml; {message}"), ""),
-        Stage::Reader => Fault::new(Class::Reader, message, ""),
-        Stage::Scanner => Fault::new(Class::Scanner, message, ""),
-        Stage::Composer => Fault::new(Class::Composer, message, ""),
-        Stage::Constructor => Fault::new(Class::Constructor, message, ""),
-        Stage::Limit => Fault::new(Class::Limit, message, ""),
+        Stage::Parser => BlueprintError::with_code(ErrorClass::Format, -1, format!("Illegal yaml; {message}"), ""),
+        Stage::Reader => BlueprintError::new(ErrorClass::Reader, message, ""),
+        Stage::Scanner => BlueprintError::new(ErrorClass::Scanner, message, ""),
+        Stage::Composer => BlueprintError::new(ErrorClass::Composer, message, ""),
+        Stage::Constructor => BlueprintError::new(ErrorClass::Constructor, message, ""),
+        Stage::Limit => BlueprintError::new(ErrorClass::Limit, message, ""),
     }
 }
 
@@ -538,7 +563,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_goes_before_the_extension() {
+    fn version_is_inserted_before_the_extension() {
         assert_eq!(
             versioned("cloudify/types/types.yaml", 3),
             "cloudify/types/types_1_3.yaml"

@@ -1,45 +1,46 @@
-//! Finds where in the files an element of a dotted path stands.
+//! Finds the source position of the element at a dotted path.
 
-use conclave_yaml::{Kind, Node, Place};
+use conclave_yaml::{Kind, Node, SourcePosition};
 
 use super::Document;
 
-/// The place of the element, or of the nearest one around it.
+/// Returns the position of the element, or of its closest existing ancestor.
 ///
-/// Names hold dots themselves; of several names that the path may go on with, the longest is taken.
-pub(crate) fn locate(document: &Document, path: &str) -> Place {
+/// Names may contain dots. If several names match the next part of the path, the longest is used.
+pub(crate) fn locate(document: &Document, path: &str) -> SourcePosition {
     find(document, path).0
 }
 
-/// The place of the value at the path: of its first key where it is a mapping, as calls are. As [`locate`] where there is none.
-pub(crate) fn locate_value(document: &Document, path: &str) -> Place {
-    let (place, value) = find(document, path);
-    match value.map(|value| (&value.kind, value.place)) {
-        Some((Kind::Map(entries), own)) => entries.first().map_or(own, |(key, _)| key.place),
+/// Returns the position of the value at the path. For a mapping, such as a function call, this is the position of its
+/// first key. Falls back to [`locate`] if the value does not exist.
+pub(crate) fn locate_value(document: &Document, path: &str) -> SourcePosition {
+    let (position, value) = find(document, path);
+    match value.map(|value| (&value.kind, value.position)) {
+        Some((Kind::Map(entries), own)) => entries.first().map_or(own, |(key, _)| key.position),
         Some((_, own)) => own,
-        None => place,
+        None => position,
     }
 }
 
-/// The place of the element, and its value if the path leads to it.
-fn find<'d>(document: &'d Document, path: &str) -> (Place, Option<&'d Node>) {
+/// Returns the position of the element, and its value if the complete path exists.
+fn find<'d>(document: &'d Document, path: &str) -> (SourcePosition, Option<&'d Node>) {
     let (section, rest) = path.split_once('.').unwrap_or((path, ""));
     let Some(found) = document.section(section) else {
-        return (document.place, None);
+        return (document.position, None);
     };
     let Some(entries) = found.entries() else {
-        return (found.key.place, None);
+        return (found.key.position, None);
     };
-    let Some((name, rest)) = longest(rest, |name| entries.contains_key(name)) else {
-        return (found.key.place, None);
+    let Some((name, rest)) = split_longest_name(rest, |name| entries.contains_key(name)) else {
+        return (found.key.position, None);
     };
     let entry = entries.get(name);
-    entry.map_or((found.key.place, None), |entry| {
-        below(&entry.value, rest, entry.key.place)
+    entry.map_or((found.key.position, None), |entry| {
+        find_in_node(&entry.value, rest, entry.key.position)
     })
 }
 
-fn below<'d>(node: &'d Node, path: &str, found: Place) -> (Place, Option<&'d Node>) {
+fn find_in_node<'d>(node: &'d Node, path: &str, found: SourcePosition) -> (SourcePosition, Option<&'d Node>) {
     if path.is_empty() {
         return (found, Some(node));
     }
@@ -47,9 +48,11 @@ fn below<'d>(node: &'d Node, path: &str, found: Place) -> (Place, Option<&'d Nod
         Kind::Map(entries) => {
             let step = entries
                 .iter()
-                .filter_map(|(key, value)| Some((key.place, value, remainder(path, key.as_str()?)?)))
+                .filter_map(|(key, value)| Some((key.position, value, remainder(path, key.as_str()?)?)))
                 .min_by_key(|(.., rest)| rest.len());
-            step.map_or((found, None), |(place, value, rest)| below(value, rest, place))
+            step.map_or((found, None), |(position, value, rest)| {
+                find_in_node(value, rest, position)
+            })
         }
         Kind::Seq(items) => {
             let (index, rest) = match path.strip_prefix('[') {
@@ -57,7 +60,7 @@ fn below<'d>(node: &'d Node, path: &str, found: Place) -> (Place, Option<&'d Nod
                 None => path.split_once('.').unwrap_or((path, "")),
             };
             match index.parse().ok().and_then(|index: usize| items.get(index)) {
-                Some(item) => below(item, rest.strip_prefix('.').unwrap_or(rest), item.place),
+                Some(item) => find_in_node(item, rest.strip_prefix('.').unwrap_or(rest), item.position),
                 None => (found, None),
             }
         }
@@ -65,7 +68,7 @@ fn below<'d>(node: &'d Node, path: &str, found: Place) -> (Place, Option<&'d Nod
     }
 }
 
-/// What is left of a path once it has gone through a name.
+/// Strips a name from the start of a path and returns the rest.
 fn remainder<'p>(path: &'p str, name: &str) -> Option<&'p str> {
     let rest = path.strip_prefix(name)?;
     match rest.as_bytes().first() {
@@ -75,13 +78,14 @@ fn remainder<'p>(path: &'p str, name: &str) -> Option<&'p str> {
     }
 }
 
-/// The longest name that a path begins with. Names are looked up rather than compared, as there may be very many.
-fn longest(path: &str, is_known: impl Fn(&str) -> bool) -> Option<(&str, &str)> {
+/// Splits off the longest known name at the start of a path. Prefixes of the path are looked up instead of comparing
+/// every name, because there may be very many names.
+fn split_longest_name(path: &str, is_known: impl Fn(&str) -> bool) -> Option<(&str, &str)> {
     let ends = path
         .bytes()
         .enumerate()
         .filter(|(_, byte)| matches!(byte, b'.' | b'['))
-        .map(|(at, _)| at)
+        .map(|(offset, _)| offset)
         .chain([path.len()]);
     let end = ends.filter(|end| is_known(&path[..*end])).max()?;
     let rest = &path[end..];

@@ -1,14 +1,14 @@
-//! Merges the files of a blueprint, in the order of the imports (docs/reference/language.md#imports).
+//! Merges the files of a blueprint in import order (docs/reference/language.md#imports).
 
 use std::sync::Arc;
 
 use conclave_yaml::{Kind, Node};
 
-use super::{Body, Document, Entry, Named, Section};
-use crate::diagnostic::Report;
+use super::{Document, Entry, Named, Section, SectionBody};
+use crate::diagnostic::ErrorReport;
 use crate::namespace::{Renamer, SHARED_PREFIX};
 use crate::shape::{Form, section};
-use crate::{Class, Fault};
+use crate::{BlueprintError, ErrorClass};
 
 /// Sections whose entries are merged in every version.
 const MERGED: [&str; 9] = [
@@ -22,7 +22,7 @@ const MERGED: [&str; 9] = [
     "policy_triggers",
     "data_types",
 ];
-/// Sections whose entries are merged from 1_3 on.
+/// Sections whose entries are merged in DSL 1_3 and later.
 const MERGED_1_3: [&str; 7] = [
     "inputs",
     "outputs",
@@ -32,30 +32,31 @@ const MERGED_1_3: [&str; 7] = [
     "labels",
     "resource_tags",
 ];
-/// Sections of which the first stands.
+/// Sections for which the first definition wins.
 const FIRST_ONLY: [&str; 2] = ["description", "metadata"];
-/// Sections that do not leave their file.
-const OWN: [&str; 3] = ["dsl_definitions", "imports", "tosca_definitions_version"];
-/// Sections whose names may repeat; the first stands.
+/// Sections that are local to their file and are not merged.
+const FILE_LOCAL: [&str; 3] = ["dsl_definitions", "imports", "tosca_definitions_version"];
+/// Sections whose entry names may repeat. The first definition wins.
 const REPEATABLE: [&str; 3] = ["blueprint_labels", "labels", "resource_tags"];
 
-/// What is merged from, and how.
+/// Merges files into one document.
 pub(crate) struct Merger<'r> {
-    pub(crate) report: &'r mut Report,
+    pub(crate) report: &'r mut ErrorReport,
     /// The minor version of the main file.
     pub(crate) minor: u32,
-    /// See [`Renamer::new`].
-    pub(crate) list_inputs: bool,
+    /// Whether the namespace prefix is also applied to `get_input: [name, key]`. See [`Renamer`].
+    pub(crate) rename_list_inputs: bool,
 }
 
 impl Merger<'_> {
-    /// Adds a file to what is merged already. `namespace` is what it was imported under; a file of built-in types has none.
+    /// Merges a file into the document. `namespace` is the namespace under which it was imported; a built-in types file
+    /// has none.
     pub(crate) fn merge(&mut self, into: &mut Document, from: Document, namespace: Option<&str>, is_types: bool) {
         for (name, mut section) in from.sections {
             if is_types && let Some(entries) = section.entries_mut() {
                 entries.values_mut().for_each(|entry| entry.is_builtin = true);
             }
-            if OWN.contains(&&*name) {
+            if FILE_LOCAL.contains(&&*name) {
                 continue;
             }
             if &*name == "imported_blueprints" {
@@ -63,7 +64,7 @@ impl Merger<'_> {
                 continue;
             }
             if let Some(namespace) = namespace {
-                section = self.renamed(&name, section, namespace);
+                section = self.apply_namespace(&name, section, namespace);
             }
             let Some(present) = into.sections.get_mut(&name) else {
                 into.sections.insert(name, section);
@@ -79,18 +80,21 @@ impl Merger<'_> {
                     String::new()
                 };
                 let message = format!("Import failed: non-mergeable field: '{name}'{hint}");
-                self.report.add(Fault::logic(3, message, &*name), section.key.place);
+                self.report
+                    .add(BlueprintError::logic(3, message, &*name), section.key.position);
             }
         }
     }
 
     fn join_lists(&mut self, into: &mut Document, section: &Section) {
-        let Body::Plain(list) = &section.body else { return };
+        let SectionBody::Plain(list) = &section.body else {
+            return;
+        };
         let Some(present) = into.sections.get_mut("imported_blueprints") else {
             into.sections.insert("imported_blueprints".into(), section.clone());
             return;
         };
-        let Body::Plain(Node {
+        let SectionBody::Plain(Node {
             kind: Kind::Seq(items), ..
         }) = &mut present.body
         else {
@@ -104,8 +108,8 @@ impl Merger<'_> {
         }
     }
 
-    fn renamed(&mut self, name: &str, mut from: Section, namespace: &str) -> Section {
-        let renamer = Renamer::new(namespace, self.list_inputs);
+    fn apply_namespace(&mut self, name: &str, mut from: Section, namespace: &str) -> Section {
+        let renamer = Renamer::new(namespace, self.rename_list_inputs);
         let form = section(name).map(|field| &field.element.form);
         if let Some(entries) = from.entries_mut() {
             *entries = std::mem::take(entries)
@@ -119,7 +123,7 @@ impl Merger<'_> {
                         Some(Form::Map(element)) => renamer.entry(element, &entry.value),
                         _ => entry.value,
                     };
-                    let name = key.as_text().cloned().unwrap_or(name);
+                    let name = key.as_shared_str().cloned().unwrap_or(name);
                     (
                         name,
                         Entry {
@@ -131,42 +135,49 @@ impl Merger<'_> {
                 })
                 .collect();
         }
-        if let Some(place) = renamer.fault() {
+        if let Some(position) = renamer.error_position() {
             let message = format!(
                 "a function call in '{name}' has an argument that cannot be renamed into the namespace '{namespace}'"
             );
-            self.report.add(Fault::new(Class::Value, message, name), place);
+            self.report
+                .add(BlueprintError::new(ErrorClass::Value, message, name), position);
         }
         from
     }
 
     fn merge_section(&mut self, name: &str, into: &mut Section, from: Section) {
-        let place = from.key.place;
-        let into_place = into.key.place;
-        let Body::Entries {
+        let position = from.key.position;
+        let into_position = into.key.position;
+        let SectionBody::Entries {
             entries: from,
-            odd_keys: odd,
+            non_string_keys: new_keys,
             ..
         } = from.body
         else {
-            self.broken(name, place);
+            self.report_not_a_mapping(name, position);
             return;
         };
-        let Body::Entries { entries, odd_keys, .. } = &mut into.body else {
-            if !(from.is_empty() && odd.is_empty()) {
-                self.broken(name, into_place);
+        let SectionBody::Entries {
+            entries,
+            non_string_keys: odd_keys,
+            ..
+        } = &mut into.body
+        else {
+            if !(from.is_empty() && new_keys.is_empty()) {
+                self.report_not_a_mapping(name, into_position);
             }
             return;
         };
-        odd_keys.extend(odd);
+        odd_keys.extend(new_keys);
         for (entry_name, entry) in from {
             self.merge_entry(name, entries, &entry_name, entry);
         }
     }
 
-    fn broken(&mut self, name: &str, place: conclave_yaml::Place) {
+    fn report_not_a_mapping(&mut self, name: &str, position: conclave_yaml::SourcePosition) {
         let message = format!("Import failed: '{name}' cannot be merged, because it is not a mapping here");
-        self.report.add(Fault::new(Class::Value, message, name), place);
+        self.report
+            .add(BlueprintError::new(ErrorClass::Value, message, name), position);
     }
 
     fn merge_entry(&mut self, section: &str, into: &mut Named<Entry>, name: &str, from: Entry) {
@@ -178,15 +189,15 @@ impl Merger<'_> {
             *present = from;
             return;
         }
-        let place = from.key.place;
+        let position = from.key.position;
         let merged = match section {
             "node_templates" => merge_templates(&mut present.value, &from.value),
             "workflows" => match merge_workflows(&mut present.value, &from.value) {
                 Some(()) => Some(()),
                 None => {
                     let message = format!("Import failed: the workflow '{name}' is defined twice, in different ways");
-                    let fault = Fault::new(Class::Type, message, format!("workflows.{name}"));
-                    self.report.add(fault, place);
+                    let error = BlueprintError::new(ErrorClass::Type, message, format!("workflows.{name}"));
+                    self.report.add(error, position);
                     return;
                 }
             },
@@ -195,24 +206,25 @@ impl Merger<'_> {
         };
         if merged.is_none() {
             let (line, file) = (
-                present.key.place.line,
-                self.report.source_name(present.key.place).to_owned(),
+                present.key.position.line,
+                self.report.source_name(present.key.position).to_owned(),
             );
             let message = format!(
                 "Import failed: Could not merge '{section}' due to conflict on '{name}', which line {line} of {file} defines too"
             );
             self.report
-                .add(Fault::logic(4, message, format!("{section}.{name}")), place);
+                .add(BlueprintError::logic(4, message, format!("{section}.{name}")), position);
         }
     }
 }
 
-/// Whether a template says nothing but relationships.
+/// Returns whether a template contains only `relationships`.
 fn has_only_relationships(template: &Node) -> bool {
     template.get("relationships").is_some() && template.as_map().is_some_and(|entries| entries.len() == 1)
 }
 
-/// Adds the relationships of a template that has nothing else to the other one. None when both have more.
+/// Merges two definitions of a template if one of them contains only relationships. Returns `None` if both contain
+/// more.
 fn merge_templates(into: &mut Node, from: &Node) -> Option<()> {
     into.get("relationships")?;
     let is_extension = has_only_relationships(from);
@@ -250,7 +262,7 @@ fn extend(list: &mut Node, items: &[Node]) -> Option<()> {
     Some(())
 }
 
-/// Fills the keys that the earlier one lacks. None where the two cannot be merged.
+/// Adds the keys that the earlier workflow definition lacks. Returns `None` if the two cannot be merged.
 fn merge_workflows(into: &mut Node, from: &Node) -> Option<()> {
     match (&mut into.kind, &from.kind) {
         (Kind::Map(own), Kind::Map(others)) => {
@@ -262,7 +274,7 @@ fn merge_workflows(into: &mut Node, from: &Node) -> Option<()> {
             }
             Some(())
         }
-        // The original looks for each letter of the later text in the earlier one.
+        // Cloudify checks that each character of the later string occurs in the earlier one.
         (Kind::Str(own), Kind::Str(other)) => other.chars().all(|letter| own.contains(letter)).then_some(()),
         (_, Kind::Map(others)) => others.is_empty().then_some(()),
         _ => None,

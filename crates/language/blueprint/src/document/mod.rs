@@ -1,4 +1,4 @@
-//! A blueprint as text says it, before it means anything: sections of named entries, from one file or merged from many.
+//! The syntactic form of a blueprint: sections of named entries, from one file or merged from several.
 
 mod imports;
 mod load;
@@ -6,53 +6,54 @@ mod locate;
 mod merge;
 mod plugin_import;
 
-pub(crate) use load::{Budget, Loaded, Loader};
+pub(crate) use load::{ImportBudget, LoadedBlueprint, Loader};
 pub(crate) use locate::{locate, locate_value};
 
 use std::hash::BuildHasherDefault;
 
-use conclave_yaml::{Kind, Node, Place, Text};
+use conclave_yaml::{Kind, Node, SharedStr, SourcePosition};
 use indexmap::IndexMap;
 
-/// By name, in the order of the text.
-pub(crate) type Named<T> = IndexMap<Text, T, BuildHasherDefault<rustc_hash::FxHasher>>;
+/// A map by name that preserves document order.
+pub(crate) type Named<T> = IndexMap<SharedStr, T, BuildHasherDefault<rustc_hash::FxHasher>>;
 
-/// The sections of a file, or of many.
+/// The sections of one file, or of several merged files.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Document {
-    pub(crate) place: Place,
+    pub(crate) position: SourcePosition,
     pub(crate) sections: Named<Section>,
 }
 
-/// A section.
+/// A top-level section.
 #[derive(Debug, Clone)]
 pub(crate) struct Section {
-    /// Its name, with its place.
+    /// The section name and its source position.
     pub(crate) key: Node,
-    pub(crate) body: Body,
+    pub(crate) body: SectionBody,
 }
 
-/// What a section holds.
+/// The contents of a section.
 #[derive(Debug, Clone)]
-pub(crate) enum Body {
+pub(crate) enum SectionBody {
     /// Entries by name.
     Entries {
-        place: Place,
+        position: SourcePosition,
         entries: Named<Entry>,
-        /// Keys that are no texts.
-        odd_keys: Vec<Node>,
+        /// Keys that are not strings.
+        non_string_keys: Vec<Node>,
     },
-    /// Anything but a mapping.
+    /// Any value that is not a mapping.
     Plain(Node),
 }
 
 /// An entry of a section.
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
-    /// Its name, with its place.
+    /// The entry name and its source position.
     pub(crate) key: Node,
     pub(crate) value: Node,
-    /// Whether it comes from a file of built-in types: it then replaces others, and no name space touches it.
+    /// Whether the entry comes from a built-in types file. Such an entry replaces others of the same name and never
+    /// gets a namespace prefix.
     pub(crate) is_builtin: bool,
 }
 
@@ -61,10 +62,10 @@ impl Section {
         let body = match value.kind {
             Kind::Map(entries) => {
                 let mut named = Named::default();
-                let mut odd_keys = Vec::new();
+                let mut non_string_keys = Vec::new();
                 named.reserve(entries.len());
                 for (key, value) in entries.iter() {
-                    match key.as_text() {
+                    match key.as_shared_str() {
                         Some(name) => {
                             let entry = Entry {
                                 key: key.clone(),
@@ -73,49 +74,49 @@ impl Section {
                             };
                             named.insert(name.clone(), entry);
                         }
-                        None => odd_keys.push(key.clone()),
+                        None => non_string_keys.push(key.clone()),
                     }
                 }
-                Body::Entries {
-                    place: value.place,
+                SectionBody::Entries {
+                    position: value.position,
                     entries: named,
-                    odd_keys,
+                    non_string_keys,
                 }
             }
-            _ => Body::Plain(value),
+            _ => SectionBody::Plain(value),
         };
         Self { key, body }
     }
 
-    /// The entries; none where the section is no mapping.
+    /// Returns the entries, or `None` if the section is not a mapping.
     pub(crate) fn entries(&self) -> Option<&Named<Entry>> {
         match &self.body {
-            Body::Entries { entries, .. } => Some(entries),
-            Body::Plain(_) => None,
+            SectionBody::Entries { entries, .. } => Some(entries),
+            SectionBody::Plain(_) => None,
         }
     }
 
     pub(crate) fn entries_mut(&mut self) -> Option<&mut Named<Entry>> {
         match &mut self.body {
-            Body::Entries { entries, .. } => Some(entries),
-            Body::Plain(_) => None,
+            SectionBody::Entries { entries, .. } => Some(entries),
+            SectionBody::Plain(_) => None,
         }
     }
 
     pub(crate) fn is_null(&self) -> bool {
-        matches!(&self.body, Body::Plain(node) if node.is_null())
+        matches!(&self.body, SectionBody::Plain(node) if node.is_null())
     }
 
-    /// The whole as one value again.
+    /// Converts the section back to a single YAML node.
     pub(crate) fn to_node(&self) -> Node {
         match &self.body {
-            Body::Plain(node) => node.clone(),
-            Body::Entries { place, entries, .. } => Node::map(
+            SectionBody::Plain(node) => node.clone(),
+            SectionBody::Entries { position, entries, .. } => Node::map(
                 entries
                     .values()
                     .map(|entry| (entry.key.clone(), entry.value.clone()))
                     .collect(),
-                *place,
+                *position,
             ),
         }
     }
@@ -126,22 +127,22 @@ impl Document {
         self.sections.get(name)
     }
 
-    /// The entries of a section; none where there is no such section or it is no mapping.
+    /// Returns the entries of a section, or `None` if it is missing or not a mapping.
     pub(crate) fn entries(&self, section: &str) -> Option<&Named<Entry>> {
         self.section(section)?.entries()
     }
 
-    /// A section that is not written as entries.
+    /// Returns the value of a section that is not a mapping.
     pub(crate) fn plain(&self, section: &str) -> Option<&Node> {
         match &self.section(section)?.body {
-            Body::Plain(node) => Some(node),
-            Body::Entries { .. } => None,
+            SectionBody::Plain(node) => Some(node),
+            SectionBody::Entries { .. } => None,
         }
     }
 
-    /// A section that is not written as entries and holds something.
+    /// Inserts or replaces a section.
     pub(crate) fn set(&mut self, name: &str, value: Node) {
-        let key = Node::text(name, value.place);
+        let key = Node::string(name, value.position);
         self.sections.insert(name.into(), Section::new(key, value));
     }
 }

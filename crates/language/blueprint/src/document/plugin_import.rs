@@ -1,29 +1,30 @@
-//! `plugin:` imports: which stored plugin is meant, which of its files, and what its record adds (docs/reference/language.md#imports).
+//! Resolves `plugin:` imports: selects the uploaded plugin and its YAML file, and applies its stored metadata
+//! (docs/reference/language.md#imports).
 
-use conclave_yaml::{Kind, Node, Place};
+use conclave_yaml::{Kind, Node, SourcePosition};
 
 use super::Document;
 use crate::namespace::prefixed;
-use crate::resolver::{PluginRecord, Resolver, StoredPlugin};
+use crate::resolver::{PluginMetadata, Resolver, StoredPlugin};
 use crate::version_spec::{Specifier, Version, accepts_all};
-use crate::{Class, Fault, Value};
+use crate::{BlueprintError, ErrorClass, Value};
 
-/// What an import asks for.
+/// The requirements of a plugin import.
 #[derive(Debug, PartialEq)]
-struct Wanted<'a> {
+struct PluginRequirement<'a> {
     package: &'a str,
     specifiers: Vec<Specifier>,
     distributions: Vec<&'a str>,
 }
 
-fn invalid(message: String) -> Fault {
-    Fault::new(Class::InvalidBlueprintImport, message, "imports")
+fn invalid(message: String) -> BlueprintError {
+    BlueprintError::new(ErrorClass::InvalidBlueprintImport, message, "imports")
 }
 
-/// Reads `<package>[?version=<specifiers>&distribution=<name>]`.
-fn parse(spec: &str) -> Result<Wanted<'_>, Fault> {
+/// Parses `<package>[?version=<specifiers>&distribution=<name>]`.
+fn parse(spec: &str) -> Result<PluginRequirement<'_>, BlueprintError> {
     let (package, parameters) = spec.split_once('?').unwrap_or((spec, ""));
-    let mut wanted = Wanted {
+    let mut required = PluginRequirement {
         package: package.trim(),
         specifiers: Vec::new(),
         distributions: Vec::new(),
@@ -31,8 +32,8 @@ fn parse(spec: &str) -> Result<Wanted<'_>, Fault> {
     for parameter in parameters.split('&').filter(|parameter| !parameter.is_empty()) {
         let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
         match name.trim() {
-            "version" => wanted.specifiers.extend(specifiers(value, spec)?),
-            "distribution" => wanted.distributions.push(value.trim()),
+            "version" => required.specifiers.extend(specifiers(value, spec)?),
+            "distribution" => required.distributions.push(value.trim()),
             other => {
                 return Err(invalid(format!(
                     "Error parsing spec for plugin {spec}: unknown parameter '{other}'"
@@ -40,10 +41,10 @@ fn parse(spec: &str) -> Result<Wanted<'_>, Fault> {
             }
         }
     }
-    Ok(wanted)
+    Ok(required)
 }
 
-fn specifiers(text: &str, spec: &str) -> Result<Vec<Specifier>, Fault> {
+fn specifiers(text: &str, spec: &str) -> Result<Vec<Specifier>, BlueprintError> {
     let one = |item: &str| {
         Specifier::parse(item).ok_or_else(|| {
             invalid(format!(
@@ -54,32 +55,32 @@ fn specifiers(text: &str, spec: &str) -> Result<Vec<Specifier>, Fault> {
     text.split(',').map(one).collect()
 }
 
-/// The stored plugin that an import means, and the location of its file for a version of the language.
+/// Returns the uploaded plugin that matches an import, and the location of its YAML file for the DSL version.
 ///
 /// # Errors
-/// When the import cannot be understood or nothing fulfils it.
-pub(super) fn find(spec: &str, resolver: &dyn Resolver, minor: u32) -> Result<(StoredPlugin, String), Fault> {
-    let mut wanted = parse(spec)?;
-    let rule = resolver.plugin_rule(wanted.package);
+/// If the import cannot be parsed or no plugin satisfies it.
+pub(super) fn find(spec: &str, resolver: &dyn Resolver, minor: u32) -> Result<(StoredPlugin, String), BlueprintError> {
+    let mut required = parse(spec)?;
+    let rule = resolver.plugin_rule(required.package);
     if let Some(mapping) = &rule.mapping {
-        wanted.specifiers = specifiers(mapping, spec)?;
+        required.specifiers = specifiers(mapping, spec)?;
     }
     if let Some(constraint) = &rule.constraint {
-        wanted.specifiers.extend(specifiers(constraint, spec)?);
+        required.specifiers.extend(specifiers(constraint, spec)?);
     }
-    let fits = |plugin: &StoredPlugin| {
-        accepts_all(&wanted.specifiers, &plugin.version)
-            && wanted.distributions.iter().all(|wanted| {
+    let is_match = |plugin: &StoredPlugin| {
+        accepts_all(&required.specifiers, &plugin.version)
+            && required.distributions.iter().all(|required| {
                 plugin
                     .distribution
                     .as_deref()
-                    .is_some_and(|own| own.eq_ignore_ascii_case(wanted))
+                    .is_some_and(|distribution| distribution.eq_ignore_ascii_case(required))
             })
     };
     let found = resolver
-        .plugins(wanted.package)
+        .plugins(required.package)
         .into_iter()
-        .filter(fits)
+        .filter(is_match)
         .max_by_key(|plugin| Version::parse(&plugin.version));
     let Some(plugin) = found else {
         let message = format!("Plugin {spec} not found: no uploaded plugin matches this name and these constraints");
@@ -94,23 +95,23 @@ pub(super) fn find(spec: &str, resolver: &dyn Resolver, minor: u32) -> Result<(S
     Ok((plugin, file))
 }
 
-/// The file for the version, or else the first that is for no version in particular.
+/// Returns the file for the DSL version, or otherwise the first file that has no version in its name.
 fn file_for(files: &[String], minor: u32) -> Option<&str> {
     if let [only] = files {
         return Some(only);
     }
-    let own = format!("1_{minor}.yaml");
+    let expected = format!("1_{minor}.yaml");
     let name = |file: &str| file.rsplit_once('/').map_or(file, |(_, name)| name).to_owned();
     let mut ordered: Vec<&String> = files.iter().collect();
     ordered.sort();
     ordered
         .iter()
-        .find(|file| name(file).contains(&own))
+        .find(|file| name(file).contains(&expected))
         .or_else(|| ordered.iter().find(|file| !is_versioned(file)))
         .map(|file| file.as_str())
 }
 
-/// Whether a name ends in `_<digit>_<digits>.yaml`.
+/// Returns whether a name ends in `_<digit>_<digits>.yaml`.
 fn is_versioned(file: &str) -> bool {
     let Some((rest, minor)) = file.strip_suffix(".yaml").and_then(|name| name.rsplit_once('_')) else {
         return false;
@@ -120,29 +121,29 @@ fn is_versioned(file: &str) -> bool {
     is_number(minor) && major.len() == 1 && is_number(major)
 }
 
-/// Labels and tags come from the plugin's record, not from its file.
-pub(super) fn take_record(document: &mut Document, record: &PluginRecord, namespace: Option<&str>) {
-    let place = document.place;
+/// Replaces the labels and resource tags in the plugin's file with those from its stored metadata.
+pub(super) fn apply_metadata(document: &mut Document, metadata: &PluginMetadata, namespace: Option<&str>) {
+    let position = document.position;
     for (name, values, wrapped) in [
-        ("blueprint_labels", &record.blueprint_labels, true),
-        ("labels", &record.labels, true),
-        ("resource_tags", &record.resource_tags, false),
+        ("blueprint_labels", &metadata.blueprint_labels, true),
+        ("labels", &metadata.labels, true),
+        ("resource_tags", &metadata.resource_tags, false),
     ] {
         document.sections.shift_remove(name);
         let Some(map) = values.as_map().filter(|map| !map.is_empty()) else {
             continue;
         };
         let entries = map.iter().map(|(key, value)| {
-            let value = to_node(value, place);
+            let value = to_node(value, position);
             let value = if wrapped {
-                Node::map(vec![(Node::text("values", place), value)], place)
+                Node::map(vec![(Node::string("values", position), value)], position)
             } else {
                 value
             };
-            (Node::text(key.clone(), place), value)
+            (Node::string(key.clone(), position), value)
         });
-        let body = Node::map(entries.collect(), place);
-        // The original renames the section itself, which then nobody knows.
+        let body = Node::map(entries.collect(), position);
+        // Cloudify adds the namespace prefix to the section name itself, which makes it an unknown section.
         match namespace {
             Some(namespace) => document.set(&prefixed(namespace, name), body),
             None => document.set(name, body),
@@ -150,8 +151,8 @@ pub(super) fn take_record(document: &mut Document, record: &PluginRecord, namesp
     }
 }
 
-/// A value as if it had been written at a place.
-pub(super) fn to_node(value: &Value, place: Place) -> Node {
+/// Converts a value to a YAML node with the given source position.
+pub(super) fn to_node(value: &Value, position: SourcePosition) -> Node {
     let kind = match value {
         Value::Null => Kind::Null,
         Value::Bool(value) => Kind::Bool(*value),
@@ -160,15 +161,15 @@ pub(super) fn to_node(value: &Value, place: Place) -> Node {
         Value::Float(value) => Kind::Float(*value),
         Value::String(text) => Kind::Str(text.clone()),
         Value::Date(text) => Kind::Timestamp(text.clone()),
-        Value::List(items) => return Node::seq(items.iter().map(|item| to_node(item, place)).collect(), place),
+        Value::List(items) => return Node::seq(items.iter().map(|item| to_node(item, position)).collect(), position),
         Value::Map(map) => {
             let entries = map
                 .iter()
-                .map(|(key, value)| (Node::text(key.clone(), place), to_node(value, place)));
-            return Node::map(entries.collect(), place);
+                .map(|(key, value)| (Node::string(key.clone(), position), to_node(value, position)));
+            return Node::map(entries.collect(), position);
         }
     };
-    Node::new(kind, place)
+    Node::new(kind, position)
 }
 
 #[cfg(test)]
@@ -176,17 +177,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn specs_are_read() {
-        let wanted = parse("p?version=>=1.0,<2&version=!=1.5&distribution=centos").unwrap();
-        assert_eq!((wanted.package, wanted.specifiers.len()), ("p", 3));
-        assert_eq!(wanted.distributions, ["centos"]);
+    fn import_specs_are_parsed() {
+        let required = parse("p?version=>=1.0,<2&version=!=1.5&distribution=centos").unwrap();
+        assert_eq!((required.package, required.specifiers.len()), ("p", 3));
+        assert_eq!(required.distributions, ["centos"]);
         for spec in ["p?colour=red", "p?version=", "p?version=1,,2", "p?version=>=x"] {
             assert!(parse(spec).is_err(), "{spec}");
         }
     }
 
     #[test]
-    fn the_file_for_the_version_is_taken() {
+    fn file_for_the_dsl_version_is_selected() {
         let files = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
         let both = files(&["a/plugin.yaml", "a/plugin_1_4.yaml"]);
         assert_eq!(file_for(&both, 4), Some("a/plugin_1_4.yaml"));

@@ -1,52 +1,32 @@
-//! Telling calls of intrinsic functions from plain mappings, without a look at their arguments.
+//! Distinguishes calls of intrinsic functions from plain mappings, without inspecting their arguments.
 
 use crate::Value;
 
 /// The intrinsic functions (docs/reference/language.md#functions).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum FunctionName {
-    /// `get_input`
     GetInput,
-    /// `get_property`
     GetProperty,
-    /// `get_attribute`
     GetAttribute,
-    /// `get_attributes_list`
     GetAttributesList,
-    /// `get_attributes_dict`
     GetAttributesDict,
-    /// `get_secret`
     GetSecret,
-    /// `get_capability`
     GetCapability,
-    /// `get_group_capability`
     GetGroupCapability,
-    /// `get_environment_capability`
     GetEnvironmentCapability,
-    /// `get_label`
     GetLabel,
-    /// `get_sys`
     GetSys,
-    /// `get_consumers`
     GetConsumers,
-    /// `concat`
     Concat,
-    /// `merge`
     Merge,
-    /// `string_find`
     StringFind,
-    /// `string_replace`
     StringReplace,
-    /// `string_split`
     StringSplit,
-    /// `string_lower`
     StringLower,
-    /// `string_upper`
     StringUpper,
 }
 
 impl FunctionName {
-    /// Every function.
     pub const ALL: [Self; 19] = [
         Self::GetInput,
         Self::GetProperty,
@@ -69,7 +49,7 @@ impl FunctionName {
         Self::StringUpper,
     ];
 
-    /// As blueprints write it.
+    /// Returns the name that blueprints use.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::GetInput => "get_input",
@@ -94,16 +74,17 @@ impl FunctionName {
         }
     }
 
-    /// The function of that name.
+    /// Returns the function with this name, if there is one.
     pub fn from_name(name: &str) -> Option<Self> {
-        // Most keys of most mappings are none of these: look at the first letter before comparing any text.
+        // Most mapping keys are not function names, so the first letter is checked before any strings are compared.
         match name.as_bytes().first()? {
             b'g' | b'c' | b'm' | b's' => Self::ALL.into_iter().find(|function| function.as_str() == name),
             _ => None,
         }
     }
 
-    /// Whether it is evaluated when the deployment plan is made. The others need a running deployment.
+    /// Returns whether the function is evaluated when the deployment plan is created. The other functions need a
+    /// running deployment.
     pub fn is_hybrid(self) -> bool {
         matches!(
             self,
@@ -126,19 +107,18 @@ impl std::fmt::Display for FunctionName {
     }
 }
 
-/// A mapping that is a call: its argument is not checked yet.
+/// A function call whose argument has not been validated yet.
 #[derive(Debug, Clone, Copy)]
 pub struct Call<'v> {
-    /// The function.
     pub name: FunctionName,
-    /// What stands behind the function's name.
+    /// The value under the function name.
     pub argument: &'v Value,
-    /// What stands behind `type`, if it is there.
+    /// The value of the `type` key, if present.
     pub return_type: Option<&'v Value>,
 }
 
-/// Recognises a call: a mapping whose only key, besides an optional `type`, is a function's name. Of two function keys the
-/// later one counts.
+/// Returns the value as a call if it is a mapping whose only key, apart from an optional `type`, is a function name. If
+/// there are two function keys, the later one wins.
 pub fn call(value: &Value) -> Option<Call<'_>> {
     let Value::Map(map) = value else { return None };
     if !(1..=2).contains(&map.len()) {
@@ -161,16 +141,16 @@ pub fn call(value: &Value) -> Option<Call<'_>> {
     })
 }
 
-/// Whether the value is a call.
+/// Returns whether the value is a function call.
 pub fn is_call(value: &Value) -> bool {
     call(value).is_some()
 }
 
-/// Whether there is a call anywhere in the value.
-pub fn holds_calls(value: &Value) -> bool {
+/// Returns whether the value contains a function call at any depth.
+pub fn contains_calls(value: &Value) -> bool {
     match value {
-        Value::List(items) => items.iter().any(holds_calls),
-        Value::Map(map) => is_call(value) || map.values().any(holds_calls),
+        Value::List(items) => items.iter().any(contains_calls),
+        Value::Map(map) => is_call(value) || map.values().any(contains_calls),
         _ => false,
     }
 }
@@ -182,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_has_one_function_and_perhaps_a_type() {
+    fn call_has_one_function_key_and_an_optional_type() {
         let name = |json| call(&Value::from(json)).map(|call| call.name);
         assert_eq!(name(json!({"get_input": "a"})), Some(FunctionName::GetInput));
         assert_eq!(
@@ -197,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_functions_the_later_counts() {
+    fn later_of_two_function_keys_wins() {
         let mut map = crate::Map::new();
         map.insert("get_input", "a");
         map.insert("concat", Value::from(json!([])));
@@ -206,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn every_name_leads_back() {
+    fn function_names_round_trip() {
         for function in FunctionName::ALL {
             assert_eq!(FunctionName::from_name(function.as_str()), Some(function));
         }

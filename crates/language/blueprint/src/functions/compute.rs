@@ -1,27 +1,28 @@
-//! The functions that need nothing but their arguments: `concat`, `merge` and the text functions.
+//! The functions that depend only on their arguments: `concat`, `merge` and the string functions.
 
 use super::call::{FunctionName, is_call};
 use super::python;
-use crate::{Class, Fault, Map, Value};
+use crate::{BlueprintError, ErrorClass, Map, Value};
 
-/// The most text that one evaluation may put together, in bytes: inputs that name each other twice double at every step.
-const TEXT_BYTES_MAX: usize = 64 << 20;
+/// Maximum size of a string that one call may produce, in bytes. Inputs that each refer to the previous one twice would
+/// double the size at every step.
+const MAX_STRING_BYTES: usize = 64 << 20;
 
-/// Joins the items' texts. Nothing while an item is a call.
+/// Concatenates the items as strings. Returns `None` while any item is still a call.
 ///
 /// # Errors
-/// When the text becomes larger than this implementation takes.
-pub(crate) fn concat(items: &[Value]) -> Result<Option<Value>, Fault> {
+/// If the result exceeds the size limit.
+pub(crate) fn concat(items: &[Value]) -> Result<Option<Value>, BlueprintError> {
     if items.iter().any(is_call) {
         return Ok(None);
     }
     let mut joined = String::new();
     for item in items {
         python::push_text(&mut joined, item);
-        if joined.len() > TEXT_BYTES_MAX {
-            return Err(Fault::new(
-                Class::Limit,
-                format!("the result of concat exceeds {TEXT_BYTES_MAX} bytes"),
+        if joined.len() > MAX_STRING_BYTES {
+            return Err(BlueprintError::new(
+                ErrorClass::Limit,
+                format!("the result of concat exceeds {MAX_STRING_BYTES} bytes"),
                 "",
             ));
         }
@@ -29,11 +30,11 @@ pub(crate) fn concat(items: &[Value]) -> Result<Option<Value>, Fault> {
     Ok(Some(joined.into()))
 }
 
-/// Puts the items' entries together, later ones winning. Nothing while an item is a call.
+/// Merges the items' entries; later entries win. Returns `None` while any item is still a call.
 ///
 /// # Errors
-/// When an item is no mapping.
-pub(crate) fn merge(items: &[Value]) -> Result<Option<Value>, Fault> {
+/// If an item is not a mapping.
+pub(crate) fn merge(items: &[Value]) -> Result<Option<Value>, BlueprintError> {
     if items.iter().any(is_call) {
         return Ok(None);
     }
@@ -42,19 +43,19 @@ pub(crate) fn merge(items: &[Value]) -> Result<Option<Value>, Fault> {
         match item {
             Value::Map(map) if merged.is_empty() => merged = map.clone(),
             Value::Map(map) => merged.extend(map.iter().map(|(key, value)| (key.clone(), value.clone()))),
-            // What is empty has no entries to add, whatever it is.
+            // An empty value adds no entries, regardless of its type.
             Value::List(items) if items.is_empty() => {}
             Value::String(text) if text.is_empty() => {}
             other => {
                 let message = format!("Encountered non-dict element for merge: {}", python::literal(other));
-                return Err(Fault::new(Class::Type, message, ""));
+                return Err(BlueprintError::new(ErrorClass::Type, message, ""));
             }
         }
     }
     Ok(Some(merged.into()))
 }
 
-/// The names of a text function's arguments, for messages.
+/// Returns the argument names of a string function, for error messages.
 fn argument_names(function: FunctionName) -> &'static [&'static str] {
     match function {
         FunctionName::StringFind => &["haystack", "needle"],
@@ -64,11 +65,11 @@ fn argument_names(function: FunctionName) -> &'static [&'static str] {
     }
 }
 
-fn is_whole(value: &Value) -> bool {
+fn is_integer(value: &Value) -> bool {
     matches!(value, Value::Int(_) | Value::BigInt(_) | Value::Bool(_))
 }
 
-/// Whether the argument at `position` is a number by the function's rules, not a text.
+/// Returns whether the function expects a number instead of a string at `position`.
 fn takes_number(function: FunctionName, position: usize) -> bool {
     matches!(
         (function, position),
@@ -76,56 +77,65 @@ fn takes_number(function: FunctionName, position: usize) -> bool {
     )
 }
 
-/// Checks the types of a text function's arguments, as far as they are known before it is evaluated.
+/// Checks the argument types of a string function, as far as they are known before evaluation.
 ///
 /// # Errors
-/// When one has a wrong type.
-pub(crate) fn validate_texts(function: FunctionName, arguments: &[Value]) -> Result<(), Fault> {
-    check_texts(function, arguments, true)
+/// If an argument has the wrong type.
+pub(crate) fn validate_string_arguments(function: FunctionName, arguments: &[Value]) -> Result<(), BlueprintError> {
+    check_string_arguments(function, arguments, true)
 }
 
-fn check_texts(function: FunctionName, arguments: &[Value], early: bool) -> Result<(), Fault> {
+fn check_string_arguments(
+    function: FunctionName,
+    arguments: &[Value],
+    at_parse_time: bool,
+) -> Result<(), BlueprintError> {
     for (position, (argument, name)) in arguments.iter().zip(argument_names(function)).enumerate() {
         let number = takes_number(function, position);
-        // A position or count of null is none; a position of zero is not looked at when it is used.
-        let unset = argument.is_null() || (!early && function == FunctionName::StringSplit && !argument.is_truthy());
+        // A null index or count means that it is unset. During evaluation, the type of a falsy `string_split` index is
+        // not checked either.
+        let unset =
+            argument.is_null() || (!at_parse_time && function == FunctionName::StringSplit && !argument.is_truthy());
         if number && unset {
             continue;
         }
-        let (class, verb) = match early {
-            true => (Class::FunctionValidation, "validate"),
-            false => (Class::FunctionEvaluation, "evaluate"),
+        let (class, verb) = match at_parse_time {
+            true => (ErrorClass::FunctionValidation, "validate"),
+            false => (ErrorClass::FunctionEvaluation, "evaluate"),
         };
-        let wrong = |why: String| Fault::new(class, format!("Unable to {verb} {function} function: {why}"), "");
+        let argument_error =
+            |reason: String| BlueprintError::new(class, format!("Unable to {verb} {function} function: {reason}"), "");
         if is_call(argument) {
-            if early {
+            if at_parse_time {
                 continue;
             }
-            let shown = python::literal(argument);
-            return Err(wrong(format!("argument `{name}` should not be a function ({shown})")));
+            let formatted = python::literal(argument);
+            return Err(argument_error(format!(
+                "argument `{name}` should not be a function ({formatted})"
+            )));
         }
-        let fits = if number {
-            is_whole(argument)
+        let is_valid = if number {
+            is_integer(argument)
         } else {
             argument.as_str().is_some()
         };
-        if !fits {
-            let wanted = if number { "int" } else { "str" };
-            let (is, shown) = (python::type_name(argument), python::text(argument));
-            return Err(wrong(format!(
-                "argument `{name}` should be of type {wanted} but is {is} ({shown})"
+        if !is_valid {
+            let expected_type = if number { "int" } else { "str" };
+            let (actual_type, formatted) = (python::type_name(argument), python::text(argument));
+            return Err(argument_error(format!(
+                "argument `{name}` should be of type {expected_type} but is {actual_type} ({formatted})"
             )));
         }
     }
     Ok(())
 }
 
-/// The result of a text function.
+/// Evaluates a string function.
 ///
 /// # Errors
-/// When an argument is still a call or has a wrong type, a separator is empty, or a position lies beyond the end.
-pub(crate) fn text_function(function: FunctionName, arguments: &[Value]) -> Result<Value, Fault> {
-    check_texts(function, arguments, false)?;
+/// If an argument is still a call or has the wrong type, the separator is empty, or the index is out of range.
+pub(crate) fn evaluate_string_function(function: FunctionName, arguments: &[Value]) -> Result<Value, BlueprintError> {
+    check_string_arguments(function, arguments, false)?;
     let text = |position: usize| arguments.get(position).and_then(Value::as_str).unwrap_or_default();
     let number = |position: usize| arguments.get(position).filter(|value| !value.is_null());
     match function {
@@ -137,57 +147,61 @@ pub(crate) fn text_function(function: FunctionName, arguments: &[Value]) -> Resu
     }
 }
 
-/// The position in characters, −1 if it is not there.
+/// Returns the index of `needle` in characters, or -1 if it is not found.
 fn find(haystack: &str, needle: &str) -> Value {
     let position = haystack.find(needle).map(|byte| haystack[..byte].chars().count());
     Value::Int(position.and_then(|position| i64::try_from(position).ok()).unwrap_or(-1))
 }
 
-fn whole(value: &Value) -> Option<i64> {
+fn as_integer(value: &Value) -> Option<i64> {
     match value {
         Value::Bool(value) => Some(i64::from(*value)),
         other => other.as_i64(),
     }
 }
 
-fn replace(haystack: &str, needle: &str, replacement: &str, count: Option<&Value>) -> Result<Value, Fault> {
-    // A count below zero, or beyond what can be counted, is no limit.
+fn replace(haystack: &str, needle: &str, replacement: &str, count: Option<&Value>) -> Result<Value, BlueprintError> {
+    // A negative or overflowing count means no limit.
     let limit = count
-        .and_then(whole)
+        .and_then(as_integer)
         .and_then(|count| usize::try_from(count).ok())
         .unwrap_or(usize::MAX);
-    // What no needle of this length can exceed, so that a small call makes no large text.
-    let places = haystack.len() / needle.len().max(1) + 1;
-    let grown = places
+    // This is an upper bound on the number of matches. It prevents a small call from producing a huge string.
+    let max_matches = haystack.len() / needle.len().max(1) + 1;
+    let max_size = max_matches
         .min(limit)
         .saturating_mul(replacement.len())
         .saturating_add(haystack.len());
-    if grown > TEXT_BYTES_MAX {
-        let message = format!("the result of string_replace may exceed {TEXT_BYTES_MAX} bytes");
-        return Err(Fault::new(Class::Limit, message, ""));
+    if max_size > MAX_STRING_BYTES {
+        let message = format!("the result of string_replace may exceed {MAX_STRING_BYTES} bytes");
+        return Err(BlueprintError::new(ErrorClass::Limit, message, ""));
     }
     Ok(haystack.replacen(needle, replacement, limit).into())
 }
 
-fn split(text: &str, separator: &str, index: Option<&Value>) -> Result<Value, Fault> {
+fn split(text: &str, separator: &str, index: Option<&Value>) -> Result<Value, BlueprintError> {
     if separator.is_empty() {
-        return Err(Fault::new(Class::Value, "empty separator", ""));
+        return Err(BlueprintError::new(ErrorClass::Value, "empty separator", ""));
     }
     let Some(index) = index else {
         return Ok(text.split(separator).collect());
     };
     let parts: Vec<&str> = text.split(separator).collect();
-    let Some(number) = whole(index) else {
-        let class = if is_whole(index) { Class::Index } else { Class::Type };
+    let Some(number) = as_integer(index) else {
+        let class = if is_integer(index) {
+            ErrorClass::Index
+        } else {
+            ErrorClass::Type
+        };
         let message = format!("{} is not a valid list index", python::literal(index));
-        return Err(Fault::new(class, message, ""));
+        return Err(BlueprintError::new(class, message, ""));
     };
     let part = position(number, parts.len()).map(|position| parts[position]);
     part.map(Into::into)
-        .ok_or_else(|| Fault::new(Class::Index, "list index out of range", ""))
+        .ok_or_else(|| BlueprintError::new(ErrorClass::Index, "list index out of range", ""))
 }
 
-/// The position that an index means, counted from the end where it is negative.
+/// Resolves an index as Python does: a negative index counts from the end. Returns `None` if it is out of range.
 pub(crate) fn position(index: i64, length: usize) -> Option<usize> {
     let index = if index < 0 {
         length.checked_sub(usize::try_from(index.unsigned_abs()).ok()?)?
@@ -203,24 +217,24 @@ mod tests {
 
     use super::*;
 
-    fn run(function: FunctionName, arguments: serde_json::Value) -> Result<serde_json::Value, Class> {
+    fn run(function: FunctionName, arguments: serde_json::Value) -> Result<serde_json::Value, ErrorClass> {
         let arguments = Value::from(&arguments);
-        text_function(function, arguments.as_list().unwrap())
+        evaluate_string_function(function, arguments.as_list().unwrap())
             .map(|value| value.to_json())
-            .map_err(|fault| fault.class)
+            .map_err(|error| error.class)
     }
 
     #[test]
-    fn texts_are_found_replaced_and_split() {
+    fn string_functions_return_the_expected_results() {
         use FunctionName::{StringFind, StringLower, StringReplace, StringSplit, StringUpper};
         for (function, arguments, expected) in [
             (StringFind, json!(["aébc", "b"]), Ok(json!(2))),
             (StringFind, json!(["abc", "x"]), Ok(json!(-1))),
-            (StringFind, json!(["abc", 1]), Err(Class::FunctionEvaluation)),
+            (StringFind, json!(["abc", 1]), Err(ErrorClass::FunctionEvaluation)),
             (
                 StringFind,
                 json!(["abc", {"get_secret": "s"}]),
-                Err(Class::FunctionEvaluation),
+                Err(ErrorClass::FunctionEvaluation),
             ),
             (StringReplace, json!(["aaa", "a", "b"]), Ok(json!("bbb"))),
             (StringReplace, json!(["aaa", "a", "b", 2]), Ok(json!("bba"))),
@@ -229,10 +243,14 @@ mod tests {
             (StringSplit, json!(["a,b", ","]), Ok(json!(["a", "b"]))),
             (StringSplit, json!(["a,b", ",", 0]), Ok(json!("a"))),
             (StringSplit, json!(["a,b", ",", -1]), Ok(json!("b"))),
-            (StringSplit, json!(["a,b", ",", 2]), Err(Class::Index)),
-            (StringSplit, json!(["a,b", ",", "1"]), Err(Class::FunctionEvaluation)),
-            (StringSplit, json!(["a,b", ",", ""]), Err(Class::Type)),
-            (StringSplit, json!(["a,b", ""]), Err(Class::Value)),
+            (StringSplit, json!(["a,b", ",", 2]), Err(ErrorClass::Index)),
+            (
+                StringSplit,
+                json!(["a,b", ",", "1"]),
+                Err(ErrorClass::FunctionEvaluation),
+            ),
+            (StringSplit, json!(["a,b", ",", ""]), Err(ErrorClass::Type)),
+            (StringSplit, json!(["a,b", ""]), Err(ErrorClass::Value)),
             (StringLower, json!(["AbC"]), Ok(json!("abc"))),
             (StringUpper, json!(["AbC"]), Ok(json!("ABC"))),
         ] {
@@ -241,11 +259,11 @@ mod tests {
     }
 
     #[test]
-    fn small_calls_make_no_huge_texts() {
+    fn string_replace_result_size_is_limited() {
         let long = "a".repeat(1 << 20);
         assert_eq!(
             run(FunctionName::StringReplace, json!([long, "a", long])),
-            Err(Class::Limit)
+            Err(ErrorClass::Limit)
         );
     }
 

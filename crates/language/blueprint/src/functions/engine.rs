@@ -1,130 +1,135 @@
-//! Evaluation from the inside out, shared by what happens when a deployment plan is made and what happens at run time.
+//! The evaluation algorithm, shared by the plan evaluator and the runtime evaluator. It evaluates the innermost calls
+//! first.
 //!
-//! A value is only copied where a call in it gave something else: [`Engine::evaluate`] answers nothing for a value that stays as
-//! it is, and so does every level above.
+//! A value is copied only where a call changed it: [`Engine::evaluate`] returns `None` for an unchanged value, and so
+//! does every enclosing level.
 
 use super::arguments::Arguments;
 use super::call::{Call, call};
-use super::walk::Place;
-use crate::{Class, Fault, Map, Value};
+use super::value_path::ValuePath;
+use crate::{BlueprintError, ErrorClass, Map, Value};
 
-/// How deep values and calls may lie within each other, each level of a value counting as one.
-pub(crate) const DEPTH_MAX: usize = 50;
-/// How often the result of a call may be a call again before it is taken for a circle.
-const REWRITES_MAX: usize = 1_000;
-/// How many values one evaluation may look at. A value that names another twice, which names another twice, and so on, doubles
-/// at every step: no honest blueprint comes near this.
-const STEPS_MAX: u64 = 50_000_000;
-/// How much text the calls of one evaluation may give altogether, in bytes.
-const RESULT_BYTES_MAX: usize = 256 << 20;
+/// Maximum nesting depth of values and calls. Each level of a value counts as one.
+pub(crate) const MAX_DEPTH: usize = 50;
+/// Maximum number of times that the result of a call may be another call before it is treated as a cycle.
+const MAX_REWRITES: usize = 1_000;
+/// Maximum number of values that one evaluation may visit. A chain of values that each refer to the next one twice
+/// doubles the work at every step. No legitimate blueprint comes close to this limit.
+const MAX_STEPS: u64 = 50_000_000;
+/// Maximum total size of the strings that the calls of one evaluation may return, in bytes.
+const MAX_RESULT_BYTES: usize = 256 << 20;
 
-/// Where a call stands, as far as its meaning depends on it.
+/// The kind of element that contains a call. It determines which keywords the call may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
-    /// Properties and operations of a node; payloads with a `self`.
+    /// The properties and operations of a node, or a payload with `self`.
     Node,
-    /// Operations of a relationship; payloads with source and target.
+    /// The operations of a relationship, or a payload with a source and a target.
     Relationship,
-    /// Outputs.
     Outputs,
-    /// Everywhere else, by the name of the section.
+    /// Any other section, by name.
     Section(&'static str),
-    /// A payload that says nothing about where it stands, or the inside of a node's value.
-    Free,
+    /// A payload without a context, or a value nested inside a node's property or attribute.
+    Unscoped,
 }
 
-/// What a call gave.
-pub(crate) enum Given<C> {
-    /// It stays as it is, for now.
-    Kept,
-    /// A value, which is to be evaluated with the eyes of the given context.
+/// The result of evaluating one call.
+pub(crate) enum CallResult<C> {
+    /// The call stays unevaluated for now.
+    Deferred,
+    /// A value, which must itself be evaluated in the given context.
     Value(Value, C),
 }
 
-/// What decides about single calls.
+/// An evaluator. Implementations evaluate single calls, and the provided methods traverse values.
 pub(crate) trait Engine {
-    /// With whose eyes SELF and the like are seen.
+    /// The context that determines what `SELF`, `SOURCE` and `TARGET` refer to.
     type Context: Clone;
 
-    /// What is spent.
-    fn budget(&mut self) -> &mut Budget;
+    /// Returns the resource usage of this evaluation.
+    fn budget(&mut self) -> &mut EvaluationBudget;
 
-    /// Evaluates one call whose arguments are evaluated already.
+    /// Evaluates one call whose arguments are already evaluated.
     fn apply(
         &mut self,
         call: &Call<'_>,
         arguments: &Arguments<'_>,
-        site: &Site<'_, Self::Context>,
-    ) -> Result<Given<Self::Context>, Fault>;
+        site: &CallSite<'_, Self::Context>,
+    ) -> Result<CallResult<Self::Context>, BlueprintError>;
 
-    /// Told when the parts of what a call read (`context` is that of the call) were evaluated where it was read: `value` is
-    /// what became of it.
-    fn read_evaluated(&mut self, _call: &Value, _context: &Self::Context, _value: &Value) {}
+    /// Hook that is called after nested calls in the value that a call read have been evaluated. `context` is the
+    /// context of the call, and `value` is the evaluated value.
+    fn on_read_evaluated(&mut self, _call: &Value, _context: &Self::Context, _value: &Value) {}
 
-    /// Told what became of a part of a value that is evaluated where it stands, before the next part is looked at.
-    fn part_evaluated(&mut self, _place: &Place<'_>, _value: &Value) {}
+    /// Hook that is called after a child of a value has been evaluated in place, before the next child is visited.
+    fn on_child_evaluated(&mut self, _place: &ValuePath<'_>, _value: &Value) {}
 
-    /// Evaluates every call in `value` from the inside out, until nothing changes. Nothing means that it stays as it is.
-    fn evaluate(&mut self, value: &Value, site: &Site<'_, Self::Context>) -> Result<Option<Value>, Fault> {
-        self.budget().step()?;
-        if site.depth >= DEPTH_MAX {
-            return Err(too_deep(site.place));
+    /// Evaluates every call in `value`, innermost first, until nothing changes. Returns `None` if the value is
+    /// unchanged.
+    fn evaluate(&mut self, value: &Value, site: &CallSite<'_, Self::Context>) -> Result<Option<Value>, BlueprintError> {
+        self.budget().record_step()?;
+        if site.depth >= MAX_DEPTH {
+            return Err(recursion_limit_error(site.location));
         }
         if !matches!(value, Value::List(_) | Value::Map(_)) {
             return Ok(None);
         }
         let mut current: Option<Value> = None;
         let mut context: Option<Self::Context> = None;
-        // The call whose result is looked at, if it read something, and with whose eyes.
+        // This holds the call that produced the current value, if any, and the context of that call.
         let mut source: Option<(Value, Self::Context)> = None;
-        for _ in 0..REWRITES_MAX {
-            let seen = current.as_ref().unwrap_or(value);
-            let inner = Site {
+        for _ in 0..MAX_REWRITES {
+            let latest = current.as_ref().unwrap_or(value);
+            let inner = CallSite {
                 context: context.as_ref().unwrap_or(site.context),
                 in_place: site.in_place && source.is_none(),
                 ..*site
             };
-            if let Some(changed) = self.evaluate_parts(seen, &inner)? {
+            if let Some(changed) = self.evaluate_children(latest, &inner)? {
                 if let Some((read, reader)) = &source {
-                    self.read_evaluated(read, reader, &changed);
+                    self.on_read_evaluated(read, reader, &changed);
                 }
                 current = Some(changed);
             }
-            let seen = current.as_ref().unwrap_or(value);
-            let Some(call) = call(seen) else { return Ok(current) };
-            let at = |fault: Fault| placed(fault, site.place);
-            let arguments = Arguments::of(&call).map_err(at)?;
-            match self.apply(&call, &arguments, &inner).map_err(at)? {
-                Given::Kept => return Ok(current),
-                Given::Value(given, _) if given == *seen => return Ok(current),
-                Given::Value(given, with) => {
-                    if let Value::String(text) = &given {
-                        self.budget().text(text.len())?;
+            let latest = current.as_ref().unwrap_or(value);
+            let Some(call) = call(latest) else { return Ok(current) };
+            let add_path = |error: BlueprintError| with_location(error, site.location);
+            let arguments = Arguments::parse(&call).map_err(add_path)?;
+            match self.apply(&call, &arguments, &inner).map_err(add_path)? {
+                CallResult::Deferred => return Ok(current),
+                CallResult::Value(result, _) if result == *latest => return Ok(current),
+                CallResult::Value(result, result_context) => {
+                    if let Value::String(text) = &result {
+                        self.budget().record_bytes(text.len())?;
                     }
-                    source = Some((seen.clone(), inner.context.clone()));
-                    current = Some(given);
-                    context = Some(with);
+                    source = Some((latest.clone(), inner.context.clone()));
+                    current = Some(result);
+                    context = Some(result_context);
                 }
             }
-            // What is no container has no parts and is no call.
+            // A scalar has no children and cannot be a call.
             if !matches!(current, Some(Value::List(_) | Value::Map(_))) {
                 return Ok(current);
             }
         }
-        Err(too_deep(site.place))
+        Err(recursion_limit_error(site.location))
     }
 
-    /// Evaluates the parts of a value, but not the value itself.
-    fn evaluate_parts(&mut self, value: &Value, site: &Site<'_, Self::Context>) -> Result<Option<Value>, Fault> {
+    /// Evaluates the children of a value, but not the value itself.
+    fn evaluate_children(
+        &mut self,
+        value: &Value,
+        site: &CallSite<'_, Self::Context>,
+    ) -> Result<Option<Value>, BlueprintError> {
         match value {
             Value::Map(map) => Ok(self.evaluate_entries(map, site)?.map(Value::Map)),
             Value::List(items) => {
                 let mut changed: Option<Vec<Value>> = None;
                 for (index, item) in items.iter().enumerate() {
-                    let place = Place::Item(site.place, index);
-                    if let Some(new) = self.evaluate(item, &site.inside(&place))? {
+                    let location = ValuePath::Item(site.location, index);
+                    if let Some(new) = self.evaluate(item, &site.child(&location))? {
                         if site.in_place {
-                            self.part_evaluated(&place, &new);
+                            self.on_child_evaluated(&location, &new);
                         }
                         changed.get_or_insert_with(|| items.to_vec())[index] = new;
                     }
@@ -136,13 +141,17 @@ pub(crate) trait Engine {
     }
 
     /// Evaluates the values of a mapping.
-    fn evaluate_entries(&mut self, map: &Map, site: &Site<'_, Self::Context>) -> Result<Option<Map>, Fault> {
+    fn evaluate_entries(
+        &mut self,
+        map: &Map,
+        site: &CallSite<'_, Self::Context>,
+    ) -> Result<Option<Map>, BlueprintError> {
         let mut changed: Option<Map> = None;
         for (key, value) in map.iter() {
-            let place = Place::Key(site.place, key);
-            if let Some(new) = self.evaluate(value, &site.inside(&place))? {
+            let location = ValuePath::Key(site.location, key);
+            if let Some(new) = self.evaluate(value, &site.child(&location))? {
                 if site.in_place {
-                    self.part_evaluated(&place, &new);
+                    self.on_child_evaluated(&location, &new);
                 }
                 changed.get_or_insert_with(|| map.clone()).insert(key.clone(), new);
             }
@@ -151,78 +160,77 @@ pub(crate) trait Engine {
     }
 }
 
-/// Where something is evaluated.
-pub(crate) struct Site<'s, C> {
-    /// Which rules hold.
+/// The location and context of a value that is being evaluated.
+pub(crate) struct CallSite<'s, C> {
     pub(crate) scope: Scope,
-    /// With whose eyes.
+    /// The context that determines what `SELF`, `SOURCE` and `TARGET` refer to.
     pub(crate) context: &'s C,
-    /// Where it stands.
-    pub(crate) place: &'s Place<'s>,
-    /// How many levels lie above.
+    /// The path of the value.
+    pub(crate) location: &'s ValuePath<'s>,
+    /// The nesting depth.
     pub(crate) depth: usize,
-    /// Whether it stands there itself, and was not read from somewhere else.
+    /// Whether the value is written at this location, as opposed to having been read from elsewhere by a call.
     pub(crate) in_place: bool,
 }
 
-impl<C> Clone for Site<'_, C> {
+impl<C> Clone for CallSite<'_, C> {
     fn clone(&self) -> Self {
         *self
     }
 }
 
-impl<C> Copy for Site<'_, C> {}
+impl<C> Copy for CallSite<'_, C> {}
 
-impl<'s, C> Site<'s, C> {
-    /// The same, one level further in.
-    fn inside(&self, place: &'s Place<'s>) -> Self {
+impl<'s, C> CallSite<'s, C> {
+    /// Returns the site of a child value.
+    fn child(&self, location: &'s ValuePath<'s>) -> Self {
         Self {
-            place,
+            location,
             depth: self.depth + 1,
             ..*self
         }
     }
 }
 
-/// What one evaluation has spent.
+/// The resources that one evaluation has used.
 #[derive(Debug, Default)]
-pub(crate) struct Budget {
+pub(crate) struct EvaluationBudget {
     steps: u64,
     bytes: usize,
 }
 
-impl Budget {
-    fn step(&mut self) -> Result<(), Fault> {
+impl EvaluationBudget {
+    fn record_step(&mut self) -> Result<(), BlueprintError> {
         self.steps += 1;
-        if self.steps > STEPS_MAX {
-            let message = format!("the evaluation visits more than {STEPS_MAX} values");
-            return Err(Fault::new(Class::Limit, message, ""));
+        if self.steps > MAX_STEPS {
+            let message = format!("the evaluation visits more than {MAX_STEPS} values");
+            return Err(BlueprintError::new(ErrorClass::Limit, message, ""));
         }
         Ok(())
     }
 
-    fn text(&mut self, bytes: usize) -> Result<(), Fault> {
+    fn record_bytes(&mut self, bytes: usize) -> Result<(), BlueprintError> {
         self.bytes = self.bytes.saturating_add(bytes);
-        if self.bytes > RESULT_BYTES_MAX {
-            let message = format!("the functions produce more than {RESULT_BYTES_MAX} bytes of text");
-            return Err(Fault::new(Class::Limit, message, ""));
+        if self.bytes > MAX_RESULT_BYTES {
+            let message = format!("the functions produce more than {MAX_RESULT_BYTES} bytes of text");
+            return Err(BlueprintError::new(ErrorClass::Limit, message, ""));
         }
         Ok(())
     }
 }
 
-fn too_deep(place: &Place<'_>) -> Fault {
+fn recursion_limit_error(location: &ValuePath<'_>) -> BlueprintError {
     let message = format!(
-        "The recursion limit ({DEPTH_MAX}) has been reached while evaluating the deployment. \
-         Limit was reached with the following path - {place}"
+        "The recursion limit ({MAX_DEPTH}) has been reached while evaluating the deployment. \
+         Limit was reached with the following path - {location}"
     );
-    Fault::new(Class::EvaluationRecursionLimit, message, place.to_string())
+    BlueprintError::new(ErrorClass::EvaluationRecursionLimit, message, location.to_string())
 }
 
-/// Adds the place to a fault that has none.
-pub(crate) fn placed(mut fault: Fault, place: &Place<'_>) -> Fault {
-    if fault.path.is_empty() {
-        fault.path = place.to_string();
+/// Sets the path of an error that does not have one yet.
+pub(crate) fn with_location(mut error: BlueprintError, location: &ValuePath<'_>) -> BlueprintError {
+    if error.path.is_empty() {
+        error.path = location.to_string();
     }
-    fault
+    error
 }

@@ -1,33 +1,34 @@
-//! Which instance a call of `get_attribute` means (docs/reference/language.md#resolving-a-node-to-an-instance).
+//! Resolves the node in a `get_attribute` call to a node instance
+//! (docs/reference/language.md#resolving-a-node-to-an-instance).
 
 use std::sync::Arc;
 
 use super::call::FunctionName;
-use super::engine::Site;
-use super::late::{Late, LateContext, end_of, failed};
+use super::engine::CallSite;
 use super::python;
+use super::runtime_evaluator::{RuntimeContext, RuntimeEvaluator, evaluation_error, instance_id_for_keyword};
 use super::storage::StoredInstance;
-use super::walk::Place;
-use crate::{Class, Fault, Text, Value};
+use super::value_path::ValuePath;
+use crate::{BlueprintError, ErrorClass, Text, Value};
 
-/// How many containers may lie around each other; stored data that says more is broken.
-const CONTAINERS_MAX: usize = 1_000;
+/// Maximum containment depth. Stored data that exceeds it is corrupt.
+const MAX_CONTAINMENT_DEPTH: usize = 1_000;
 
-type Found = Result<Option<Arc<StoredInstance>>, Fault>;
+type InstanceLookup = Result<Option<Arc<StoredInstance>>, BlueprintError>;
 
-impl Late<'_> {
-    /// The instance that `node` names: a node, or SELF, SOURCE, TARGET.
+impl RuntimeEvaluator<'_> {
+    /// Returns the instance that `node` refers to. `node` is a node name, `SELF`, `SOURCE` or `TARGET`.
     ///
     /// # Errors
-    /// [`Class::FunctionEvaluation`] when there is none, or no single one.
-    pub(super) fn instance_for(
+    /// [`ErrorClass::FunctionEvaluation`] if no instance or more than one instance matches.
+    pub(super) fn resolve_instance(
         &self,
         node: &str,
         path: &[Value],
-        site: &Site<'_, LateContext>,
-    ) -> Result<Arc<StoredInstance>, Fault> {
+        site: &CallSite<'_, RuntimeContext>,
+    ) -> Result<Arc<StoredInstance>, BlueprintError> {
         match site.context {
-            LateContext::Entity { id, hint, .. } => {
+            RuntimeContext::Entity { id, hint, .. } => {
                 if let Some(hint) = hint {
                     let hinted = self.storage.instance(hint)?;
                     if &*hinted.node_id == node {
@@ -35,52 +36,63 @@ impl Late<'_> {
                     }
                 }
                 match node {
-                    "SELF" => self.instance_of(id, node, site),
-                    "SOURCE" | "TARGET" => Err(no_end(node, path, site.place)),
-                    _ => self.instance_of(node, node, site),
+                    "SELF" => self.select_instance(id, node, site),
+                    "SOURCE" | "TARGET" => Err(missing_keyword_error(node, path, site.location)),
+                    _ => self.select_instance(node, node, site),
                 }
             }
-            LateContext::Request { ends, .. } => match node {
-                "SELF" | "SOURCE" | "TARGET" => match end_of(ends, node) {
+            RuntimeContext::Request { keywords, .. } => match node {
+                "SELF" | "SOURCE" | "TARGET" => match instance_id_for_keyword(keywords, node) {
                     Some(id) => self.storage.instance(id),
-                    None if node == "SELF" => self.instance_of(node, node, site),
-                    None => Err(no_end(node, path, site.place)),
+                    None if node == "SELF" => self.select_instance(node, node, site),
+                    None => Err(missing_keyword_error(node, path, site.location)),
                 },
-                _ => self.instance_of(node, node, site),
+                _ => self.select_instance(node, node, site),
             },
         }
     }
 
-    /// The only instance of the node, or the one that the context points at. `named` is what the call says.
-    fn instance_of(&self, node: &str, named: &str, site: &Site<'_, LateContext>) -> Result<Arc<StoredInstance>, Fault> {
-        let all = self.storage.instances_of(node)?;
-        let found = match all.as_slice() {
+    /// Returns the node's only instance, or the one that the context selects. `reference` is the node as written in the
+    /// call.
+    fn select_instance(
+        &self,
+        node: &str,
+        reference: &str,
+        site: &CallSite<'_, RuntimeContext>,
+    ) -> Result<Arc<StoredInstance>, BlueprintError> {
+        let candidates = self.storage.instances_of(node)?;
+        let found = match candidates.as_slice() {
             [] => {
-                return Err(failed(
+                return Err(evaluation_error(
                     FunctionName::GetAttribute,
-                    format!("Node {named} has no instances."),
+                    format!("Node {reference} has no instances."),
                 ));
             }
             [only] => Some(only.clone()),
-            _ => match self.by_relationship(named, &all, site)? {
+            _ => match self.by_relationship(reference, &candidates, site)? {
                 Some(found) => Some(found),
-                None => self.by_group(&all, site)?,
+                None => self.by_group(&candidates, site)?,
             },
         };
         found.ok_or_else(|| {
-            let why = format!(
-                "More than one node instance found for node \"{named}\". Cannot resolve a node instance unambiguously."
+            let reason = format!(
+                "More than one node instance found for node \"{reference}\". Cannot resolve a node instance unambiguously."
             );
-            failed(FunctionName::GetAttribute, why)
+            evaluation_error(FunctionName::GetAttribute, reason)
         })
     }
 
-    /// The only one that SELF has a relationship to.
-    fn by_relationship(&self, node: &str, all: &[Arc<StoredInstance>], site: &Site<'_, LateContext>) -> Found {
-        let LateContext::Request { ends, .. } = site.context else {
+    /// Returns the only instance of the node to which `SELF` has a relationship.
+    fn by_relationship(
+        &self,
+        node: &str,
+        candidates: &[Arc<StoredInstance>],
+        site: &CallSite<'_, RuntimeContext>,
+    ) -> InstanceLookup {
+        let RuntimeContext::Request { keywords, .. } = site.context else {
             return Ok(None);
         };
-        let Some(id) = end_of(ends, "SELF") else {
+        let Some(id) = instance_id_for_keyword(keywords, "SELF") else {
             return Ok(None);
         };
         let own = self.storage.instance(id)?;
@@ -93,37 +105,40 @@ impl Late<'_> {
         if targets.any(|other| other != first) {
             return Ok(None);
         }
-        let found = all.iter().find(|instance| instance.id == *first).cloned();
+        let found = candidates.iter().find(|instance| instance.id == *first).cloned();
         found.map(Some).ok_or_else(|| {
-            let why = format!("'{id}' has a relationship to '{first}', which is not an instance of '{node}'");
-            failed(FunctionName::GetAttribute, why)
+            let reason = format!("'{id}' has a relationship to '{first}', which is not an instance of '{node}'");
+            evaluation_error(FunctionName::GetAttribute, reason)
         })
     }
 
-    /// The only one in the same instance of the smallest group that both are in.
-    fn by_group(&self, all: &[Arc<StoredInstance>], site: &Site<'_, LateContext>) -> Found {
-        let LateContext::Request { ends, .. } = site.context else {
+    /// Returns the only candidate that is in the same instance of the smallest scaling group that it shares with the
+    /// calling instance.
+    fn by_group(&self, candidates: &[Arc<StoredInstance>], site: &CallSite<'_, RuntimeContext>) -> InstanceLookup {
+        let RuntimeContext::Request { keywords, .. } = site.context else {
             return Ok(None);
         };
-        if let Some(id) = end_of(ends, "SELF") {
-            return self.in_group_of(id, all);
+        if let Some(id) = instance_id_for_keyword(keywords, "SELF") {
+            return self.in_group_of(id, candidates);
         }
-        let Some(source) = end_of(ends, "SOURCE") else {
+        let Some(source) = instance_id_for_keyword(keywords, "SOURCE") else {
             return Ok(None);
         };
-        if let Some(found) = self.in_group_of(source, all)? {
+        if let Some(found) = self.in_group_of(source, candidates)? {
             return Ok(Some(found));
         }
-        match end_of(ends, "TARGET") {
-            Some(target) => self.in_group_of(target, all),
+        match instance_id_for_keyword(keywords, "TARGET") {
+            Some(target) => self.in_group_of(target, candidates),
             None => Ok(None),
         }
     }
 
-    fn in_group_of(&self, id: &str, all: &[Arc<StoredInstance>]) -> Found {
-        let Some(first) = all.first() else { return Ok(None) };
-        let own = self.groups_around(&self.storage.instance(id)?)?;
-        let theirs = self.groups_around(first)?;
+    fn in_group_of(&self, id: &str, candidates: &[Arc<StoredInstance>]) -> InstanceLookup {
+        let Some(first) = candidates.first() else {
+            return Ok(None);
+        };
+        let own = self.enclosing_groups(&self.storage.instance(id)?)?;
+        let theirs = self.enclosing_groups(first)?;
         let shared = own
             .iter()
             .find(|(name, _)| theirs.iter().any(|(other, _)| other == name));
@@ -131,15 +146,15 @@ impl Late<'_> {
             return Ok(None);
         };
         let mut found = None;
-        for instance in all {
-            let groups = self.groups_around(instance)?;
+        for instance in candidates {
+            let groups = self.enclosing_groups(instance)?;
             let theirs = groups.iter().find(|(name, _)| name == group).map(|(_, id)| id);
             let theirs = theirs.ok_or_else(|| {
-                let why = format!(
+                let reason = format!(
                     "'{}' is not in the group '{group}', but another instance of its node is",
                     instance.id
                 );
-                failed(FunctionName::GetAttribute, why)
+                evaluation_error(FunctionName::GetAttribute, reason)
             })?;
             if theirs == group_instance {
                 if found.is_some() {
@@ -151,11 +166,12 @@ impl Late<'_> {
         Ok(found)
     }
 
-    /// Name and id of every group around an instance, from the innermost outwards, those of its containers included.
-    fn groups_around(&self, instance: &Arc<StoredInstance>) -> Result<Vec<(Text, Text)>, Fault> {
+    /// Returns the name and ID of every group that encloses an instance, innermost first, including the groups of its
+    /// containers.
+    fn enclosing_groups(&self, instance: &Arc<StoredInstance>) -> Result<Vec<(Text, Text)>, BlueprintError> {
         let mut groups = Vec::new();
         let mut current = instance.clone();
-        for _ in 0..CONTAINERS_MAX {
+        for _ in 0..MAX_CONTAINMENT_DEPTH {
             groups.extend(current.scaling_groups.iter().cloned());
             let node = self.storage.node(&current.node_id)?;
             let Some(container) = &node.container else {
@@ -168,17 +184,20 @@ impl Late<'_> {
                 .map(|(_, id)| id);
             let target = target.ok_or_else(|| {
                 let message = format!("'{}' has no relationship to its container '{container}'", current.id);
-                Fault::new(Class::Index, message, "")
+                BlueprintError::new(ErrorClass::Index, message, "")
             })?;
             current = self.storage.instance(target)?;
         }
-        let why = format!("'{}' is nested in more than {CONTAINERS_MAX} containers", instance.id);
-        Err(failed(FunctionName::GetAttribute, why))
+        let reason = format!(
+            "'{}' is nested in more than {MAX_CONTAINMENT_DEPTH} containers",
+            instance.id
+        );
+        Err(evaluation_error(FunctionName::GetAttribute, reason))
     }
 }
 
-fn no_end(keyword: &str, path: &[Value], place: &Place<'_>) -> Fault {
-    let shown = python::list_literal(path);
-    let why = format!("{keyword} is missing in request context in {place} for attribute {shown}");
-    failed(FunctionName::GetAttribute, why)
+fn missing_keyword_error(keyword: &str, path: &[Value], location: &ValuePath<'_>) -> BlueprintError {
+    let formatted = python::list_literal(path);
+    let reason = format!("{keyword} is missing in request context in {location} for attribute {formatted}");
+    evaluation_error(FunctionName::GetAttribute, reason)
 }

@@ -1,40 +1,41 @@
-//! Intrinsic functions (docs/reference/language.md#functions): recognition, the checks made when a blueprint is parsed, evaluation when a
-//! deployment plan is made, and evaluation at run time.
+//! Intrinsic functions (docs/reference/language.md#functions): detecting calls, validating them at parse time, and
+//! evaluating them when a deployment plan is created and at run time.
 //!
-//! `get_input`, `get_property`, `concat`, `merge` and the text functions are evaluated as soon as there are inputs. The others
-//! stay in the plan as they are and are evaluated on request, against a [`Storage`] that the REST API and the workflow engine
-//! each bring. Both evaluators share one engine, which works from the inside out and copies nothing that holds no call.
+//! `get_input`, `get_property`, `concat`, `merge` and the string functions are evaluated as soon as the inputs are
+//! known. The others stay in the plan and are evaluated on request against a [`Storage`], which the REST API and the
+//! workflow engine each implement. Both evaluators share one engine, which evaluates the innermost calls first and
+//! never copies values that contain no calls.
 
 mod arguments;
 mod call;
 mod compute;
-mod conceal;
-mod early;
 mod engine;
 mod evaluate;
 mod instance;
-mod late;
+mod plan_evaluator;
 mod property;
 mod python;
+mod redact;
+mod runtime_evaluator;
 mod scan;
 mod storage;
 mod validate;
-mod walk;
+mod value_path;
 
-pub use call::{Call, FunctionName, call, holds_calls, is_call};
-pub use conceal::masked;
+pub use call::{Call, FunctionName, call, contains_calls, is_call};
 pub use evaluate::{
     evaluate, evaluate_capabilities, evaluate_node, evaluate_node_instance, evaluate_outputs, evaluate_payload,
 };
-pub use late::EvaluationContext;
+pub use redact::{MASK, redact_secrets, secret_parts};
+pub use runtime_evaluator::EvaluationContext;
 pub use storage::{Storage, StoredInstance, StoredNode, not_found};
-pub(crate) use validate::{LeftOut, check_partial_plan};
-pub use validate::{check_plan, check_shape, requirements};
-pub use walk::into_capability;
+pub(crate) use validate::{OmittedEntries, check_partial_plan};
+pub use validate::{check_call_arguments, check_plan, requirements};
+pub use value_path::lookup_in_capability;
 
 pub(crate) use arguments::Arguments;
-pub(crate) use early::{Early, EarlyContext};
-pub(crate) use engine::{Engine, Scope, Site};
+pub(crate) use engine::{CallSite, Engine, Scope};
+pub(crate) use plan_evaluator::{PlanContext, PlanEvaluator};
 pub(crate) use python::{literal as python_literal, text as python_text, type_name as python_type};
-pub(crate) use scan::{Quiet, each_call, each_spot};
-pub(crate) use walk::Place;
+pub(crate) use scan::{CallFreeCache, for_each_call, for_each_scan_target};
+pub(crate) use value_path::ValuePath;

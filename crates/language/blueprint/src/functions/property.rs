@@ -1,56 +1,56 @@
-//! Parts of properties and attributes.
+//! Path lookups in properties and attributes.
 
 use super::call::is_call;
 use super::python;
-use super::walk::{Missed, Place, step};
-use crate::{Class, Fault, Map, Value};
+use super::value_path::{LookupError, ValuePath, get_child};
+use crate::{BlueprintError, ErrorClass, Map, Value};
 
-/// The part of `properties` that `path` leads to, each part being looked at by `found` on the way, which answers what it
-/// became if it is something else.
+/// Looks up `path` in `properties`. Each value along the path is passed to `evaluate`, which returns a replacement if
+/// it changes the value.
 ///
-/// A step into a call that cannot be evaluated yet gives a list of the call and the step, as the original does it.
-pub(crate) fn part(
+/// As in Cloudify, indexing into a call that cannot be evaluated yet produces a list of the call and the path segment.
+pub(crate) fn lookup(
     properties: &Map,
     path: &[Value],
-    found: &mut dyn FnMut(&Value) -> Result<Option<Value>, Fault>,
-) -> Result<Result<Value, (Missed, Value)>, Fault> {
+    evaluate: &mut dyn FnMut(&Value) -> Result<Option<Value>, BlueprintError>,
+) -> Result<Result<Value, (LookupError, Value)>, BlueprintError> {
     let mut current = Value::Map(properties.clone());
     for key in path {
         if is_call(&current) {
             current = Value::from(vec![current, key.clone()]);
             continue;
         }
-        let next = match step(&current, key) {
+        let next = match get_child(&current, key) {
             Ok(next) => next.clone(),
-            Err(missed) => return Ok(Err((missed, key.clone()))),
+            Err(lookup_error) => return Ok(Err((lookup_error, key.clone()))),
         };
-        current = found(&next)?.unwrap_or(next);
+        current = evaluate(&next)?.unwrap_or(next);
     }
     Ok(Ok(current))
 }
 
-/// Why a property has no value.
-pub(crate) fn missing(
+/// Returns the error for a property path that cannot be resolved.
+pub(crate) fn lookup_failure(
     function: &str,
     node: &str,
     path: &[Value],
-    (missed, key): &(Missed, Value),
-    place: &Place<'_>,
-) -> Fault {
-    let shown: Vec<String> = path.iter().map(python::text).collect();
+    (lookup_error, key): &(LookupError, Value),
+    location: &ValuePath<'_>,
+) -> BlueprintError {
+    let segments: Vec<String> = path.iter().map(python::text).collect();
     let property = format!(
-        "Node template property '{node}.properties.{}' referenced from '{place}'",
-        shown.join(".")
+        "Node template property '{node}.properties.{}' referenced from '{location}'",
+        segments.join(".")
     );
     let key = python::text(key);
-    let why = match missed {
-        Missed::Key | Missed::Scalar => "doesn't exist.".to_owned(),
-        Missed::Beyond => format!("index is out of range. Got {key}."),
-        Missed::NoPosition => format!("is expected {key} to be an int."),
+    let reason = match lookup_error {
+        LookupError::MissingKey | LookupError::Scalar => "doesn't exist.".to_owned(),
+        LookupError::IndexOutOfRange => format!("index is out of range. Got {key}."),
+        LookupError::NotAnIndex => format!("is expected {key} to be an int."),
     };
-    Fault::new(
-        Class::FunctionEvaluation,
-        format!("Unable to evaluate {function} function: {property} {why}"),
+    BlueprintError::new(
+        ErrorClass::FunctionEvaluation,
+        format!("Unable to evaluate {function} function: {property} {reason}"),
         "",
     )
 }

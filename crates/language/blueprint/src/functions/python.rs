@@ -1,17 +1,17 @@
-//! Values as the language that blueprints were made for prints them: `concat` and messages show `True`, `None`, `{'a': 1}`.
+//! Formats values as Python does. `concat` and error messages use this format: `True`, `None`, `{'a': 1}`.
 
 use std::fmt::Write;
 
 use crate::Value;
 
-/// As `str` gives it: a text as it is, everything else as [`literal`].
+/// Formats like Python's `str`: a string is unchanged, and anything else is formatted by [`literal`].
 pub(crate) fn text(value: &Value) -> String {
     let mut out = String::new();
     push_text(&mut out, value);
     out
 }
 
-/// Appends [`text`].
+/// Appends the result of [`text`].
 pub(crate) fn push_text(out: &mut String, value: &Value) {
     match value {
         Value::String(text) | Value::Date(text) => out.push_str(text),
@@ -19,21 +19,21 @@ pub(crate) fn push_text(out: &mut String, value: &Value) {
     }
 }
 
-/// As `repr` gives it.
+/// Formats like Python's `repr`.
 pub(crate) fn literal(value: &Value) -> String {
     let mut out = String::new();
     push_literal(&mut out, value);
     out
 }
 
-/// A list as `repr` gives it.
+/// Formats a list like Python's `repr`.
 pub(crate) fn list_literal(items: &[Value]) -> String {
     let mut out = String::new();
     push_list(&mut out, items);
     out
 }
 
-/// The name of the value's type.
+/// Returns the Python name of the value's type.
 pub(crate) fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "NoneType",
@@ -86,7 +86,7 @@ fn push_list(out: &mut String, items: &[Value]) {
     out.push(']');
 }
 
-/// The shortest digits that give the number back, with an exponent below 1e-4 and from 1e16 on.
+/// Appends the shortest representation that round-trips. It uses an exponent below 1e-4 and from 1e16 upwards.
 fn push_float(out: &mut String, number: f64) {
     if number.is_nan() {
         out.push_str("nan");
@@ -95,15 +95,15 @@ fn push_float(out: &mut String, number: f64) {
     } else if number == 0.0 || (1e-4..1e16).contains(&number.abs()) {
         let _ = write!(out, "{number:?}");
     } else {
-        // Rust writes 1e-5 and 1.5e16, Python 1e-05 and 1.5e+16.
-        let shown = format!("{number:e}");
-        let (digits, exponent) = shown.split_once('e').unwrap_or((&shown, "0"));
+        // Rust writes 1e-5 and 1.5e16, but Python writes 1e-05 and 1.5e+16.
+        let formatted = format!("{number:e}");
+        let (digits, exponent) = formatted.split_once('e').unwrap_or((&formatted, "0"));
         let (sign, exponent) = exponent.strip_prefix('-').map_or(('+', exponent), |rest| ('-', rest));
         let _ = write!(out, "{digits}e{sign}{exponent:0>2}");
     }
 }
 
-/// Single quotes, unless the text holds one and no double quote.
+/// Appends a quoted string. It uses single quotes, unless the string contains a single quote and no double quote.
 fn push_quoted(out: &mut String, text: &str) {
     let quote = if text.contains('\'') && !text.contains('"') {
         '"'
@@ -152,15 +152,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_look_as_in_the_original() {
+    fn values_are_formatted_as_in_python() {
         let value = Value::from(json!({"a": [null, true, 1, 1.5, "x'y", "q\"'", "\n\u{1}"]}));
         assert_eq!(text(&value), r#"{'a': [None, True, 1, 1.5, "x'y", 'q"\'', '\n\x01']}"#);
         assert_eq!(text(&"plain".into()), "plain");
     }
 
     #[test]
-    fn floats_look_as_in_the_original() {
-        for (number, shown) in [
+    fn floats_are_formatted_as_in_python() {
+        for (number, formatted) in [
             (1.0, "1.0"),
             (0.0001, "0.0001"),
             (0.00001, "1e-05"),
@@ -170,7 +170,7 @@ mod tests {
             (f64::NEG_INFINITY, "-inf"),
             (-0.0, "-0.0"),
         ] {
-            assert_eq!(text(&Value::Float(number)), shown);
+            assert_eq!(text(&Value::Float(number)), formatted);
         }
     }
 }

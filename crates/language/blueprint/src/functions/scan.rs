@@ -1,37 +1,38 @@
-//! The places of a plan that are looked at for calls (docs/reference/language.md#where-functions-are-evaluated).
+//! Traverses the parts of a plan that are scanned for function calls
+//! (docs/reference/language.md#where-functions-are-evaluated).
 
 use rustc_hash::{FxHashMap as HashMap, FxHashSet as HashSet};
 
 use super::call::{Call, call, is_call};
-use super::early::EarlyContext;
-use super::engine::{DEPTH_MAX, Scope};
-use super::walk::Place;
+use super::engine::{MAX_DEPTH, Scope};
+use super::plan_evaluator::PlanContext;
+use super::value_path::ValuePath;
 use crate::plan::{Node, Operations, Plan, Relationship};
 use crate::{Map, Text, Value};
 
-/// Remembers which of the mappings that nodes share hold nothing to evaluate.
+/// A cache of which shared mappings and operations contain nothing to evaluate.
 ///
-/// Addresses are what it remembers: it must not outlive the plan that it was filled from.
+/// It is keyed by memory address, so it must not outlive the plan from which it was filled.
 #[derive(Debug, Default)]
-pub(crate) struct Quiet {
+pub(crate) struct CallFreeCache {
     mappings: HashMap<usize, bool>,
     operations: HashSet<usize>,
 }
 
-impl Quiet {
-    /// Whether no input of any operation holds a call, or is nested deeper than evaluation allows.
+impl CallFreeCache {
+    /// Returns true if no operation has an input that contains a call or exceeds the depth limit.
     pub(crate) fn operations(&mut self, operations: &Operations) -> bool {
         if operations.is_empty() || self.operations.contains(&operations.address()) {
             return true;
         }
-        let quiet = operations.iter().all(|(_, operation)| self.mapping(&operation.inputs));
-        if quiet {
+        let call_free = operations.iter().all(|(_, operation)| self.mapping(&operation.inputs));
+        if call_free {
             self.operations.insert(operations.address());
         }
-        quiet
+        call_free
     }
 
-    /// Whether the mapping's values hold no call and are not nested deeper than evaluation allows.
+    /// Returns true if no value of the mapping contains a call or exceeds the depth limit.
     pub(crate) fn mapping(&mut self, map: &Map) -> bool {
         if map.is_empty() {
             return true;
@@ -39,34 +40,34 @@ impl Quiet {
         *self
             .mappings
             .entry(map.address())
-            .or_insert_with(|| map.values().all(|value| is_quiet(value, DEPTH_MAX)))
+            .or_insert_with(|| map.values().all(|value| is_call_free(value, MAX_DEPTH)))
     }
 }
 
-fn is_quiet(value: &Value, levels: usize) -> bool {
+fn is_call_free(value: &Value, levels: usize) -> bool {
     if levels == 0 {
         return false;
     }
     match value {
-        Value::List(items) => items.iter().all(|item| is_quiet(item, levels - 1)),
-        Value::Map(map) => !is_call(value) && map.values().all(|value| is_quiet(value, levels - 1)),
+        Value::List(items) => items.iter().all(|item| is_call_free(item, levels - 1)),
+        Value::Map(map) => !is_call(value) && map.values().all(|value| is_call_free(value, levels - 1)),
         _ => true,
     }
 }
 
-/// A place of a plan: a mapping whose values may hold calls.
-pub(crate) struct Spot<'a> {
+/// A mapping in a plan whose values may contain calls.
+pub(crate) struct ScanTarget<'a> {
     pub(crate) scope: Scope,
-    pub(crate) context: EarlyContext,
-    /// Where the context is one.
+    pub(crate) context: PlanContext,
+    /// The relationship, if the context is a relationship.
     pub(crate) relationship: Option<&'a Relationship>,
-    pub(crate) place: Place<'a>,
+    pub(crate) location: ValuePath<'a>,
     pub(crate) values: &'a Map,
 }
 
-/// Visits every place in order. Places that share what holds no call are left out.
-pub(crate) fn each_spot(plan: &Plan, visit: &mut dyn FnMut(&Spot<'_>)) {
-    let mut quiet = Quiet::default();
+/// Visits every scan target in order. Skips operations whose inputs contain no calls.
+pub(crate) fn for_each_scan_target(plan: &Plan, visit: &mut dyn FnMut(&ScanTarget<'_>)) {
+    let mut call_free = CallFreeCache::default();
     let names: HashMap<&str, usize> = plan
         .nodes
         .iter()
@@ -74,14 +75,14 @@ pub(crate) fn each_spot(plan: &Plan, visit: &mut dyn FnMut(&Spot<'_>)) {
         .map(|(index, node)| (&*node.name, index))
         .collect();
     for (index, node) in plan.nodes.iter().enumerate() {
-        each_spot_of_node(node, index, &names, &mut quiet, visit);
+        for_each_node_scan_target(node, index, &names, &mut call_free, visit);
     }
     let mut section = |scope: Scope, path: &[&str], values: &Map| {
-        visit(&Spot {
+        visit(&ScanTarget {
             scope,
-            context: EarlyContext::Nobody,
+            context: PlanContext::Global,
             relationship: None,
-            place: Place::Root(path),
+            location: ValuePath::Root(path),
             values,
         });
     };
@@ -121,84 +122,102 @@ fn maps(section: &Map) -> impl Iterator<Item = (&Text, &Map)> {
     section.iter().filter_map(|(name, entry)| Some((name, entry.as_map()?)))
 }
 
-fn each_spot_of_node(
+fn for_each_node_scan_target(
     node: &Node,
     index: usize,
     names: &HashMap<&str, usize>,
-    quiet: &mut Quiet,
-    visit: &mut dyn FnMut(&Spot<'_>),
+    call_free: &mut CallFreeCache,
+    visit: &mut dyn FnMut(&ScanTarget<'_>),
 ) {
-    let own = EarlyContext::Node {
+    let node_context = PlanContext::Node {
         node: index,
         operation: false,
     };
-    let mut at = |context, relationship: Option<&Relationship>, path: &[&str], values: &Map| {
+    let mut visit_target = |context, relationship: Option<&Relationship>, path: &[&str], values: &Map| {
         let scope = if relationship.is_some() {
             Scope::Relationship
         } else {
             Scope::Node
         };
-        visit(&Spot {
+        visit(&ScanTarget {
             scope,
             context,
             relationship,
-            place: Place::Root(path),
+            location: ValuePath::Root(path),
             values,
         });
     };
-    at(own, None, &["nodes", &node.name, "properties"], &node.properties);
-    at(
-        own,
+    visit_target(
+        node_context,
+        None,
+        &["nodes", &node.name, "properties"],
+        &node.properties,
+    );
+    visit_target(
+        node_context,
         None,
         &["nodes", &node.name, "capabilities", "scalable"],
         node.scalable(),
     );
-    let own = EarlyContext::Node {
+    let node_context = PlanContext::Node {
         node: index,
         operation: true,
     };
-    for (name, inputs) in loud(&node.operations, quiet) {
-        at(own, None, &["nodes", &node.name, "operations", name, "inputs"], inputs);
+    for (name, inputs) in inputs_with_calls(&node.operations, call_free) {
+        visit_target(
+            node_context,
+            None,
+            &["nodes", &node.name, "operations", name, "inputs"],
+            inputs,
+        );
     }
     for relationship in &node.relationships {
         let target = names.get(&*relationship.target_id).copied();
-        let ends = EarlyContext::Relationship { source: index, target };
+        let relationship_context = PlanContext::Relationship { source: index, target };
         for operations in [&relationship.source_operations, &relationship.target_operations] {
-            for (name, inputs) in loud(operations, quiet) {
+            for (name, inputs) in inputs_with_calls(operations, call_free) {
                 let path = ["nodes", &node.name, &relationship.type_name, name, "inputs"];
-                at(ends, Some(relationship), &path, inputs);
+                visit_target(relationship_context, Some(relationship), &path, inputs);
             }
         }
     }
 }
 
-/// The inputs of those operations that hold something to evaluate.
-fn loud<'p>(operations: &'p Operations, quiet: &mut Quiet) -> Vec<(&'p Text, &'p Map)> {
-    if quiet.operations(operations) {
+/// Returns the inputs of the operations that contain something to evaluate.
+fn inputs_with_calls<'p>(operations: &'p Operations, call_free: &mut CallFreeCache) -> Vec<(&'p Text, &'p Map)> {
+    if call_free.operations(operations) {
         return Vec::new();
     }
     let inputs = operations.iter().map(|(name, operation)| (name, &operation.inputs));
-    inputs.filter(|(_, inputs)| !quiet.mapping(inputs)).collect()
+    inputs.filter(|(_, inputs)| !call_free.mapping(inputs)).collect()
 }
 
-/// Visits every call in the values of a mapping, outer ones first.
-pub(crate) fn each_call(map: &Map, place: &Place<'_>, visit: &mut dyn FnMut(&Value, &Call<'_>, &Place<'_>)) {
+/// Visits every call in the values of a mapping, outer calls first.
+pub(crate) fn for_each_call(
+    map: &Map,
+    location: &ValuePath<'_>,
+    visit: &mut dyn FnMut(&Value, &Call<'_>, &ValuePath<'_>),
+) {
     for (key, value) in map.iter() {
-        each_call_in(value, &Place::Key(place, key), visit);
+        for_each_call_in_value(value, &ValuePath::Key(location, key), visit);
     }
 }
 
-fn each_call_in(value: &Value, place: &Place<'_>, visit: &mut dyn FnMut(&Value, &Call<'_>, &Place<'_>)) {
+fn for_each_call_in_value(
+    value: &Value,
+    location: &ValuePath<'_>,
+    visit: &mut dyn FnMut(&Value, &Call<'_>, &ValuePath<'_>),
+) {
     match value {
         Value::Map(map) => {
             if let Some(call) = call(value) {
-                visit(value, &call, place);
+                visit(value, &call, location);
             }
-            each_call(map, place, visit);
+            for_each_call(map, location, visit);
         }
         Value::List(items) => {
             for (index, item) in items.iter().enumerate() {
-                each_call_in(item, &Place::Item(place, index), visit);
+                for_each_call_in_value(item, &ValuePath::Item(location, index), visit);
             }
         }
         _ => {}

@@ -1,130 +1,137 @@
-//! What functions read at run time.
+//! The interface to the data that functions read at run time.
 
 use std::sync::Arc;
 
-use crate::{Class, Fault, Map, Text, Value};
+use crate::{BlueprintError, ErrorClass, Map, Text, Value};
 
-/// A node as it is stored.
+/// A stored node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct StoredNode {
-    /// The template's name.
+    /// The name of the node template.
     pub id: Text,
-    /// Its properties; values may hold calls.
+    /// Property values, which may contain calls.
     pub properties: Map,
-    /// The node that contains it: the target of a relationship derived from `cloudify.relationships.contained_in`.
+    /// The containing node: the target of a relationship derived from `cloudify.relationships.contained_in`.
     pub container: Option<Text>,
 }
 
-/// A node instance as it is stored.
+/// A stored node instance.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct StoredInstance {
-    /// Its id.
     pub id: Text,
-    /// The node that it is one of.
     pub node_id: Text,
-    /// Its number among those of its node.
+    /// The index among the instances of the same node.
     pub index: Option<i64>,
-    /// What its operations stored; values may hold calls.
+    /// The values that operations stored. They may contain calls.
     pub runtime_properties: Map,
-    /// Target node and target instance of each of its relationships.
+    /// The target node and target instance of each relationship.
     pub relationships: Vec<(Text, Text)>,
-    /// Name and id of the scaling groups that it is in, from the innermost to its container.
+    /// The name and ID of each scaling group between the instance and its container, innermost first.
     pub scaling_groups: Vec<(Text, Text)>,
 }
 
-/// What functions read at run time. The REST API and the workflow engine each bring their own.
+/// The data that functions read at run time. The REST API and the workflow engine each have an implementation.
 ///
-/// Every method may fail with a fault of its own when the store does.
+/// Any method may return an implementation-specific error if the store fails.
 pub trait Storage {
-    /// An input's value.
+    /// Returns the value of an input.
     ///
     /// # Errors
-    /// When the store fails.
-    fn input(&self, name: &str) -> Result<Option<Value>, Fault>;
+    /// If the store fails.
+    fn input(&self, name: &str) -> Result<Option<Value>, BlueprintError>;
 
-    /// A node.
+    /// Returns a node.
     ///
     /// # Errors
-    /// When there is none ([`not_found`]).
-    fn node(&self, id: &str) -> Result<Arc<StoredNode>, Fault>;
+    /// If the node does not exist ([`not_found`]).
+    fn node(&self, id: &str) -> Result<Arc<StoredNode>, BlueprintError>;
 
-    /// The instances of a node, in order of their indexes; none for a node that does not exist.
+    /// Returns the instances of a node, ordered by index. The list is empty if the node does not exist.
     ///
     /// # Errors
-    /// When the store fails.
-    fn instances_of(&self, node: &str) -> Result<Vec<Arc<StoredInstance>>, Fault>;
+    /// If the store fails.
+    fn instances_of(&self, node: &str) -> Result<Vec<Arc<StoredInstance>>, BlueprintError>;
 
-    /// A node instance.
+    /// Returns a node instance.
     ///
     /// # Errors
-    /// When there is none ([`not_found`]).
-    fn instance(&self, id: &str) -> Result<Arc<StoredInstance>, Fault>;
+    /// If the instance does not exist ([`not_found`]).
+    fn instance(&self, id: &str) -> Result<Arc<StoredInstance>, BlueprintError>;
 
-    /// A secret; nothing if there is none of that name.
+    /// Returns the runtime properties in which `get_attribute` looks up `path`. The caller evaluates the functions in
+    /// them.
     ///
     /// # Errors
-    /// When the store fails.
-    fn secret(&self, name: &str) -> Result<Option<Text>, Fault>;
+    /// If the storage evaluates the functions itself and that fails.
+    fn runtime_properties(&self, instance: &StoredInstance, _path: &[Value]) -> Result<Map, BlueprintError> {
+        Ok(instance.runtime_properties.clone())
+    }
 
-    /// Secrets in values that other deployments have given: no fault may show them.
-    fn secrets_elsewhere(&self) -> Vec<Text> {
+    /// Returns a secret, or `None` if it does not exist.
+    ///
+    /// # Errors
+    /// If the store fails.
+    fn secret(&self, name: &str) -> Result<Option<Text>, BlueprintError>;
+
+    /// Returns the secrets contained in values from other deployments. They must be redacted from errors.
+    fn external_secrets(&self) -> Vec<Text> {
         Vec::new()
     }
 
-    /// The evaluated value of another deployment's capability.
+    /// Returns the evaluated value of another deployment's capability.
     ///
     /// # Errors
-    /// When there is none.
-    fn capability(&self, deployment: &str, name: &str) -> Result<Value, Fault> {
+    /// If the capability does not exist.
+    fn capability(&self, deployment: &str, name: &str) -> Result<Value, BlueprintError> {
         Err(not_found(&format!("capability '{name}' of deployment"), deployment))
     }
 
-    /// What `get_group_capability` gives for its arguments.
+    /// Returns the result of `get_group_capability` for these arguments.
     ///
     /// # Errors
-    /// When there is no such group or capability.
-    fn group_capability(&self, path: &[Value]) -> Result<Value, Fault> {
+    /// If the group or capability does not exist.
+    fn group_capability(&self, path: &[Value]) -> Result<Value, BlueprintError> {
         Err(not_found(
             "deployment group",
             &path.first().map(Value::to_string).unwrap_or_default(),
         ))
     }
 
-    /// The values of a label of this deployment, in order.
+    /// Returns the values of a label of this deployment, in order.
     ///
     /// # Errors
-    /// When it has no such label.
-    fn label(&self, key: &str) -> Result<Vec<Text>, Fault> {
+    /// If the label does not exist.
+    fn label(&self, key: &str) -> Result<Vec<Text>, BlueprintError> {
         Err(not_found("label", key))
     }
 
-    /// The deployment that is this one's environment: the value of its label `csys-obj-parent`.
+    /// Returns the deployment that is the environment of this one: the value of the `csys-obj-parent` label.
     ///
     /// # Errors
-    /// When it has none.
-    fn environment(&self) -> Result<Text, Fault> {
+    /// If the deployment has no environment.
+    fn environment(&self) -> Result<Text, BlueprintError> {
         let parent = self.label("csys-obj-parent")?.into_iter().next();
         parent.ok_or_else(|| not_found("label", "csys-obj-parent"))
     }
 
-    /// A fact of the system, of those that `get_sys` knows.
+    /// Returns a system property for `get_sys`.
     ///
     /// # Errors
-    /// When there is none.
-    fn sys(&self, entity: &str, property: &str) -> Result<Value, Fault> {
+    /// If the property does not exist.
+    fn sys(&self, entity: &str, property: &str) -> Result<Value, BlueprintError> {
         Err(not_found("system property", &format!("{entity} {property}")))
     }
 
-    /// Id and name of the deployments that use this one.
+    /// Returns the ID and name of each deployment that uses this one.
     ///
     /// # Errors
-    /// When the store fails.
-    fn consumers(&self) -> Result<Vec<(Text, Text)>, Fault> {
+    /// If the store fails.
+    fn consumers(&self) -> Result<Vec<(Text, Text)>, BlueprintError> {
         Ok(Vec::new())
     }
 }
 
-/// The fault of something that is not stored.
-pub fn not_found(what: &str, name: &str) -> Fault {
-    Fault::new(Class::NotFound, format!("{what} '{name}' was not found"), "")
+/// Returns the error for an entity that does not exist.
+pub fn not_found(kind: &str, name: &str) -> BlueprintError {
+    BlueprintError::new(ErrorClass::NotFound, format!("{kind} '{name}' was not found"), "")
 }

@@ -1,116 +1,123 @@
-//! What is checked about calls when a blueprint is parsed (docs/reference/language.md#functions), and what they
-//! ask of the deployment's surroundings.
+//! Validates function calls at parse time (docs/reference/language.md#functions), and collects the secrets and parent
+//! capabilities that they require.
 
 use super::arguments::Arguments;
 use super::call::{Call, FunctionName, call, is_call};
 use super::compute;
-use super::early::{Early, unknown_input};
-use super::engine::{Scope, Site};
+use super::engine::{CallSite, Scope};
+use super::plan_evaluator::{PlanEvaluator, unknown_input};
 use super::python;
-use super::scan::{Spot, each_call, each_spot};
-use super::walk::Place;
-use crate::{Class, Fault, Map, Plan, Value};
+use super::scan::{ScanTarget, for_each_call, for_each_scan_target};
+use super::value_path::ValuePath;
+use crate::{BlueprintError, ErrorClass, Map, Plan, Value};
 
-/// What `get_sys` knows.
-const SYSTEM: [(&str, &[&str]); 2] = [
+/// The entities and properties that `get_sys` supports.
+const SYS_PROPERTIES: [(&str, &[&str]); 2] = [
     ("tenant", &["name"]),
     ("deployment", &["id", "name", "blueprint", "owner"]),
 ];
 
-/// Checks every call in the plan's scanned places: the shape of its arguments, whether the version of the language knows it,
-/// and whether the inputs, nodes and properties that it names exist. One fault per bad call.
-pub fn check_plan(plan: &Plan) -> Vec<Fault> {
+/// Checks every call in the scanned parts of the plan: the structure of its arguments, whether the DSL version supports
+/// it, and whether the inputs, nodes and properties that it refers to exist. Returns one error per invalid call.
+pub fn check_plan(plan: &Plan) -> Vec<BlueprintError> {
     check_all(plan, None)
 }
 
-/// What a plan lacks because it is at fault itself.
-pub(crate) trait LeftOut {
-    fn input(&self, name: &str) -> bool;
-    fn node(&self, name: &str) -> bool;
+/// The inputs and nodes that are declared, but may be omitted from the plan because they are invalid.
+pub(crate) trait OmittedEntries {
+    fn has_input(&self, name: &str) -> bool;
+    fn has_node(&self, name: &str) -> bool;
 }
 
-/// The same for a plan that lacks something: tells only what would be a fault if that were there.
-pub(crate) fn check_partial_plan(plan: &Plan, left_out: &dyn LeftOut) -> Vec<Fault> {
-    check_all(plan, Some(left_out))
+/// Like [`check_plan`], for an incomplete plan. Reports only errors that would also occur if the omitted entries were
+/// present.
+pub(crate) fn check_partial_plan(plan: &Plan, omitted: &dyn OmittedEntries) -> Vec<BlueprintError> {
+    check_all(plan, Some(omitted))
 }
 
-fn check_all(plan: &Plan, left_out: Option<&dyn LeftOut>) -> Vec<Fault> {
-    let check = Check {
+fn check_all(plan: &Plan, omitted: Option<&dyn OmittedEntries>) -> Vec<BlueprintError> {
+    let check = CallChecker {
         plan,
-        early: Early::new(&plan.nodes, Map::new(), false),
-        left_out,
+        evaluator: PlanEvaluator::new(&plan.nodes, Map::new(), false),
+        omitted,
     };
-    let mut faults = Vec::new();
-    each_spot(plan, &mut |spot| {
-        each_call(spot.values, &spot.place, &mut |_, call, place| {
-            if let Err(fault) = check.call(call, place, spot) {
-                faults.push(super::engine::placed(fault, place));
+    let mut errors = Vec::new();
+    for_each_scan_target(plan, &mut |scan_target| {
+        for_each_call(scan_target.values, &scan_target.location, &mut |_, call, location| {
+            if let Err(error) = check.call(call, location, scan_target) {
+                errors.push(super::engine::with_location(error, location));
             }
         });
     });
-    faults
+    errors
 }
 
-/// Checks the shape of the arguments, if the value is a call.
+/// Checks the structure of the arguments if the value is a call.
 ///
 /// # Errors
-/// When the function takes no such arguments.
-pub fn check_shape(value: &Value, path: &str) -> Result<(), Fault> {
+/// If the arguments are invalid for the function.
+pub fn check_call_arguments(value: &Value, path: &str) -> Result<(), BlueprintError> {
     let Some(call) = call(value) else { return Ok(()) };
-    Arguments::of(&call).map(|_| ()).map_err(|fault| Fault {
+    Arguments::parse(&call).map(|_| ()).map_err(|error| BlueprintError {
         path: path.to_owned(),
-        ..fault
+        ..error
     })
 }
 
-struct Check<'p> {
+struct CallChecker<'p> {
     plan: &'p Plan,
-    early: Early<'p>,
-    left_out: Option<&'p dyn LeftOut>,
+    evaluator: PlanEvaluator<'p>,
+    omitted: Option<&'p dyn OmittedEntries>,
 }
 
-impl Check<'_> {
-    fn call(&self, call: &Call<'_>, place: &Place<'_>, spot: &Spot<'_>) -> Result<(), Fault> {
-        match Arguments::of(call)? {
+impl CallChecker<'_> {
+    fn call(
+        &self,
+        call: &Call<'_>,
+        location: &ValuePath<'_>,
+        scan_target: &ScanTarget<'_>,
+    ) -> Result<(), BlueprintError> {
+        match Arguments::parse(call)? {
             Arguments::Input { name, .. } => self.input(name),
             Arguments::Entity { node, path } => {
                 if is_call(node) || path.iter().any(is_call) {
                     return Ok(());
                 }
                 if call.name != FunctionName::GetProperty {
-                    return self.entity(call.name, node, place, spot.scope);
+                    return self.entity(call.name, node, location, scan_target.scope);
                 }
-                if self.left_out.is_some() {
-                    // The way to a property may lead through what is left out; that the node is there can be told.
+                if self.omitted.is_some() {
+                    // The property path may lead through an omitted entry, so only the existence of the node can be
+                    // checked.
                     return match node.as_str() {
                         Some("SELF" | "SOURCE" | "TARGET") | None => Ok(()),
-                        Some(_) => self.entity(call.name, node, place, spot.scope),
+                        Some(_) => self.entity(call.name, node, location, scan_target.scope),
                     };
                 }
-                let site = Site {
-                    scope: spot.scope,
-                    context: &spot.context,
-                    place,
+                let site = CallSite {
+                    scope: scan_target.scope,
+                    context: &scan_target.context,
+                    location,
                     depth: 0,
                     in_place: true,
                 };
-                self.early.probe(node, path, &site)
+                self.evaluator.check_property(node, path, &site)
             }
-            // Parts of ways are not looked at here, as in the original.
+            // As in Cloudify, the path segments are not checked here.
             Arguments::EntityPaths { node, .. } if is_call(node) => Ok(()),
-            Arguments::EntityPaths { node, .. } => self.entity(call.name, node, place, spot.scope),
+            Arguments::EntityPaths { node, .. } => self.entity(call.name, node, location, scan_target.scope),
             Arguments::Sys { entity, property } => check_system(entity, property),
-            Arguments::Items(items) => check_items(call.name, items, place, self.plan),
-            Arguments::Texts(items) => compute::validate_texts(call.name, items),
+            Arguments::Items(items) => check_items(call.name, items, location, self.plan),
+            Arguments::Strings(items) => compute::validate_string_arguments(call.name, items),
             Arguments::Secret { .. } | Arguments::Capability(_) | Arguments::Label { .. } | Arguments::Consumers(_) => {
                 Ok(())
             }
         }
     }
 
-    fn input(&self, name: &Value) -> Result<(), Fault> {
+    fn input(&self, name: &Value) -> Result<(), BlueprintError> {
         let is_known = |name: &str| {
-            self.plan.inputs.contains_key(name) || self.left_out.is_some_and(|left_out| left_out.input(name))
+            self.plan.inputs.contains_key(name) || self.omitted.is_some_and(|omitted| omitted.has_input(name))
         };
         if is_call(name) || name.as_str().is_some_and(is_known) {
             return Ok(());
@@ -118,91 +125,102 @@ impl Check<'_> {
         Err(unknown_input(&python::text(name)))
     }
 
-    fn entity(&self, function: FunctionName, node: &Value, place: &Place<'_>, scope: Scope) -> Result<(), Fault> {
+    fn entity(
+        &self,
+        function: FunctionName,
+        node: &Value,
+        location: &ValuePath<'_>,
+        scope: Scope,
+    ) -> Result<(), BlueprintError> {
         let name = python::text(node);
-        let refused: &[&str] = match (name.as_str(), scope) {
+        let forbidden: &[&str] = match (name.as_str(), scope) {
             ("SELF" | "SOURCE" | "TARGET", Scope::Outputs) => &["SELF", "SOURCE", "TARGET"],
             ("SELF" | "SOURCE" | "TARGET", Scope::Relationship) => &["SELF"],
             ("SELF" | "SOURCE" | "TARGET", Scope::Node) => &["SOURCE", "TARGET"],
             ("SELF" | "SOURCE" | "TARGET", Scope::Section(section)) => {
                 let message = format!("{name} cannot be used in {section}");
-                return Err(Fault::new(Class::Key, message, ""));
+                return Err(BlueprintError::new(ErrorClass::Key, message, ""));
             }
-            ("SELF" | "SOURCE" | "TARGET", Scope::Free) => &[],
+            ("SELF" | "SOURCE" | "TARGET", Scope::Unscoped) => &[],
             (other, _) => {
-                if self.early.node(other).is_some() || self.left_out.is_some_and(|left_out| left_out.node(other)) {
+                if self.evaluator.node(other).is_some() || self.omitted.is_some_and(|omitted| omitted.has_node(other)) {
                     return Ok(());
                 }
                 let message = format!("{function} function node reference '{other}' does not exist.");
-                return Err(Fault::new(Class::Key, message, ""));
+                return Err(BlueprintError::new(ErrorClass::Key, message, ""));
             }
         };
-        if refused.contains(&name.as_str()) {
-            let message = format!("{name} cannot be used with {function} function in {place}");
-            return Err(Fault::new(Class::Value, message, ""));
+        if forbidden.contains(&name.as_str()) {
+            let message = format!("{name} cannot be used with {function} function in {location}");
+            return Err(BlueprintError::new(ErrorClass::Value, message, ""));
         }
         Ok(())
     }
 }
 
-fn check_system(entity: &Value, property: &Value) -> Result<(), Fault> {
+fn check_system(entity: &Value, property: &Value) -> Result<(), BlueprintError> {
     if is_call(entity) {
         return Ok(());
     }
-    let known = SYSTEM.iter().find(|(name, _)| entity.as_str() == Some(*name));
+    let known = SYS_PROPERTIES.iter().find(|(name, _)| entity.as_str() == Some(*name));
     let Some((_, properties)) = known else {
         let message = format!("get_sys function unable to determine entity: {}", python::text(entity));
-        return Err(Fault::new(Class::UnknownSysEntity, message, ""));
+        return Err(BlueprintError::new(ErrorClass::UnknownSysEntity, message, ""));
     };
     if is_call(property) || property.as_str().is_some_and(|property| properties.contains(&property)) {
         return Ok(());
     }
     let (entity, property) = (python::text(entity), python::text(property));
     let message = format!("get_sys function unable to determine property: {entity} {property}");
-    Err(Fault::new(Class::UnknownSysProperty, message, ""))
+    Err(BlueprintError::new(ErrorClass::UnknownSysProperty, message, ""))
 }
 
-fn check_items(function: FunctionName, items: &[Value], place: &Place<'_>, plan: &Plan) -> Result<(), Fault> {
+fn check_items(
+    function: FunctionName,
+    items: &[Value],
+    location: &ValuePath<'_>,
+    plan: &Plan,
+) -> Result<(), BlueprintError> {
     let since = if function == FunctionName::Concat {
         (1, 1)
     } else {
         (1, 3)
     };
-    let unfit = |message: String| Err(Fault::new(Class::FunctionValidation, message, ""));
+    let validation_error = |message: String| Err(BlueprintError::new(ErrorClass::FunctionValidation, message, ""));
     if plan.version.definitions_version < since {
-        return unfit(format!(
-            "Unable to validate Using {function} requires using dsl version {}_{} or greater, but found: {} in {place}. function",
+        return validation_error(format!(
+            "Unable to validate Using {function} requires using dsl version {}_{} or greater, but found: {} in {location}. function",
             since.0, since.1, plan.version.raw
         ));
     }
     if function == FunctionName::Merge
         && let Some(item) = items.iter().find(|item| item.as_map().is_none())
     {
-        let shown = python::text(item);
-        return unfit(format!(
-            "Unable to validate Encountered non-dict element for merge: {shown} function"
+        let formatted = python::text(item);
+        return validation_error(format!(
+            "Unable to validate Encountered non-dict element for merge: {formatted} function"
         ));
     }
     Ok(())
 }
 
-/// What the plan's calls ask of its surroundings: `parent_capabilities`, the arguments of `get_environment_capability`, and
-/// `secrets`, those of `get_secret`; in order, repeats kept. Calls with arguments of a wrong shape are left out.
+/// Returns what the plan's calls require from outside: `parent_capabilities` lists the arguments of
+/// `get_environment_capability`, and `secrets` those of `get_secret`. Order and duplicates are preserved. Calls with
+/// malformed arguments are omitted.
 pub fn requirements(plan: &Plan) -> Map {
     let mut capabilities: Vec<Value> = Vec::new();
     let mut secrets: Vec<Value> = Vec::new();
-    each_spot(plan, &mut |spot| {
-        each_call(
-            spot.values,
-            &spot.place,
-            &mut |_, call, _| match (call.name, Arguments::of(call)) {
-                (FunctionName::GetEnvironmentCapability, Ok(Arguments::Capability(path))) => {
-                    capabilities.push(path.to_vec().into());
-                }
-                (FunctionName::GetSecret, Ok(_)) => secrets.push(call.argument.clone()),
-                _ => {}
-            },
-        );
+    for_each_scan_target(plan, &mut |scan_target| {
+        for_each_call(scan_target.values, &scan_target.location, &mut |_, call, _| match (
+            call.name,
+            Arguments::parse(call),
+        ) {
+            (FunctionName::GetEnvironmentCapability, Ok(Arguments::Capability(path))) => {
+                capabilities.push(path.to_vec().into());
+            }
+            (FunctionName::GetSecret, Ok(_)) => secrets.push(call.argument.clone()),
+            _ => {}
+        });
     });
     Map::from_iter([
         ("parent_capabilities", Value::from(capabilities)),
@@ -226,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn every_bad_call_is_reported_with_its_place() {
+    fn every_invalid_call_is_reported_with_its_path() {
         let plan = plan(json!({
             "a": {"get_input": "i"},
             "b": [{"get_input": "x"}],
@@ -236,23 +254,23 @@ mod tests {
             "f": {"get_sys": ["deployment", "x"]},
             "g": {"concat": [{"get_input": "y"}]},
         }));
-        let faults = check_plan(&plan);
-        let seen: Vec<_> = faults.iter().map(|fault| (fault.path.as_str(), fault.class)).collect();
+        let errors = check_plan(&plan);
+        let seen: Vec<_> = errors.iter().map(|error| (error.path.as_str(), error.class)).collect();
         assert_eq!(
             seen,
             [
-                ("outputs.b.value[0]", Class::UnknownInput),
-                ("outputs.c.value", Class::Key),
-                ("outputs.d.value", Class::Value),
-                ("outputs.e.value", Class::FunctionValidation),
-                ("outputs.f.value", Class::UnknownSysProperty),
-                ("outputs.g.value.concat[0]", Class::UnknownInput),
+                ("outputs.b.value[0]", ErrorClass::UnknownInput),
+                ("outputs.c.value", ErrorClass::Key),
+                ("outputs.d.value", ErrorClass::Value),
+                ("outputs.e.value", ErrorClass::FunctionValidation),
+                ("outputs.f.value", ErrorClass::UnknownSysProperty),
+                ("outputs.g.value.concat[0]", ErrorClass::UnknownInput),
             ]
         );
     }
 
     #[test]
-    fn requirements_keep_repeats() {
+    fn requirements_keep_duplicates() {
         let plan = plan(json!({
             "a": [{"get_secret": "s"}, {"get_secret": ["s", "k"]}],
             "b": {"get_environment_capability": "c"},

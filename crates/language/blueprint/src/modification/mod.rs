@@ -1,55 +1,56 @@
-//! Modifications of a deployment: more or fewer instances of nodes and scaling groups (docs/reference/language.md#modifications).
+//! Deployment modifications, which change the number of instances of nodes and scaling groups
+//! (docs/reference/language.md#modifications).
 //!
-//! [`modify`] expands the templates again around the instances that there are, and says what that adds and takes away; it is
-//! also what an update of a deployment uses, whose templates are not the same before and after. [`Modification::finished`] is
-//! what remains in the end.
+//! [`modify`] expands the templates again, reusing the existing instances, and reports what is added and removed.
+//! Deployment updates use it too, with different templates before and after. [`Modification::instances_after_finish`]
+//! returns the final set of instances.
 
-mod choice;
 mod difference;
+mod instance_graph;
+mod instance_selector;
 mod request;
-mod world;
 
 use rustc_hash::FxHashMap as HashMap;
 use serde::ser::{Serialize, Serializer};
 
 use crate::plan::Node;
 use crate::topology::{Graph, IdSource, Instance, Template, expand};
-use crate::{Fault, Map, Text};
+use crate::{BlueprintError, Map, Text};
 
 pub use request::{Change, Changes};
 
-use choice::Stock;
-use difference::{changed_relationships, one_sided};
-use world::World;
+use difference::{changed_relationships, instances_only_in};
+use instance_graph::InstanceGraph;
+use instance_selector::InstanceSelector;
 
-/// What the instances are now, and what they are to be.
+/// The current instances, and the templates before and after a modification.
 #[derive(Debug, Clone, Copy)]
-pub struct Situation<'s> {
-    /// The templates as they are to be, with the numbers of instances that are stored, not those that are wanted.
+pub struct ModificationInput<'s> {
+    /// The new templates. Their instance counts are the stored counts, not the requested ones.
     pub nodes: &'s [Node],
-    /// The templates that the instances were made from.
+    /// The templates from which the current instances were created.
     pub previous_nodes: &'s [Node],
     /// Scaling groups by name: `members`, `properties`.
     pub scaling_groups: &'s Map,
-    /// The instances that there are.
+    /// The current instances.
     pub instances: &'s [Instance],
 }
 
-/// What is special about an instance of a list.
+/// How a modification affects an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mark {
-    /// It is new.
+pub enum ModificationKind {
+    /// The instance is created.
     Added,
-    /// It goes.
+    /// The instance is deleted.
     Removed,
-    /// It stays and gets relationships.
+    /// The instance remains and gains relationships.
     Extended,
-    /// It stays and loses relationships.
+    /// The instance remains and loses relationships.
     Reduced,
 }
 
-impl Mark {
-    /// As it is written.
+impl ModificationKind {
+    /// Returns the serialized name.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Added => "added",
@@ -60,58 +61,67 @@ impl Mark {
     }
 }
 
-/// An instance of a list: with the relationships that this list is about.
+/// An entry in one of the lists of a [`Modification`]. It has only the relationships that are relevant to that list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Modified {
-    /// The instance.
+pub struct ModifiedInstance {
     pub instance: Instance,
-    /// None where it is only there because another one is related to it.
-    pub mark: Option<Mark>,
+    /// `None` if the instance is listed only because it is related to a modified instance.
+    pub kind: Option<ModificationKind>,
 }
 
-impl Serialize for Modified {
+impl Serialize for ModifiedInstance {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.instance
-            .serialize_with(serializer, self.mark.map(|mark| ("modification", mark.as_str())))
+            .serialize_with(serializer, self.kind.map(|kind| ("modification", kind.as_str())))
     }
 }
 
-/// What a modification adds and takes away.
+/// The instances and relationships that a modification adds and removes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Modification {
-    /// New instances, with all their relationships; and those that they are related to, with the new ones.
-    pub added_and_related: Vec<Modified>,
-    /// Instances that stay and get relationships, with these; and their targets, unless these are new.
-    pub extended_and_related: Vec<Modified>,
-    /// Instances that stay and lose relationships, with these; and their targets, unless these go.
-    pub reduced_and_related: Vec<Modified>,
-    /// Instances that go, with all their relationships; and those that they are related to, with the ones that go.
-    pub removed_and_related: Vec<Modified>,
+    /// New instances with all their relationships, and related instances with their relationships to the new ones.
+    pub added_and_related: Vec<ModifiedInstance>,
+    /// Remaining instances that gain relationships, with those relationships, and the targets unless they are new.
+    pub extended_and_related: Vec<ModifiedInstance>,
+    /// Remaining instances that lose relationships, with those relationships, and the targets unless they are removed.
+    pub reduced_and_related: Vec<ModifiedInstance>,
+    /// Removed instances with all their relationships, and related instances with their relationships to the removed
+    /// ones.
+    pub removed_and_related: Vec<ModifiedInstance>,
 }
 
 /// Computes a modification.
 ///
 /// # Errors
-/// When the topology cannot be expanded, `instances` do not go with `previous_nodes`, or an `all_to_one` relationship leads to
-/// several targets.
-pub fn modify(situation: &Situation<'_>, changes: &Changes, ids: &mut dyn IdSource) -> Result<Modification, Fault> {
-    let graph = graph_of(situation.nodes, situation.scaling_groups)?;
-    let previous_graph = graph_of(situation.previous_nodes, situation.scaling_groups)?;
-    let before = World::before(situation.instances, &previous_graph)?;
-    let mut stock = Stock::new(&graph, &before, situation.instances, changes);
+/// If the topology cannot be expanded, `instances` are inconsistent with `previous_nodes`, or an `all_to_one`
+/// relationship has several targets.
+pub fn modify(
+    input: &ModificationInput<'_>,
+    changes: &Changes,
+    ids: &mut dyn IdSource,
+) -> Result<Modification, BlueprintError> {
+    let graph = graph_of(input.nodes, input.scaling_groups)?;
+    let previous_graph = graph_of(input.previous_nodes, input.scaling_groups)?;
+    let before = InstanceGraph::before(input.instances, &previous_graph)?;
+    let mut selector = InstanceSelector::new(&graph, &before, input.instances, changes);
     let taken = before.ids().cloned().collect();
-    let expansion = expand(&graph, &mut |vertex, parent| stock.of(vertex, parent), taken, ids)?;
-    let after = World::after(&graph, expansion, &before)?;
+    let expansion = expand(
+        &graph,
+        &mut |vertex, parent| selector.select(vertex, parent),
+        taken,
+        ids,
+    )?;
+    let after = InstanceGraph::after(&graph, expansion, &before)?;
 
-    let added_and_related = one_sided(&after, &before, Mark::Added);
-    let removed_and_related = one_sided(&before, &after, Mark::Removed);
-    // What is new, or goes, is no change of relationships.
-    let extended_and_related = without_marked(
-        changed_relationships(&after, &before, Mark::Extended),
+    let added_and_related = instances_only_in(&after, &before, ModificationKind::Added);
+    let removed_and_related = instances_only_in(&before, &after, ModificationKind::Removed);
+    // Added and removed instances do not count as relationship changes.
+    let extended_and_related = without_changed_in(
+        changed_relationships(&after, &before, ModificationKind::Extended),
         &added_and_related,
     );
-    let reduced_and_related = without_marked(
-        changed_relationships(&before, &after, Mark::Reduced),
+    let reduced_and_related = without_changed_in(
+        changed_relationships(&before, &after, ModificationKind::Reduced),
         &removed_and_related,
     );
     Ok(Modification {
@@ -122,24 +132,24 @@ pub fn modify(situation: &Situation<'_>, changes: &Changes, ids: &mut dyn IdSour
     })
 }
 
-fn graph_of<'p>(nodes: &'p [Node], groups: &Map) -> Result<Graph<'p>, Fault> {
+fn graph_of<'p>(nodes: &'p [Node], groups: &Map) -> Result<Graph<'p>, BlueprintError> {
     let templates = nodes.iter().map(Template::new).collect::<Result<Vec<_>, _>>()?;
     Graph::new(&templates, groups)
 }
 
-fn without_marked(list: Vec<Modified>, other: &[Modified]) -> Vec<Modified> {
-    let marked: rustc_hash::FxHashSet<&Text> = other
+fn without_changed_in(list: Vec<ModifiedInstance>, other: &[ModifiedInstance]) -> Vec<ModifiedInstance> {
+    let changed_ids: rustc_hash::FxHashSet<&Text> = other
         .iter()
-        .filter(|modified| modified.mark.is_some())
+        .filter(|modified| modified.kind.is_some())
         .map(|modified| &modified.instance.id)
         .collect();
     list.into_iter()
-        .filter(|modified| !marked.contains(&modified.instance.id))
+        .filter(|modified| !changed_ids.contains(&modified.instance.id))
         .collect()
 }
 
 impl Modification {
-    /// Whether it changes nothing.
+    /// Returns whether the modification changes nothing.
     pub fn is_empty(&self) -> bool {
         self.added_and_related.is_empty()
             && self.extended_and_related.is_empty()
@@ -147,13 +157,13 @@ impl Modification {
             && self.removed_and_related.is_empty()
     }
 
-    /// The instances once it is started: new ones are there, and those that they are related to have the new relationships,
-    /// next to those with the same target node.
-    pub fn started(&self, before: &[Instance]) -> Vec<Instance> {
-        let mut related: HashMap<&Text, &Modified> = HashMap::default();
+    /// Returns the instances after the modification has started. New instances exist, and related instances have their
+    /// new relationships, inserted next to the existing ones with the same target node.
+    pub fn instances_after_start(&self, before: &[Instance]) -> Vec<Instance> {
+        let mut related: HashMap<&Text, &ModifiedInstance> = HashMap::default();
         let mut added = Vec::new();
         for modified in &self.added_and_related {
-            if modified.mark.is_some() {
+            if modified.kind.is_some() {
                 added.push(modified.instance.clone());
             } else {
                 related.insert(&modified.instance.id, modified);
@@ -177,20 +187,21 @@ impl Modification {
         instances
     }
 
-    /// The instances once it is finished: those that go are gone, with every relationship to them.
-    pub fn finished(&self, before: &[Instance]) -> Vec<Instance> {
-        let gone: rustc_hash::FxHashSet<&Text> = self
+    /// Returns the instances after the modification has finished, without the removed instances and the relationships
+    /// to them.
+    pub fn instances_after_finish(&self, before: &[Instance]) -> Vec<Instance> {
+        let removed_ids: rustc_hash::FxHashSet<&Text> = self
             .removed_and_related
             .iter()
-            .filter(|modified| modified.mark.is_some())
+            .filter(|modified| modified.kind.is_some())
             .map(|modified| &modified.instance.id)
             .collect();
-        let mut instances = self.started(before);
-        instances.retain(|instance| !gone.contains(&instance.id));
+        let mut instances = self.instances_after_start(before);
+        instances.retain(|instance| !removed_ids.contains(&instance.id));
         for instance in &mut instances {
             instance
                 .relationships
-                .retain(|relationship| !gone.contains(&relationship.target_id));
+                .retain(|relationship| !removed_ids.contains(&relationship.target_id));
         }
         instances
     }

@@ -2,24 +2,24 @@
 
 use crate::functions::is_call;
 use crate::primitive::is_primitive;
-use crate::schema::{DataTypes, Properties, Property, fits};
-use crate::{Fault, Map, Text, Value};
+use crate::schema::{DataTypes, Properties, Property, matches_primitive_type};
+use crate::{BlueprintError, Map, Text, Value};
 
-/// Faults beyond this number are not looked for.
-const FAULTS_MAX: usize = 20;
+/// Maximum number of errors that are collected.
+const MAX_ERRORS: usize = 20;
 
-/// Where a value does not fit its schema.
+/// A schema violation and its path.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct PropertyFault {
-    pub(crate) problem: Problem,
-    /// Names from the outermost property inwards.
+pub(crate) struct PropertyError {
+    pub(crate) kind: PropertyErrorKind,
+    /// The property names, from outermost to innermost.
     pub(crate) path: Vec<Text>,
 }
 
-/// How a value does not fit its schema.
+/// The kind of schema violation.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Problem {
-    /// A property that the schema does not have; those that it has.
+pub(crate) enum PropertyErrorKind {
+    /// A property that the schema does not define. Holds the names that it does define.
     Undefined(Vec<Text>),
     Missing,
     WrongType {
@@ -29,54 +29,54 @@ pub(crate) enum Problem {
     UnknownType {
         type_name: Text,
     },
-    /// A call where only a truth value may stand.
+    /// A function call where only a boolean is allowed.
     Call,
 }
 
-impl PropertyFault {
+impl PropertyError {
     pub(crate) fn code(&self) -> i32 {
-        match self.problem {
-            Problem::UnknownType { .. } => 103,
-            Problem::WrongType { .. } => 105,
-            Problem::Undefined(_) => 106,
-            Problem::Missing => 107,
-            Problem::Call => 219,
+        match self.kind {
+            PropertyErrorKind::UnknownType { .. } => 103,
+            PropertyErrorKind::WrongType { .. } => 105,
+            PropertyErrorKind::Undefined(_) => 106,
+            PropertyErrorKind::Missing => 107,
+            PropertyErrorKind::Call => 219,
         }
     }
 
-    /// The path with dots.
-    pub(crate) fn dotted(&self) -> String {
+    /// Returns the path joined by dots.
+    pub(crate) fn dotted_path(&self) -> String {
         self.path.join(".")
     }
 
-    /// In words; `owner` is what has the property.
+    /// Returns the error message. `owner` describes the element that has the property.
     pub(crate) fn message(&self, owner: &str) -> String {
-        let path = self.dotted();
-        match &self.problem {
-            Problem::Undefined(_) => format!("{owner}: property '{path}' is not part of the schema"),
-            Problem::Missing => format!("{owner} does not provide a value for mandatory property '{path}'"),
-            Problem::WrongType { type_name, value } if path.is_empty() => format!(
+        let path = self.dotted_path();
+        match &self.kind {
+            PropertyErrorKind::Undefined(_) => format!("{owner}: property '{path}' is not part of the schema"),
+            PropertyErrorKind::Missing => format!("{owner} does not provide a value for mandatory property '{path}'"),
+            PropertyErrorKind::WrongType { type_name, value } if path.is_empty() => format!(
                 "Property type validation failed in '{owner}': the defined type is '{type_name}', yet it was assigned with the value '{value}'"
             ),
-            Problem::WrongType { type_name, value } => format!(
+            PropertyErrorKind::WrongType { type_name, value } => format!(
                 "Property type validation failed in '{owner}': property '{path}' type is '{type_name}', yet it was assigned with the value '{value}'"
             ),
-            Problem::UnknownType { type_name } => {
+            PropertyErrorKind::UnknownType { type_name } => {
                 format!("{owner}: property '{path}' is of the unknown type '{type_name}'")
             }
-            Problem::Call => {
+            PropertyErrorKind::Call => {
                 format!("{owner}: only boolean values are allowed for `use_external_resource`, no intrinsic functions")
             }
         }
     }
 }
 
-/// Completes values and collects what does not fit.
+/// Fills in defaults and collects schema violations.
 pub(crate) struct Completion<'t> {
     types: &'t DataTypes,
     /// Whether required properties may be missing.
     lenient: bool,
-    pub(crate) faults: Vec<PropertyFault>,
+    pub(crate) errors: Vec<PropertyError>,
     path: Vec<Text>,
 }
 
@@ -85,21 +85,21 @@ impl<'t> Completion<'t> {
         Self {
             types,
             lenient,
-            faults: Vec::new(),
+            errors: Vec::new(),
             path: Vec::new(),
         }
     }
 
-    fn fail(&mut self, problem: Problem) {
-        if self.faults.len() < FAULTS_MAX {
-            self.faults.push(PropertyFault {
-                problem,
+    fn fail(&mut self, kind: PropertyErrorKind) {
+        if self.errors.len() < MAX_ERRORS {
+            self.errors.push(PropertyError {
+                kind,
                 path: self.path.clone(),
             });
         }
     }
 
-    /// A value of a type, completed: the type's defaults below those of `derived` below what the value says.
+    /// Completes a value of a type. The value overrides `derived`, which overrides the defaults of the type.
     pub(crate) fn value(&mut self, value: &Value, derived: Option<&Value>, type_name: Option<&str>) -> Value {
         let Some(type_name) = type_name else {
             return value.clone();
@@ -108,7 +108,7 @@ impl<'t> Completion<'t> {
             return value.clone();
         }
         if is_primitive(type_name) {
-            if !fits(type_name, value) {
+            if !matches_primitive_type(type_name, value) {
                 self.wrong_type(type_name, value);
             }
             return value.clone();
@@ -123,7 +123,7 @@ impl<'t> Completion<'t> {
                 value.clone()
             }
             (None, _) => {
-                self.fail(Problem::UnknownType {
+                self.fail(PropertyErrorKind::UnknownType {
                     type_name: type_name.into(),
                 });
                 value.clone()
@@ -132,35 +132,35 @@ impl<'t> Completion<'t> {
     }
 
     fn wrong_type(&mut self, type_name: &str, value: &Value) {
-        self.fail(Problem::WrongType {
+        self.fail(PropertyErrorKind::WrongType {
             type_name: type_name.into(),
             value: value.clone(),
         });
     }
 
-    /// Values of properties, completed with defaults.
-    pub(crate) fn properties(&mut self, given: &Map, schema: &Properties, derived: Option<&Map>) -> Map {
-        for name in given.keys().filter(|name| !schema.contains_key(&***name)) {
+    /// Completes property values with their defaults.
+    pub(crate) fn properties(&mut self, provided: &Map, schema: &Properties, derived: Option<&Map>) -> Map {
+        for name in provided.keys().filter(|name| !schema.contains_key(&***name)) {
             self.path.push(name.clone());
-            self.fail(Problem::Undefined(schema.keys().cloned().collect()));
+            self.fail(PropertyErrorKind::Undefined(schema.keys().cloned().collect()));
             self.path.pop();
         }
         let derived_value = |name: &str| derived.and_then(|derived| derived.get(name));
-        let is_external = self.is_external(given, schema, derived);
+        let is_external = self.is_external(provided, schema, derived);
         let mut result = Map::with_capacity(schema.len());
         for (name, property) in schema {
-            let own = given.get(&**name);
+            let own = provided.get(&**name);
             let inherited = derived_value(name);
             let default = inherited.or(property.default.as_ref());
             let Some(value) = own.or(default) else {
                 if property.required && !is_external && !self.lenient {
                     self.path.push(name.clone());
-                    self.fail(Problem::Missing);
+                    self.fail(PropertyErrorKind::Missing);
                     self.path.pop();
                 }
                 continue;
             };
-            if own.is_none() && inherited.is_none() && self.is_settled(property) {
+            if own.is_none() && inherited.is_none() && self.has_valid_default(property) {
                 result.insert(name.clone(), value.clone());
                 continue;
             }
@@ -172,18 +172,19 @@ impl<'t> Completion<'t> {
         result
     }
 
-    fn is_settled(&self, property: &Property) -> bool {
+    fn has_valid_default(&self, property: &Property) -> bool {
         if self.lenient {
-            property.is_settled.lenient
+            property.default_validity.lenient
         } else {
-            property.is_settled.strict
+            property.default_validity.strict
         }
     }
 
-    /// Whether the properties describe something that exists already, so that nothing of them is required.
-    fn is_external(&mut self, given: &Map, schema: &Properties, derived: Option<&Map>) -> bool {
+    /// Returns whether the properties describe an external resource. It already exists, so none of its properties is
+    /// required.
+    fn is_external(&mut self, provided: &Map, schema: &Properties, derived: Option<&Map>) -> bool {
         const EXTERNAL: &str = "use_external_resource";
-        let value = given
+        let value = provided
             .get(EXTERNAL)
             .or_else(|| derived.and_then(|derived| derived.get(EXTERNAL)))
             .or_else(|| schema.get(EXTERNAL).and_then(|property| property.default.as_ref()));
@@ -192,7 +193,7 @@ impl<'t> Completion<'t> {
         };
         if is_call(value) {
             self.path.push(EXTERNAL.into());
-            self.fail(Problem::Call);
+            self.fail(PropertyErrorKind::Call);
             self.path.pop();
         }
         true
@@ -202,26 +203,31 @@ impl<'t> Completion<'t> {
 /// Checks a value against a type and completes it with the defaults of data types.
 ///
 /// # Errors
-/// The first thing that does not fit: 103, 105, 106, 107 or 219, at `path` or below.
-pub fn complete(value: &Value, type_name: Option<&str>, types: &DataTypes, path: &str) -> Result<Value, Fault> {
+/// The first violation, at or below `path`: 103, 105, 106, 107 or 219.
+pub fn complete(
+    value: &Value,
+    type_name: Option<&str>,
+    types: &DataTypes,
+    path: &str,
+) -> Result<Value, BlueprintError> {
     let mut completion = Completion::new(types, false);
     let completed = completion.value(value, None, type_name);
-    match completion.faults.first() {
+    match completion.errors.first() {
         None => Ok(completed),
-        Some(fault) => {
+        Some(error) => {
             let owner = path.rsplit('.').next().unwrap_or(path);
-            let below = fault.dotted();
-            let path = if below.is_empty() {
+            let property_path = error.dotted_path();
+            let path = if property_path.is_empty() {
                 path.to_owned()
             } else {
-                format!("{path}.{below}")
+                format!("{path}.{property_path}")
             };
-            Err(Fault::logic(fault.code(), fault.message(owner), path))
+            Err(BlueprintError::logic(error.code(), error.message(owner), path))
         }
     }
 }
 
-/// What the defaults of a data type alone make: none when they do not make a value.
+/// Returns the value that the defaults of a data type produce, or `None` if they are not sufficient for a valid value.
 pub fn fill_defaults(type_name: &str, types: &DataTypes) -> Option<Value> {
     types.get(type_name)?;
     complete(&Map::new().into(), Some(type_name), types, "").ok()
@@ -248,7 +254,7 @@ mod tests {
     fn run(value: serde_json::Value) -> Result<serde_json::Value, i32> {
         complete(&Value::from(value), Some("outer"), &types(), "inputs.x")
             .map(|value| value.to_json())
-            .map_err(|fault| fault.code.unwrap())
+            .map_err(|error| error.code.unwrap())
     }
 
     #[test]
@@ -261,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_told() {
+    fn schema_violations_report_their_error_codes() {
         assert_eq!(run(json!({})), Err(107));
         assert_eq!(run(json!({"i": {"b": 1, "c": 2}})), Err(106));
         assert_eq!(run(json!({"i": {"b": 1, "a": "x"}})), Err(105));

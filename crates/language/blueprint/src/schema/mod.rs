@@ -1,13 +1,15 @@
-//! Schemas of properties and data types, and what they make of values (docs/reference/language.md#properties-and-data-types).
+//! Schemas of properties and data types, and the validation and completion of values
+//! (docs/reference/language.md#properties-and-data-types).
 //!
-//! Works on values, so that plans that were stored long ago complete their inputs in the same way as blueprints do.
+//! This module works on plan values, so inputs for a plan that was stored long ago are completed in the same way as
+//! values in a blueprint.
 
 mod complete;
 
-pub(crate) use complete::{Completion, Problem, PropertyFault};
+pub(crate) use complete::{Completion, PropertyError, PropertyErrorKind};
 pub use complete::{complete, fill_defaults};
 
-pub use crate::primitive::{fits, is_id_type, is_pattern, is_primitive, primitive_types};
+pub use crate::primitive::{is_id_type, is_primitive, is_valid_regex, matches_primitive_type, primitive_types};
 
 use std::collections::HashMap;
 use std::hash::BuildHasherDefault;
@@ -16,28 +18,28 @@ use std::sync::Arc;
 use crate::document::Named;
 use crate::{Map, Text, Value};
 
-/// What a property may be.
+/// The schema of one property.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Property {
-    /// None for any value.
+    /// `None` allows any value.
     pub(crate) type_name: Option<Text>,
-    /// Completed with the defaults of its data type.
+    /// The default, completed with the defaults of its data type.
     pub(crate) default: Option<Value>,
-    /// The default as written in the type itself, before anything was inherited.
+    /// The default as written in the type itself, before inheritance.
     pub(crate) own_default: Option<Value>,
     pub(crate) required: bool,
-    /// As plans show it.
-    pub(crate) written: Map,
-    /// Whether the default needs no second look where nothing replaces it: with, and without what is required.
-    pub(crate) is_settled: Settled,
+    /// The schema in plan format.
+    pub(crate) plan_form: Map,
+    /// Whether the default is known to be valid, so that it need not be checked again unless it is overridden.
+    pub(crate) default_validity: DefaultValidity,
 }
 
-/// Whether a default passes all checks, so that it can be taken as it is.
+/// Whether a default passes validation and can be used unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Settled {
-    /// With all that is required.
+pub(crate) struct DefaultValidity {
+    /// Valid, including all required properties.
     pub(crate) strict: bool,
-    /// Apart from what is missing.
+    /// Valid if missing required properties are ignored.
     pub(crate) lenient: bool,
 }
 
@@ -51,14 +53,14 @@ pub struct DataTypes {
 }
 
 impl DataTypes {
-    /// Those of a plan's section `data_types`.
+    /// Reads the `data_types` section of a plan.
     pub fn new(section: &Map) -> Self {
         let mut types = Self::default();
         for (name, data_type) in section.iter() {
             let properties = data_type.get("properties").and_then(Value::as_map);
             let read = |(name, schema): (&Text, &Value)| {
-                let written = schema.as_map().cloned().unwrap_or_default();
-                (name.clone(), Property::of_plan(written))
+                let plan_form = schema.as_map().cloned().unwrap_or_default();
+                (name.clone(), Property::from_plan(plan_form))
             };
             let properties = properties.into_iter().flat_map(Map::iter).map(read).collect();
             types.insert(name.clone(), Arc::new(properties));
@@ -76,27 +78,27 @@ impl DataTypes {
 }
 
 impl Property {
-    /// What a schema means that is complete already.
-    fn of_plan(written: Map) -> Self {
+    /// Creates a property from a schema in a plan, which is already complete.
+    fn from_plan(plan_form: Map) -> Self {
         Self {
-            type_name: written.get("type").and_then(Value::as_str).map(Text::from),
-            default: written.get("default").cloned(),
+            type_name: plan_form.get("type").and_then(Value::as_str).map(Text::from),
+            default: plan_form.get("default").cloned(),
             own_default: None,
-            required: written.get("required").is_none_or(Value::is_truthy),
-            is_settled: Settled::default(),
-            written,
+            required: plan_form.get("required").is_none_or(Value::is_truthy),
+            default_validity: DefaultValidity::default(),
+            plan_form,
         }
     }
 
-    /// Finds out whether the default can be taken as it is.
-    pub(crate) fn settle(&mut self, types: &DataTypes) {
+    /// Validates the default and caches the result.
+    pub(crate) fn cache_default_validity(&mut self, types: &DataTypes) {
         let Some(default) = &self.default else { return };
         let check = |lenient| {
             let mut completion = Completion::new(types, lenient);
             completion.value(default, Some(default), self.type_name.as_deref());
-            completion.faults.is_empty()
+            completion.errors.is_empty()
         };
-        self.is_settled = Settled {
+        self.default_validity = DefaultValidity {
             strict: check(false),
             lenient: check(true),
         };

@@ -1,77 +1,78 @@
-//! Checks values against the table of elements.
+//! Checks YAML nodes against the table of elements.
 
 use std::fmt::Write;
 
-use conclave_yaml::{Kind, Node, Place};
+use conclave_yaml::{Kind, Node, SourcePosition};
 
-use super::{BOOLEAN, Element, FLOAT, Field, Form, INTEGER, LIST, MAP, NUMBER, TEXT, Types, is_of};
-use crate::diagnostic::{Report, nearest};
-use crate::{Class, Fault};
+use super::{BOOLEAN, Element, FLOAT, Field, Form, INTEGER, LIST, MAP, NUMBER, STRING, TypeSet, has_type};
+use crate::diagnostic::{ErrorReport, closest_name};
+use crate::{BlueprintError, ErrorClass};
 
-/// Checks elements and reports what does not fit.
-pub(crate) struct Checker<'r, 'n> {
-    pub(crate) report: &'r mut Report,
-    /// The minor version of the language; none when versions do not matter.
+/// Checks the structure of elements and reports violations.
+pub(crate) struct ShapeChecker<'r, 'n> {
+    pub(crate) report: &'r mut ErrorReport,
+    /// The minor DSL version, or `None` if version checks are disabled.
     pub(crate) minor: Option<u32>,
-    path: Vec<Part<'n>>,
-    /// Where unknown keys are kept rather than reported.
-    held: Option<Vec<Held>>,
+    path: Vec<PathSegment<'n>>,
+    /// If set, unknown-key errors are collected here instead of being reported.
+    deferred: Option<Vec<DeferredError>>,
 }
 
-/// A fault that is to be told later, with a name that may have been meant.
-pub(crate) type Held = (Fault, Place, Option<String>);
+/// An error that is reported later, with its position and an optional suggested name.
+pub(crate) type DeferredError = (BlueprintError, SourcePosition, Option<String>);
 
 #[derive(Clone, Copy)]
-enum Part<'n> {
+enum PathSegment<'n> {
     Name(&'n str),
     Index(usize),
 }
 
-impl<'r, 'n> Checker<'r, 'n> {
-    pub(crate) fn new(report: &'r mut Report, minor: Option<u32>) -> Self {
+impl<'r, 'n> ShapeChecker<'r, 'n> {
+    pub(crate) fn new(report: &'r mut ErrorReport, minor: Option<u32>) -> Self {
         Self {
             report,
             minor,
             path: Vec::new(),
-            held: None,
+            deferred: None,
         }
     }
 
-    /// The same, with unknown keys given back rather than reported; they alone do not make an element unsound.
-    pub(crate) fn check_but_for_keys(
+    /// Like `check_at`, but returns unknown-key errors instead of reporting them. They alone do not make the element
+    /// invalid.
+    pub(crate) fn check_deferring_unknown_keys(
         &mut self,
         path: &[&'n str],
         element: &Element,
         node: &'n Node,
-    ) -> (bool, Vec<Held>) {
-        self.held = Some(Vec::new());
-        let fits = self.check_at(path, element, node);
-        (fits, self.held.take().unwrap_or_default())
+    ) -> (bool, Vec<DeferredError>) {
+        self.deferred = Some(Vec::new());
+        let is_valid = self.check_at(path, element, node);
+        (is_valid, self.deferred.take().unwrap_or_default())
     }
 
-    /// Checks the value of a named element; true if it fits.
+    /// Checks the element at a path and returns true if it is valid.
     pub(crate) fn check_at(&mut self, path: &[&'n str], element: &Element, node: &'n Node) -> bool {
         self.path.clear();
-        self.path.extend(path.iter().map(|name| Part::Name(name)));
+        self.path.extend(path.iter().map(|name| PathSegment::Name(name)));
         self.check(element, node)
     }
 
     fn path(&self) -> String {
         let mut path = String::new();
-        for (at, part) in self.path.iter().enumerate() {
-            let dot = if at > 0 { "." } else { "" };
-            // Writing to a text does not fail.
-            let _ = match part {
-                Part::Name(name) => write!(path, "{dot}{name}"),
-                Part::Index(index) => write!(path, "{dot}{index}"),
+        for (depth, segment) in self.path.iter().enumerate() {
+            let dot = if depth > 0 { "." } else { "" };
+            // Writing to a `String` cannot fail.
+            let _ = match segment {
+                PathSegment::Name(name) => write!(path, "{dot}{name}"),
+                PathSegment::Index(index) => write!(path, "{dot}{index}"),
             };
         }
         path
     }
 
-    fn fail(&mut self, message: String, place: Place) {
-        let fault = Fault::coded(Class::Format, 1, message, self.path());
-        self.report.add(fault, place);
+    fn fail(&mut self, message: String, position: SourcePosition) {
+        let error = BlueprintError::with_code(ErrorClass::Format, 1, message, self.path());
+        self.report.add(error, position);
     }
 
     fn check(&mut self, element: &Element, node: &'n Node) -> bool {
@@ -83,22 +84,22 @@ impl<'r, 'n> Checker<'r, 'n> {
             Form::Map(entry) => self.check_map(entry, node),
             Form::List(item) => self.check_list(item, node),
             Form::Struct(fields) => self.check_struct(fields, node),
-            Form::TextOr(_) | Form::TextOrMap(_) if node.as_str().is_some() => true,
-            Form::TextOr(fields) => self.check_struct(fields, node),
-            Form::TextOrMap(entry) => self.check_map(entry, node),
+            Form::StringOrStruct(_) | Form::StringOrMap(_) if node.as_str().is_some() => true,
+            Form::StringOrStruct(fields) => self.check_struct(fields, node),
+            Form::StringOrMap(entry) => self.check_map(entry, node),
         }
     }
 
-    fn check_type(&mut self, types: Types, node: &Node) -> bool {
-        if is_of(types, node) {
+    fn check_type(&mut self, types: TypeSet, node: &Node) -> bool {
+        if has_type(types, node) {
             return true;
         }
         let message = format!("Expected {} but found '{}' type", type_names(types), node.type_name());
         if types & NUMBER != 0 || matches!(node.kind, Kind::Timestamp(_)) {
-            let fault = Fault::new(Class::Value, message, self.path());
-            self.report.add(fault, node.place);
+            let error = BlueprintError::new(ErrorClass::Value, message, self.path());
+            self.report.add(error, node.position);
         } else {
-            self.fail(message, node.place);
+            self.fail(message, node.position);
         }
         false
     }
@@ -107,17 +108,17 @@ impl<'r, 'n> Checker<'r, 'n> {
         if !self.check_type(MAP, node) {
             return false;
         }
-        let mut fits = true;
+        let mut is_valid = true;
         for (key, value) in node.as_map().unwrap_or_default() {
             let Some(name) = self.name_of(key) else {
-                fits = false;
+                is_valid = false;
                 continue;
             };
-            self.path.push(Part::Name(name));
-            fits &= self.check(entry, value);
+            self.path.push(PathSegment::Name(name));
+            is_valid &= self.check(entry, value);
             self.path.pop();
         }
-        fits
+        is_valid
     }
 
     fn name_of(&mut self, key: &'n Node) -> Option<&'n str> {
@@ -125,10 +126,10 @@ impl<'r, 'n> Checker<'r, 'n> {
         if name.is_none() {
             let message = format!(
                 "Dict keys must be strings but found '{}' of type '{}'",
-                key.key_text(),
+                key.key_string(),
                 key.type_name()
             );
-            self.fail(message, key.place);
+            self.fail(message, key.position);
         }
         name
     }
@@ -137,109 +138,114 @@ impl<'r, 'n> Checker<'r, 'n> {
         if !self.check_type(LIST, node) {
             return false;
         }
-        let mut fits = true;
+        let mut is_valid = true;
         for (index, value) in node.as_seq().unwrap_or_default().iter().enumerate() {
-            self.path.push(Part::Index(index));
-            fits &= self.check(item, value);
+            self.path.push(PathSegment::Index(index));
+            is_valid &= self.check(item, value);
             self.path.pop();
         }
-        fits
+        is_valid
     }
 
     fn check_struct(&mut self, fields: &'static [Field], node: &'n Node) -> bool {
         if !self.check_type(MAP, node) {
             return false;
         }
-        // What stands below is told first, as the original does, which reports no more than one fault.
-        let mut fits = true;
+        // Errors in child elements are reported first, as in Cloudify, which reports only one error.
+        let mut is_valid = true;
         let entries = node.as_map().unwrap_or_default();
         for (key, value) in entries {
             let known = key
                 .as_str()
                 .and_then(|name| fields.iter().find(|field| field.name == name));
             if let Some(field) = known {
-                self.path.push(Part::Name(field.name));
-                fits &= self.check(field.element, value) & self.check_version(field, key, value);
+                self.path.push(PathSegment::Name(field.name));
+                is_valid &= self.check(field.element, value) & self.check_version(field, key, value);
                 self.path.pop();
             }
         }
         for (key, _) in entries {
             match self.name_of(key) {
-                None => fits = false,
+                None => is_valid = false,
                 Some(name) if fields.iter().any(|field| field.name == name) => {}
                 Some(name) => {
-                    self.path.push(Part::Name(name));
-                    self.unknown_key(name, fields, key.place);
+                    self.path.push(PathSegment::Name(name));
+                    self.unknown_key(name, fields, key.position);
                     self.path.pop();
-                    fits &= self.held.is_some();
+                    is_valid &= self.deferred.is_some();
                 }
             }
         }
         for field in fields.iter().filter(|field| field.required) {
             if node.get(field.name).is_none_or(Node::is_null) {
-                let place = node.entry(field.name).map_or(node.place, |(key, _)| key.place);
-                self.path.push(Part::Name(field.name));
+                let position = node.entry(field.name).map_or(node.position, |(key, _)| key.position);
+                self.path.push(PathSegment::Name(field.name));
                 self.fail(
                     format!("'{}' key is required but it is currently missing", field.name),
-                    place,
+                    position,
                 );
                 self.path.pop();
-                fits = false;
+                is_valid = false;
             }
         }
-        fits
+        is_valid
     }
 
-    fn unknown_key(&mut self, name: &str, fields: &[Field], place: Place) {
+    fn unknown_key(&mut self, name: &str, fields: &[Field], position: SourcePosition) {
         let known: Vec<&str> = fields.iter().map(|field| field.name).collect();
         let message = format!("'{name}' is not in schema. Valid schema values: {}", known.join(", "));
-        let fault = Fault::coded(Class::Format, 1, message, self.path());
-        let suggestion = nearest(name, known);
-        match &mut self.held {
-            Some(held) => held.push((fault, place, suggestion)),
-            None => self.report.add_with(fault, place, suggestion),
+        let error = BlueprintError::with_code(ErrorClass::Format, 1, message, self.path());
+        let suggestion = closest_name(name, known);
+        match &mut self.deferred {
+            Some(deferred) => deferred.push((error, position, suggestion)),
+            None => self.report.add_with_suggestion(error, position, suggestion),
         }
     }
 
-    /// Reports a section that there is not.
-    pub(crate) fn unknown_section(&mut self, name: &'n str, place: Place) {
+    /// Reports an unknown section.
+    pub(crate) fn unknown_section(&mut self, name: &'n str, position: SourcePosition) {
         self.path.clear();
-        self.path.push(Part::Name(name));
+        self.path.push(PathSegment::Name(name));
         if let Form::Struct(fields) = super::BLUEPRINT.form {
-            self.unknown_key(name, fields, place);
+            self.unknown_key(name, fields, position);
         }
     }
 
-    /// Checks that the version of the language has a key that is used.
+    /// Checks that the DSL version supports a key that is used.
     fn check_version(&mut self, field: &Field, key: &Node, value: &Node) -> bool {
         let Some(minor) = self.minor.filter(|minor| *minor < field.since && !value.is_null()) else {
             return true;
         };
-        let fault = version_fault(field.name, minor, field.since, self.path());
-        self.report.add(fault, key.place);
+        let error = unsupported_version_error(field.name, minor, field.since, self.path());
+        self.report.add(error, key.position);
         false
     }
 
-    /// The same for a section.
+    /// Checks that the DSL version supports a section that is used.
     pub(crate) fn check_section_version(&mut self, field: &Field, key: &'n Node, value_is_null: bool) -> bool {
         self.path.clear();
-        self.path.push(Part::Name(field.name));
-        let value = Node::new(if value_is_null { Kind::Null } else { Kind::Bool(true) }, key.place);
+        self.path.push(PathSegment::Name(field.name));
+        let value = Node::new(if value_is_null { Kind::Null } else { Kind::Bool(true) }, key.position);
         self.check_version(field, key, &value)
     }
 }
 
-/// Something is used that a later version brought.
-pub(crate) fn version_fault(what: &str, minor: u32, since: u32, path: impl Into<String>) -> Fault {
+/// Returns the error for a feature that requires a later DSL version.
+pub(crate) fn unsupported_version_error(
+    feature: &str,
+    minor: u32,
+    since: u32,
+    path: impl Into<String>,
+) -> BlueprintError {
     let message =
-        format!("{what} not supported in version cloudify_dsl_1_{minor}, it was added in cloudify_dsl_1_{since}");
-    Fault::logic(102, message, path)
+        format!("{feature} not supported in version cloudify_dsl_1_{minor}, it was added in cloudify_dsl_1_{since}");
+    BlueprintError::logic(102, message, path)
 }
 
-/// The types, as messages name them.
-fn type_names(types: Types) -> String {
+/// Formats the types for error messages.
+fn type_names(types: TypeSet) -> String {
     let names = [
-        (TEXT, "string"),
+        (STRING, "string"),
         (INTEGER, "integer"),
         (FLOAT, "float"),
         (NUMBER, "number"),

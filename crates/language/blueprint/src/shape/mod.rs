@@ -1,51 +1,51 @@
-//! What every element of a blueprint may look like, as a table: types of values, known keys, required keys, the version that
-//! brought them, and what a name space does to names and texts in it (docs/reference/language.md#sections).
+//! The grammar of blueprint elements, as a table: value types, known keys, required keys, the DSL version that
+//! introduced each key, and how a namespace affects names and strings (docs/reference/language.md#sections).
 //!
-//! One table serves both the check of shapes and the renaming under name spaces, as both follow the same structure.
+//! The structure check and the namespace renaming use the same table, because they traverse the same structure.
 
 mod check;
 mod tables;
 
-pub(crate) use check::{Checker, Held, version_fault};
+pub(crate) use check::{DeferredError, ShapeChecker, unsupported_version_error};
 pub(crate) use tables::{BLUEPRINT, IMPORT_ENTRY, section};
 
 use conclave_yaml::{Kind, Node};
 
-/// A set of types of values.
-pub(crate) type Types = u8;
+/// A bit set of value types.
+pub(crate) type TypeSet = u8;
 
-pub(crate) const TEXT: Types = 1;
-pub(crate) const INTEGER: Types = 2;
-pub(crate) const FLOAT: Types = 4;
-pub(crate) const BOOLEAN: Types = 8;
-pub(crate) const LIST: Types = 16;
-pub(crate) const MAP: Types = 32;
-/// Any number. The original cannot name this type and fails in its own code when another is found.
-pub(crate) const NUMBER: Types = 64;
-/// Whatever may be a value.
-pub(crate) const ANY: Types = TEXT | BOOLEAN | LIST | MAP | NUMBER;
+pub(crate) const STRING: TypeSet = 1;
+pub(crate) const INTEGER: TypeSet = 2;
+pub(crate) const FLOAT: TypeSet = 4;
+pub(crate) const BOOLEAN: TypeSet = 8;
+pub(crate) const LIST: TypeSet = 16;
+pub(crate) const MAP: TypeSet = 32;
+/// Any number. Cloudify has no name for this type, so it fails with an internal error if it finds another type.
+pub(crate) const NUMBER: TypeSet = 64;
+/// Any value.
+pub(crate) const ANY: TypeSet = STRING | BOOLEAN | LIST | MAP | NUMBER;
 
-/// What an element looks like.
+/// The expected structure of an element.
 pub(crate) struct Element {
     pub(crate) form: Form,
-    /// Whether names (of a mapping's entries) or the text (of a leaf) get the prefix under a name space.
-    pub(crate) spaced: bool,
+    /// Whether a namespace adds its prefix to the keys (of a mapping) or to the string (of a leaf).
+    pub(crate) namespaced: bool,
 }
 
 /// The structure of an element.
 pub(crate) enum Form {
-    /// A value without elements below.
-    Leaf(Types),
-    /// Any names, one form of value.
+    /// A value without child elements.
+    Leaf(TypeSet),
+    /// A mapping with arbitrary keys, whose values all have one structure.
     Map(&'static Element),
-    /// Items of one form.
+    /// A list whose items all have one structure.
     List(&'static Element),
-    /// Known keys only.
+    /// A mapping with known keys only.
     Struct(&'static [Field]),
-    /// A text, or known keys.
-    TextOr(&'static [Field]),
-    /// A text, or any names.
-    TextOrMap(&'static Element),
+    /// A string, or a mapping with known keys.
+    StringOrStruct(&'static [Field]),
+    /// A string, or a mapping with arbitrary keys.
+    StringOrMap(&'static Element),
 }
 
 /// A known key.
@@ -53,31 +53,31 @@ pub(crate) struct Field {
     pub(crate) name: &'static str,
     pub(crate) element: &'static Element,
     pub(crate) required: bool,
-    /// The minor version of the language that brought it.
+    /// The minor DSL version that introduced the key.
     pub(crate) since: u32,
 }
 
 impl Element {
     const fn new(form: Form) -> Self {
-        Self { form, spaced: true }
+        Self { form, namespaced: true }
     }
 
-    const fn leaf(types: Types) -> Self {
+    const fn leaf(types: TypeSet) -> Self {
         Self::new(Form::Leaf(types))
     }
 
-    /// The same, untouched by name spaces.
-    const fn unspaced(self) -> Self {
+    /// Returns the element with namespace prefixing disabled.
+    const fn without_namespace(self) -> Self {
         Self {
             form: self.form,
-            spaced: false,
+            namespaced: false,
         }
     }
 
-    /// The form of a known key.
+    /// Returns the definition of a known key.
     pub(crate) fn field(&self, name: &str) -> Option<&'static Field> {
         match self.form {
-            Form::Struct(fields) | Form::TextOr(fields) => fields.iter().find(|field| field.name == name),
+            Form::Struct(fields) | Form::StringOrStruct(fields) => fields.iter().find(|field| field.name == name),
             _ => None,
         }
     }
@@ -102,16 +102,16 @@ impl Field {
     }
 }
 
-/// Whether a value is of one of the types. Truth values are whole numbers too, as in the language of the original.
-pub(crate) fn is_of(types: Types, node: &Node) -> bool {
-    let own = match node.kind {
+/// Returns whether a value has one of the types. As in Python, booleans also count as integers.
+pub(crate) fn has_type(types: TypeSet, node: &Node) -> bool {
+    let actual = match node.kind {
         Kind::Null | Kind::Timestamp(_) => 0,
         Kind::Bool(_) => BOOLEAN | INTEGER | NUMBER,
         Kind::Int(_) | Kind::BigInt(_) => INTEGER | NUMBER,
         Kind::Float(_) => FLOAT | NUMBER,
-        Kind::Str(_) => TEXT,
+        Kind::Str(_) => STRING,
         Kind::Seq(_) => LIST,
         Kind::Map(_) => MAP,
     };
-    types & own != 0
+    types & actual != 0
 }

@@ -1,6 +1,6 @@
 //! The table of all elements.
 
-use super::{ANY, BOOLEAN, Element, FLOAT, Field, Form, INTEGER, LIST, MAP, NUMBER, TEXT};
+use super::{ANY, BOOLEAN, Element, FLOAT, Field, Form, INTEGER, LIST, MAP, NUMBER, STRING};
 
 type F = Field;
 
@@ -8,32 +8,32 @@ const fn f(name: &'static str, element: &'static Element) -> Field {
     Field::new(name, element)
 }
 
-/// A reference to something that has a name: it follows that name into a name space.
-static REFERENCE: Element = Element::leaf(TEXT);
-/// A text that means itself.
-static WORDS: Element = Element::leaf(TEXT).unspaced();
-static FLAG: Element = Element::leaf(BOOLEAN).unspaced();
-static WHOLE: Element = Element::leaf(INTEGER);
-static QUANTITY: Element = Element::leaf(NUMBER);
+/// A reference to a named element. It gets the same namespace prefix as that name.
+static REFERENCE: Element = Element::leaf(STRING);
+/// A literal string, which never gets a namespace prefix.
+static LITERAL: Element = Element::leaf(STRING).without_namespace();
+static FLAG: Element = Element::leaf(BOOLEAN).without_namespace();
+static INTEGER_VALUE: Element = Element::leaf(INTEGER);
+static NUMBER_VALUE: Element = Element::leaf(NUMBER);
 static FREE_MAP: Element = Element::leaf(MAP);
 static FREE_LIST: Element = Element::leaf(LIST);
 static VALUE: Element = Element::leaf(ANY);
-static PLAIN_VALUE: Element = Element::leaf(ANY).unspaced();
+static PLAIN_VALUE: Element = Element::leaf(ANY).without_namespace();
 
 // Schemas.
 
 const TYPE: Field = f("type", &REFERENCE);
 const DEFAULT: Field = f("default", &PLAIN_VALUE);
-const DESCRIPTION: Field = f("description", &WORDS);
+const DESCRIPTION: Field = f("description", &LITERAL);
 const REQUIRED: Field = f("required", &FLAG).since(2);
 const ITEM_TYPE: Field = f("item_type", &REFERENCE).since(4);
-const DISPLAY_LABEL: Field = f("display_label", &WORDS).since(3);
+const DISPLAY_LABEL: Field = f("display_label", &LITERAL).since(3);
 
 static PROPERTY: Element = Element::new(Form::Struct(&[REQUIRED, DEFAULT, DESCRIPTION, TYPE]));
-static PROPERTIES: Element = Element::new(Form::Map(&PROPERTY)).unspaced();
-static CONSTRAINT: Element = Element::leaf(MAP).unspaced();
+static PROPERTIES: Element = Element::new(Form::Map(&PROPERTY)).without_namespace();
+static CONSTRAINT: Element = Element::leaf(MAP).without_namespace();
 static CONSTRAINTS: Element = Element::new(Form::List(&CONSTRAINT));
-static DISPLAY: Element = Element::new(Form::Struct(&[f("rows", &WHOLE)]));
+static DISPLAY: Element = Element::new(Form::Struct(&[f("rows", &INTEGER_VALUE)]));
 static INPUT: Element = Element::new(Form::Struct(&[
     REQUIRED,
     DEFAULT,
@@ -54,21 +54,21 @@ static PARAMETER: Element = Element::new(Form::Struct(&[
     ITEM_TYPE,
     f("constraints", &CONSTRAINTS),
 ]));
-static PARAMETERS: Element = Element::new(Form::Map(&PARAMETER)).unspaced();
+static PARAMETERS: Element = Element::new(Form::Map(&PARAMETER)).without_namespace();
 
 // Operations.
 
-static OPERATION_INPUT_SCHEMAS: Element = Element::new(Form::Map(&INPUT)).unspaced();
-static OPERATION_INPUTS: Element = Element::leaf(MAP).unspaced();
+static OPERATION_INPUT_SCHEMAS: Element = Element::new(Form::Map(&INPUT)).without_namespace();
+static OPERATION_INPUTS: Element = Element::leaf(MAP).without_namespace();
 const IMPLEMENTATION: Field = f("implementation", &REFERENCE);
-const EXECUTOR: Field = f("executor", &WORDS);
-const MAX_RETRIES: Field = f("max_retries", &WHOLE).since(1);
-const RETRY_INTERVAL: Field = f("retry_interval", &QUANTITY).since(1);
-const TIMEOUT: Field = f("timeout", &QUANTITY);
+const EXECUTOR: Field = f("executor", &LITERAL);
+const MAX_RETRIES: Field = f("max_retries", &INTEGER_VALUE).since(1);
+const RETRY_INTERVAL: Field = f("retry_interval", &NUMBER_VALUE).since(1);
+const TIMEOUT: Field = f("timeout", &NUMBER_VALUE);
 static RECOVERABLE: Element = Element::leaf(BOOLEAN);
 const TIMEOUT_RECOVERABLE: Field = f("timeout_recoverable", &RECOVERABLE);
 
-static TYPE_OPERATION: Element = Element::new(Form::TextOr(&[
+static TYPE_OPERATION: Element = Element::new(Form::StringOrStruct(&[
     IMPLEMENTATION,
     f("inputs", &OPERATION_INPUT_SCHEMAS),
     EXECUTOR,
@@ -77,9 +77,9 @@ static TYPE_OPERATION: Element = Element::new(Form::TextOr(&[
     TIMEOUT,
     TIMEOUT_RECOVERABLE,
 ]));
-static TYPE_INTERFACE: Element = Element::new(Form::Map(&TYPE_OPERATION)).unspaced();
-static TYPE_INTERFACES: Element = Element::new(Form::Map(&TYPE_INTERFACE)).unspaced();
-static TEMPLATE_OPERATION: Element = Element::new(Form::TextOr(&[
+static TYPE_INTERFACE: Element = Element::new(Form::Map(&TYPE_OPERATION)).without_namespace();
+static TYPE_INTERFACES: Element = Element::new(Form::Map(&TYPE_INTERFACE)).without_namespace();
+static TEMPLATE_OPERATION: Element = Element::new(Form::StringOrStruct(&[
     IMPLEMENTATION,
     f("inputs", &OPERATION_INPUTS),
     EXECUTOR,
@@ -88,8 +88,8 @@ static TEMPLATE_OPERATION: Element = Element::new(Form::TextOr(&[
     TIMEOUT,
     TIMEOUT_RECOVERABLE,
 ]));
-static TEMPLATE_INTERFACE: Element = Element::new(Form::Map(&TEMPLATE_OPERATION)).unspaced();
-static TEMPLATE_INTERFACES: Element = Element::new(Form::Map(&TEMPLATE_INTERFACE)).unspaced();
+static TEMPLATE_INTERFACE: Element = Element::new(Form::Map(&TEMPLATE_OPERATION)).without_namespace();
+static TEMPLATE_INTERFACES: Element = Element::new(Form::Map(&TEMPLATE_INTERFACE)).without_namespace();
 
 // Types.
 
@@ -109,7 +109,7 @@ static RELATIONSHIP_TYPE: Element = Element::new(Form::Struct(&[
 static RELATIONSHIP_TYPES: Element = Element::new(Form::Map(&RELATIONSHIP_TYPE));
 static DATA_TYPE: Element = Element::new(Form::Struct(&[
     f("properties", &PROPERTIES),
-    // The original forgets to exempt these two texts.
+    // Cloudify does not exempt `description` and `version` from the namespace prefix.
     f("description", &REFERENCE),
     f("derived_from", &REFERENCE),
     f("version", &REFERENCE),
@@ -118,15 +118,15 @@ static DATA_TYPES: Element = Element::new(Form::Map(&DATA_TYPE));
 
 // Templates.
 
-static INSTANCES: Element = Element::new(Form::Struct(&[f("deploy", &WHOLE).required()]));
+static INSTANCES: Element = Element::new(Form::Struct(&[f("deploy", &INTEGER_VALUE).required()]));
 static COUNT: Element = Element::leaf(INTEGER | MAP);
-static COUNT_MAX: Element = Element::leaf(INTEGER | TEXT | MAP);
+static MAX_COUNT: Element = Element::leaf(INTEGER | STRING | MAP);
 static SCALABLE_PROPERTIES: Element = Element::new(Form::Struct(&[
     f("min_instances", &COUNT),
-    f("max_instances", &COUNT_MAX),
+    f("max_instances", &MAX_COUNT),
     f("default_instances", &COUNT),
 ]))
-.unspaced();
+.without_namespace();
 static SCALABLE: Element = Element::new(Form::Struct(&[f("properties", &SCALABLE_PROPERTIES)]));
 static NODE_CAPABILITIES: Element = Element::new(Form::Struct(&[f("scalable", &SCALABLE)]));
 static RELATIONSHIP: Element = Element::new(Form::Struct(&[
@@ -149,7 +149,7 @@ static NODE_TEMPLATES: Element = Element::new(Form::Map(&NODE_TEMPLATE));
 
 // Plugins.
 
-static PLUGIN_VALUE: Element = Element::leaf(TEXT | INTEGER | FLOAT | BOOLEAN | LIST | MAP);
+static PLUGIN_VALUE: Element = Element::leaf(STRING | INTEGER | FLOAT | BOOLEAN | LIST | MAP);
 static PLUGIN_PROPERTY: Element = Element::new(Form::Struct(&[
     DESCRIPTION,
     TYPE,
@@ -158,17 +158,17 @@ static PLUGIN_PROPERTY: Element = Element::new(Form::Struct(&[
 ]));
 static PLUGIN_PROPERTIES: Element = Element::new(Form::Map(&PLUGIN_PROPERTY));
 static PLUGIN: Element = Element::new(Form::Struct(&[
-    f("source", &WORDS),
-    f("executor", &WORDS).required(),
+    f("source", &LITERAL),
+    f("executor", &LITERAL).required(),
     f("install", &FLAG),
-    f("install_arguments", &WORDS).since(1),
-    f("package_name", &WORDS).since(2),
-    f("package_version", &WORDS).since(2),
-    f("supported_platform", &WORDS).since(2),
-    f("distribution", &WORDS).since(2),
-    f("distribution_version", &WORDS).since(2),
-    f("distribution_release", &WORDS).since(2),
-    f("properties_description", &WORDS).since(5),
+    f("install_arguments", &LITERAL).since(1),
+    f("package_name", &LITERAL).since(2),
+    f("package_version", &LITERAL).since(2),
+    f("supported_platform", &LITERAL).since(2),
+    f("distribution", &LITERAL).since(2),
+    f("distribution_version", &LITERAL).since(2),
+    f("distribution_release", &LITERAL).since(2),
+    f("properties_description", &LITERAL).since(5),
     f("properties", &PLUGIN_PROPERTIES).since(5),
 ]));
 static PLUGINS: Element = Element::new(Form::Map(&PLUGIN));
@@ -177,12 +177,12 @@ static PLUGINS: Element = Element::new(Form::Map(&PLUGIN));
 
 static POLICY_TYPE: Element = Element::new(Form::Struct(&[
     f("properties", &PROPERTIES),
-    f("source", &WORDS).required(),
+    f("source", &LITERAL).required(),
 ]));
 static POLICY_TYPES: Element = Element::new(Form::Map(&POLICY_TYPE));
 static POLICY_TRIGGER: Element = Element::new(Form::Struct(&[
     f("parameters", &PROPERTIES),
-    f("source", &WORDS).required(),
+    f("source", &LITERAL).required(),
 ]));
 static POLICY_TRIGGERS: Element = Element::new(Form::Map(&POLICY_TRIGGER));
 static GROUP_TRIGGER: Element = Element::new(Form::Struct(&[
@@ -211,15 +211,15 @@ static POLICIES: Element = Element::new(Form::Map(&POLICY));
 
 // Workflows, labels, settings.
 
-static ACTIVE: Element = Element::leaf(LIST).unspaced();
-static TYPE_NAMES: Element = Element::new(Form::List(&WORDS)).unspaced();
+static ACTIVE: Element = Element::leaf(LIST).without_namespace();
+static TYPE_NAMES: Element = Element::new(Form::List(&LITERAL)).without_namespace();
 static AVAILABILITY: Element = Element::new(Form::Struct(&[
     f("available", &FLAG),
     f("node_instances_active", &ACTIVE),
     f("node_types_required", &TYPE_NAMES),
 ]))
-.unspaced();
-static WORKFLOW: Element = Element::new(Form::TextOr(&[
+.without_namespace();
+static WORKFLOW: Element = Element::new(Form::StringOrStruct(&[
     f("mapping", &REFERENCE).required(),
     f("parameters", &PARAMETERS),
     f("is_cascading", &FLAG),
@@ -234,7 +234,7 @@ static RESOURCE_TAGS: Element = Element::new(Form::Map(&VALUE));
 static EXECUTION_ARGUMENTS: Element = Element::new(Form::Struct(&[
     f("force", &FLAG),
     f("is_dry_run", &FLAG),
-    f("wait_after_fail", &WHOLE),
+    f("wait_after_fail", &INTEGER_VALUE),
     f("allow_custom_parameters", &FLAG),
 ]));
 static SCHEDULE: Element = Element::new(Form::Struct(&[
@@ -246,13 +246,13 @@ static SCHEDULE: Element = Element::new(Form::Struct(&[
     f("recurrence", &REFERENCE),
     f("timezone", &REFERENCE),
     f("weekdays", &REFERENCES),
-    f("count", &WHOLE),
+    f("count", &INTEGER_VALUE),
     f("default_enabled", &FLAG),
     f("stop_after_fail", &FLAG),
-    f("slip", &WHOLE),
+    f("slip", &INTEGER_VALUE),
 ]));
 static SCHEDULES: Element = Element::new(Form::Map(&SCHEDULE));
-static DISPLAY_NAME: Element = Element::leaf(TEXT | MAP);
+static DISPLAY_NAME: Element = Element::leaf(STRING | MAP);
 static SETTINGS: Element = Element::new(Form::Struct(&[
     f("default_schedules", &SCHEDULES),
     f("default_groups", &FREE_LIST),
@@ -262,15 +262,15 @@ static SETTINGS: Element = Element::new(Form::Struct(&[
 
 // Imports.
 
-static IMPORT_PROPERTY: Element = Element::leaf(TEXT | INTEGER | FLOAT | BOOLEAN | LIST | MAP);
+static IMPORT_PROPERTY: Element = Element::leaf(STRING | INTEGER | FLOAT | BOOLEAN | LIST | MAP);
 static IMPORT_PROPERTIES: Element = Element::new(Form::Map(&IMPORT_PROPERTY));
 /// An entry of `imports` in the main file.
-pub(crate) static IMPORT_ENTRY: Element = Element::new(Form::TextOrMap(&IMPORT_PROPERTIES));
-static IMPORTED: Element = Element::leaf(TEXT);
+pub(crate) static IMPORT_ENTRY: Element = Element::new(Form::StringOrMap(&IMPORT_PROPERTIES));
+static IMPORTED: Element = Element::leaf(STRING);
 static IMPORTED_BLUEPRINTS: Element = Element::new(Form::List(&IMPORTED));
-static NAMESPACES: Element = Element::new(Form::Map(&WORDS));
+static NAMESPACES: Element = Element::new(Form::Map(&LITERAL));
 static DEFINITIONS: Element = Element::leaf(MAP | LIST);
-static VERSION: Element = Element::leaf(TEXT).unspaced();
+static VERSION: Element = Element::leaf(STRING).without_namespace();
 
 /// The sections of a blueprint.
 pub(crate) static BLUEPRINT: Element = Element::new(Form::Struct(&[
@@ -300,7 +300,7 @@ pub(crate) static BLUEPRINT: Element = Element::new(Form::Struct(&[
     f("resource_tags", &RESOURCE_TAGS).since(3),
 ]));
 
-/// The form of a section.
+/// Returns the definition of a section.
 pub(crate) fn section(name: &str) -> Option<&'static Field> {
     BLUEPRINT.field(name)
 }

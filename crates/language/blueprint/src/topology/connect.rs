@@ -1,42 +1,45 @@
-//! Which instances are connected with which.
+//! Creates the relationships between instances.
 
 use rustc_hash::FxHashMap as HashMap;
 
 use super::expand::Expansion;
 use super::graph::{Connection, Graph};
-use crate::{Class, Fault};
+use crate::{BlueprintError, ErrorClass};
 
-/// The most relationships that instances may have altogether: two scaled templates connected with each other multiply.
-const RELATIONSHIPS_MAX: usize = 10_000_000;
+/// Maximum total number of relationships between instances. Connecting two scaled templates multiplies their instance
+/// counts.
+const MAX_RELATIONSHIPS: usize = 10_000_000;
 
 /// The target of an `all_to_one` relationship.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Chosen {
-    /// The one with the smallest id.
+pub(crate) enum TargetChoice {
+    /// The instance with the smallest ID.
     Any,
-    /// This one.
+    /// The instance with this index.
     Instance(usize),
 }
 
-/// By instance, its relationships: the position of the template's relationship and the target, in order of the positions.
-pub(crate) type Ends = Vec<Vec<(usize, usize)>>;
+/// The relationships of each instance, as pairs of the template's relationship index and the target instance, sorted by
+/// relationship index.
+pub(crate) type InstanceTargets = Vec<Vec<(usize, usize)>>;
 
 /// Connects instances.
 ///
-/// `chosen` names the target of an `all_to_one` relationship; it may be one that is not of the expansion.
+/// `choose_target` selects the target of an `all_to_one` relationship. It may return an instance that is not part of
+/// the expansion.
 ///
 /// # Errors
-/// When a relationship is `all_to_one` within a scaling group, or there are more relationships than this implementation takes.
+/// If a relationship within a scaling group is `all_to_one`, or the number of relationships exceeds the limit.
 pub(crate) fn connect(
     graph: &Graph<'_>,
     expansion: &Expansion,
-    chosen: &mut dyn FnMut(&Connection) -> Result<Chosen, Fault>,
-) -> Result<Ends, Fault> {
-    let mut ends: Ends = vec![Vec::new(); expansion.placed.len()];
+    choose_target: &mut dyn FnMut(&Connection) -> Result<TargetChoice, BlueprintError>,
+) -> Result<InstanceTargets, BlueprintError> {
+    let mut instance_targets: InstanceTargets = vec![Vec::new(); expansion.instances.len()];
     let mut count = 0_usize;
     for connection in &graph.connections {
-        let sources = expansion.of_vertex[connection.source].as_slice();
-        let targets = expansion.of_vertex[connection.target].as_slice();
+        let sources = expansion.by_vertex[connection.source].as_slice();
+        let targets = expansion.by_vertex[connection.target].as_slice();
         if sources.is_empty() || targets.is_empty() {
             continue;
         }
@@ -48,20 +51,20 @@ pub(crate) fn connect(
                 "'all_to_one' connection type is not supported within groups, but the source node '{source}' and target \
                  node '{target}' are both in group '{group}'"
             );
-            return Err(Fault::new(
-                Class::UnsupportedAllToOneInGroup,
+            return Err(BlueprintError::new(
+                ErrorClass::UnsupportedAllToOneInGroup,
                 message,
                 format!("nodes.{source}"),
             ));
         }
         let mut join = |sources: &[usize], targets: &[usize]| {
             count = count.saturating_add(sources.len().saturating_mul(targets.len()));
-            if count > RELATIONSHIPS_MAX {
-                let message = format!("there are more than {RELATIONSHIPS_MAX} relationships between instances");
-                return Err(Fault::new(Class::Limit, message, ""));
+            if count > MAX_RELATIONSHIPS {
+                let message = format!("there are more than {MAX_RELATIONSHIPS} relationships between instances");
+                return Err(BlueprintError::new(ErrorClass::Limit, message, ""));
             }
             for source in sources {
-                ends[*source].extend(targets.iter().map(|target| (connection.position, *target)));
+                instance_targets[*source].extend(targets.iter().map(|target| (connection.position, *target)));
             }
             Ok(())
         };
@@ -70,31 +73,31 @@ pub(crate) fn connect(
                 targets
                     .iter()
                     .copied()
-                    .min_by(|a, b| expansion.placed[*a].id.cmp(&expansion.placed[*b].id))
+                    .min_by(|a, b| expansion.instances[*a].id.cmp(&expansion.instances[*b].id))
             };
-            let target = match chosen(connection)? {
-                Chosen::Any => first(),
-                Chosen::Instance(target) => Some(target),
+            let target = match choose_target(connection)? {
+                TargetChoice::Any => first(),
+                TargetChoice::Instance(target) => Some(target),
             };
             join(sources, target.as_slice())?;
         } else if let Some(group) = group {
-            let mut parts: HashMap<usize, (Vec<usize>, Vec<usize>)> = HashMap::default();
+            let mut by_group: HashMap<usize, (Vec<usize>, Vec<usize>)> = HashMap::default();
             for source in sources {
                 if let Some(group) = expansion.group_of(*source, group) {
-                    parts.entry(group).or_default().0.push(*source);
+                    by_group.entry(group).or_default().0.push(*source);
                 }
             }
             for target in targets {
                 if let Some(group) = expansion.group_of(*target, group) {
-                    parts.entry(group).or_default().1.push(*target);
+                    by_group.entry(group).or_default().1.push(*target);
                 }
             }
-            for (sources, targets) in parts.values() {
+            for (sources, targets) in by_group.values() {
                 join(sources, targets)?;
             }
         } else {
             join(sources, targets)?;
         }
     }
-    Ok(ends)
+    Ok(instance_targets)
 }

@@ -1,30 +1,31 @@
-//! From templates and groups to instances of them, container by container.
+//! Creates the instances of templates and groups, one container at a time.
 
 use rustc_hash::FxHashSet as HashSet;
 
 use super::graph::{Graph, VertexId};
 use super::instance::{GroupInstance, IdSource, Instance, InstanceRelationship};
-use crate::{Class, Fault, Text};
+use crate::{BlueprintError, ErrorClass, Text};
 
-/// The most instances that an expansion may give. Containers multiply, so a few lines could ask for billions.
-const INSTANCES_MAX: usize = 1_000_000;
-/// How often an id that is in use is drawn again.
-const DRAWS_MAX: usize = 1_000;
+/// Maximum number of instances in an expansion. Nested containers multiply the counts, so a few lines could request
+/// billions.
+const MAX_INSTANCES: usize = 1_000_000;
+/// Maximum number of attempts to generate an unused ID.
+const MAX_ID_ATTEMPTS: usize = 1_000;
 
 /// An instance of a template or group.
 #[derive(Debug, Clone)]
-pub(crate) struct Placed {
+pub(crate) struct ExpandedInstance {
     pub(crate) id: Text,
     pub(crate) vertex: VertexId,
-    /// What it lies in.
+    /// The index of the enclosing container instance or group instance.
     pub(crate) parent: Option<usize>,
-    /// What it, and all that lies in it, runs on.
+    /// The host of this instance and of everything that it contains.
     pub(crate) host: Option<Text>,
 }
 
-/// An instance that is there already.
+/// An instance that already exists.
 #[derive(Debug, Clone)]
-pub(crate) struct Existing {
+pub(crate) struct ExistingInstance {
     pub(crate) id: Text,
     pub(crate) host: Option<Text>,
 }
@@ -32,99 +33,101 @@ pub(crate) struct Existing {
 /// All instances of all templates and groups.
 #[derive(Debug, Default)]
 pub(crate) struct Expansion {
-    /// What contains comes before what is contained.
-    pub(crate) placed: Vec<Placed>,
-    /// By vertex, positions in `placed`.
-    pub(crate) of_vertex: Vec<Vec<usize>>,
+    /// Containers come before their contents.
+    pub(crate) instances: Vec<ExpandedInstance>,
+    /// For each vertex, the indexes of its instances in `instances`.
+    pub(crate) by_vertex: Vec<Vec<usize>>,
 }
 
-/// Which instances of a vertex stay in an instance of its container, and how many there are to be besides.
-pub(crate) type Stock<'a> = dyn FnMut(VertexId, Option<&Text>) -> Result<(Vec<Existing>, u64), Fault> + 'a;
+/// A callback that returns the instances of a vertex to keep in one container instance, and the number of instances to
+/// add.
+pub(crate) type SelectInstances<'a> =
+    dyn FnMut(VertexId, Option<&Text>) -> Result<(Vec<ExistingInstance>, u64), BlueprintError> + 'a;
 
-/// Expands templates and groups.
+/// Expands templates and groups into instances.
 ///
-/// `stock` says, for a vertex in an instance of its container, which instances stay and how many there are to be besides.
+/// For each vertex in each instance of its container, `select` returns the instances to keep and the number to add.
 ///
 /// # Errors
-/// When there are more instances than this implementation takes, or `ids` gives the same ids again and again.
+/// If the number of instances exceeds the limit, or `ids` keeps returning IDs that are in use.
 pub(crate) fn expand(
     graph: &Graph<'_>,
-    stock: &mut Stock<'_>,
+    select: &mut SelectInstances<'_>,
     taken: HashSet<Text>,
     ids: &mut dyn IdSource,
-) -> Result<Expansion, Fault> {
+) -> Result<Expansion, BlueprintError> {
     let mut expansion = Expansion {
-        placed: Vec::new(),
-        of_vertex: vec![Vec::new(); graph.vertices.len()],
+        instances: Vec::new(),
+        by_vertex: vec![Vec::new(); graph.vertices.len()],
     };
-    let mut draw = Draw { taken, ids };
+    let mut allocator = IdAllocator { taken, ids };
     for vertex in &graph.order {
         let parents: Vec<Option<usize>> = match graph.vertices[*vertex].parents.as_slice() {
             [] => vec![None],
             parents => parents
                 .iter()
-                .flat_map(|parent| expansion.of_vertex[*parent].iter().copied().map(Some))
+                .flat_map(|parent| expansion.by_vertex[*parent].iter().copied().map(Some))
                 .collect(),
         };
         for parent in parents {
-            let id = parent.map(|parent| &expansion.placed[parent].id);
-            let (kept, added) = stock(*vertex, id)?;
-            expansion.place(graph, *vertex, parent, kept, added, &mut draw)?;
+            let id = parent.map(|parent| &expansion.instances[parent].id);
+            let (kept, added) = select(*vertex, id)?;
+            expansion.add_instances(graph, *vertex, parent, kept, added, &mut allocator)?;
         }
     }
     Ok(expansion)
 }
 
-struct Draw<'i> {
+struct IdAllocator<'i> {
     taken: HashSet<Text>,
     ids: &'i mut dyn IdSource,
 }
 
-impl Draw<'_> {
-    fn id(&mut self, name: &str) -> Result<Text, Fault> {
-        for _ in 0..DRAWS_MAX {
-            let id = Text::from(format!("{name}_{}", self.ids.suffix()));
-            if self.taken.insert(id.clone()) {
-                return Ok(id);
+impl IdAllocator<'_> {
+    fn new_id(&mut self, name: &str) -> Result<Text, BlueprintError> {
+        for _ in 0..MAX_ID_ATTEMPTS {
+            let new_id = Text::from(format!("{name}_{}", self.ids.suffix()));
+            if self.taken.insert(new_id.clone()) {
+                return Ok(new_id);
             }
         }
         let message = format!("no free id was found for another instance of '{name}'");
-        Err(Fault::new(Class::Limit, message, format!("nodes.{name}")))
+        Err(BlueprintError::new(ErrorClass::Limit, message, format!("nodes.{name}")))
     }
 }
 
 impl Expansion {
-    fn place(
+    fn add_instances(
         &mut self,
         graph: &Graph<'_>,
         vertex: VertexId,
         parent: Option<usize>,
-        kept: Vec<Existing>,
+        kept: Vec<ExistingInstance>,
         added: u64,
-        draw: &mut Draw<'_>,
-    ) -> Result<(), Fault> {
+        allocator: &mut IdAllocator<'_>,
+    ) -> Result<(), BlueprintError> {
         let name = &graph.vertices[vertex].name;
         let added = usize::try_from(added).unwrap_or(usize::MAX);
-        if self.placed.len().saturating_add(kept.len()).saturating_add(added) > INSTANCES_MAX {
-            let message = format!("the instances of '{name}' bring the total above the limit of {INSTANCES_MAX}");
-            return Err(Fault::new(Class::Limit, message, format!("nodes.{name}")));
+        if self.instances.len().saturating_add(kept.len()).saturating_add(added) > MAX_INSTANCES {
+            let message = format!("the instances of '{name}' bring the total above the limit of {MAX_INSTANCES}");
+            return Err(BlueprintError::new(ErrorClass::Limit, message, format!("nodes.{name}")));
         }
         for existing in kept {
-            self.push(Placed {
+            self.push(ExpandedInstance {
                 id: existing.id,
                 vertex,
                 parent,
                 host: existing.host,
             });
         }
-        let above = parent.and_then(|parent| self.placed[parent].host.clone());
+        let parent_host = parent.and_then(|parent| self.instances[parent].host.clone());
         let is_host = graph.vertices[vertex]
             .node
             .is_some_and(|node| node.host_id.as_ref() == Some(name));
         for _ in 0..added {
-            let id = draw.id(name)?;
-            let host = above.clone().or_else(|| is_host.then(|| id.clone()));
-            self.push(Placed {
+            let id = allocator.new_id(name)?;
+            let host = parent_host.clone().or_else(|| is_host.then(|| id.clone()));
+            self.push(ExpandedInstance {
                 id,
                 vertex,
                 parent,
@@ -134,55 +137,60 @@ impl Expansion {
         Ok(())
     }
 
-    fn push(&mut self, placed: Placed) {
-        self.of_vertex[placed.vertex].push(self.placed.len());
-        self.placed.push(placed);
+    fn push(&mut self, expanded: ExpandedInstance) {
+        self.by_vertex[expanded.vertex].push(self.instances.len());
+        self.instances.push(expanded);
     }
 
-    /// The instance of `group` that an instance lies in.
+    /// Returns the instance of `group` that encloses an instance.
     pub(crate) fn group_of(&self, instance: usize, group: VertexId) -> Option<usize> {
-        let mut current = self.placed[instance].parent;
-        while let Some(above) = current {
-            if self.placed[above].vertex == group {
-                return Some(above);
+        let mut current = self.instances[instance].parent;
+        while let Some(ancestor) = current {
+            if self.instances[ancestor].vertex == group {
+                return Some(ancestor);
             }
-            current = self.placed[above].parent;
+            current = self.instances[ancestor].parent;
         }
         None
     }
 
-    /// The groups between an instance and its container, and the container.
-    pub(crate) fn surroundings(&self, graph: &Graph<'_>, instance: usize) -> (Vec<GroupInstance>, Option<usize>) {
+    /// Returns the groups between an instance and its container, and the container.
+    pub(crate) fn groups_and_container(
+        &self,
+        graph: &Graph<'_>,
+        instance: usize,
+    ) -> (Vec<GroupInstance>, Option<usize>) {
         let mut groups = Vec::new();
-        let mut current = self.placed[instance].parent;
-        while let Some(above) = current {
-            let placed = &self.placed[above];
-            let vertex = &graph.vertices[placed.vertex];
+        let mut current = self.instances[instance].parent;
+        while let Some(ancestor) = current {
+            let expanded = &self.instances[ancestor];
+            let vertex = &graph.vertices[expanded.vertex];
             if !vertex.is_group() {
-                return (groups, Some(above));
+                return (groups, Some(ancestor));
             }
             groups.push(GroupInstance {
                 name: vertex.name.clone(),
-                id: placed.id.clone(),
+                id: expanded.id.clone(),
             });
-            current = placed.parent;
+            current = expanded.parent;
         }
         (groups, None)
     }
 
-    /// The instance as it is stored, with the relationships to `targets`: positions of template relationships and of instances,
-    /// in the order of the positions; its containment is added. None for the instance of a group.
+    /// Returns the instance in its stored form, or `None` for a group instance. `targets` holds pairs of relationship
+    /// index and target instance, sorted by relationship index. The containment relationship is added to them.
     pub(crate) fn instance(&self, graph: &Graph<'_>, instance: usize, targets: &[(usize, usize)]) -> Option<Instance> {
-        let placed = &self.placed[instance];
-        let vertex = &graph.vertices[placed.vertex];
+        let expanded = &self.instances[instance];
+        let vertex = &graph.vertices[expanded.vertex];
         let node = vertex.node?;
-        let (scaling_groups, container) = self.surroundings(graph, instance);
+        let (scaling_groups, container) = self.groups_and_container(graph, instance);
         let relate = |position: usize, target: usize| {
             let relationship = node.relationships.get(position)?;
-            let target = &self.placed[target];
+            let target = &self.instances[target];
             Some(InstanceRelationship {
                 type_name: relationship.type_name.clone(),
-                // Not what the relationship says: a group whose members lie in different containers is in each of them.
+                // This may differ from the relationship's target, because a group whose members have different
+                // containers is placed in each of them.
                 target_name: graph.vertices[target.vertex].name.clone(),
                 target_id: target.id.clone(),
             })
@@ -200,10 +208,10 @@ impl Expansion {
             relationships.extend(relate(own, container));
         }
         Some(Instance {
-            id: placed.id.clone(),
+            id: expanded.id.clone(),
             node_id: vertex.name.clone(),
-            // A template whose host is lost on the way to its instances keeps the host's name, as in the original.
-            host_id: placed.host.clone().or_else(|| node.host_id.clone()),
+            // If no host instance was found, the name of the template's host is used, as in Cloudify.
+            host_id: expanded.host.clone().or_else(|| node.host_id.clone()),
             relationships,
             scaling_groups,
         })

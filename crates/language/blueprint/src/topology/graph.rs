@@ -1,51 +1,51 @@
-//! How templates and scaling groups lie in each other, and which templates are connected.
+//! The graph of node templates and scaling groups: how they are nested, and which templates are connected.
 
 use rustc_hash::{FxHashMap as HashMap, FxHashSet as HashSet};
 
 use crate::plan::{Node, Relationship};
-use crate::{Class, Fault, Map, Text, Value};
+use crate::{BlueprintError, ErrorClass, Map, Text, Value};
 
-/// A template or group, by position: templates come first.
+/// The index of a template or group. Templates come first.
 pub(crate) type VertexId = usize;
 
 const DEPENDS_ON: &str = "cloudify.relationships.depends_on";
 const CONNECTED_TO: &str = "cloudify.relationships.connected_to";
 const CONTAINED_IN: &str = "cloudify.relationships.contained_in";
 
-/// What the expansion has to know of a node template, whether it comes out of a plan or out of the store.
+/// The data that expansion needs about a node template, whether it comes from a plan or from the store.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Template<'p> {
     pub(crate) node: &'p Node,
-    /// How many instances there are to be in each container.
+    /// The number of instances per container.
     pub(crate) count: u64,
 }
 
 impl<'p> Template<'p> {
-    /// The template of a plan whose functions are evaluated.
+    /// Creates a template from a node of an evaluated plan.
     ///
     /// # Errors
-    /// When the number of instances is no number.
-    pub(crate) fn new(node: &'p Node) -> Result<Self, Fault> {
+    /// If the instance count is not a number.
+    pub(crate) fn new(node: &'p Node) -> Result<Self, BlueprintError> {
         let count = count_of(node.scalable(), &["nodes", &node.name, "capabilities", "scalable"])?;
         Ok(Self { node, count })
     }
 }
 
-fn count_of(properties: &Map, path: &[&str]) -> Result<u64, Fault> {
+fn count_of(properties: &Map, path: &[&str]) -> Result<u64, BlueprintError> {
     let value = properties.get("current_instances");
     let count = match value {
-        // Below zero is none, as there is nothing that could be taken away.
+        // A negative count is treated as zero, because there is nothing to remove.
         Some(Value::Int(count)) => Some(u64::try_from(*count).unwrap_or(0)),
         Some(Value::BigInt(digits)) => Some(if digits.starts_with('-') { 0 } else { u64::MAX }),
         Some(Value::Bool(count)) => Some(u64::from(*count)),
-        // The cast saturates, and what is no number becomes zero.
+        // The cast saturates, and NaN becomes zero.
         Some(Value::Float(count)) => Some(*count as u64),
         _ => None,
     };
     count.ok_or_else(|| {
-        let shown = value.map_or_else(|| "nothing".to_owned(), Value::to_string);
-        let message = format!("the number of instances is {shown}, which is not a number");
-        Fault::new(Class::Type, message, path.join("."))
+        let formatted = value.map_or_else(|| "nothing".to_owned(), Value::to_string);
+        let message = format!("the number of instances is {formatted}, which is not a number");
+        BlueprintError::new(ErrorClass::Type, message, path.join("."))
     })
 }
 
@@ -53,13 +53,13 @@ fn count_of(properties: &Map, path: &[&str]) -> Result<u64, Fault> {
 #[derive(Debug)]
 pub(crate) struct Vertex<'p> {
     pub(crate) name: Text,
-    /// None for a group.
+    /// `None` for a group.
     pub(crate) node: Option<&'p Node>,
-    /// How many instances there are to be in each container.
+    /// The number of instances per container.
     pub(crate) count: u64,
-    /// What it lies in: nothing, one vertex, or several for a group whose members lie in different containers.
+    /// The enclosing vertices: none, one, or several for a group whose members have different containers.
     pub(crate) parents: Vec<VertexId>,
-    /// The relationship by which it is contained, by position: through its groups where it is in any.
+    /// The index of the containment relationship. If the template is in groups, the containment leads through them.
     pub(crate) containment: Option<usize>,
 }
 
@@ -69,38 +69,38 @@ impl Vertex<'_> {
     }
 }
 
-/// A relationship that contains nothing.
+/// A relationship other than containment.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Connection {
     pub(crate) source: VertexId,
     pub(crate) target: VertexId,
-    /// Its position among the source's relationships.
+    /// The index among the source's relationships.
     pub(crate) position: usize,
-    /// Whether all source instances have one and the same target instance.
+    /// Whether all source instances connect to the same single target instance.
     pub(crate) to_one: bool,
 }
 
-/// Templates and groups.
+/// The graph of templates and groups.
 #[derive(Debug)]
 pub(crate) struct Graph<'p> {
     pub(crate) vertices: Vec<Vertex<'p>>,
-    /// In the order of the templates and their relationships.
+    /// Ordered by template, and then by relationship.
     pub(crate) connections: Vec<Connection>,
-    /// Every vertex, what contains before what is contained.
+    /// All vertices, with containers before their contents.
     pub(crate) order: Vec<VertexId>,
     connected: HashSet<(VertexId, VertexId)>,
     by_name: HashMap<Text, VertexId>,
-    /// By vertex: the innermost group around it, and how many there are.
+    /// For each vertex, the innermost enclosing group and the number of enclosing groups.
     groups: Vec<(Option<VertexId>, usize)>,
 }
 
 impl<'p> Graph<'p> {
-    /// Puts templates and groups together.
+    /// Builds the graph.
     ///
     /// # Errors
-    /// When a relationship or group names what is not there, a relationship is of none of the three known families, or has an
-    /// unknown connection type.
-    pub(crate) fn new(templates: &[Template<'p>], groups: &Map) -> Result<Self, Fault> {
+    /// If a relationship or group refers to an unknown name, or a relationship does not derive from one of the three
+    /// base types or has an unknown connection type.
+    pub(crate) fn new(templates: &[Template<'p>], groups: &Map) -> Result<Self, BlueprintError> {
         let mut graph = Self {
             vertices: Vec::with_capacity(templates.len() + groups.len()),
             connections: Vec::new(),
@@ -118,9 +118,9 @@ impl<'p> Graph<'p> {
             let count = count_of(properties, &["scaling_groups", name, "properties"])?;
             graph.add(name.clone(), None, count);
         }
-        graph.put_into_groups(groups)?;
+        graph.add_group_members(groups)?;
         for source in 0..templates.len() {
-            graph.relate(source)?;
+            graph.add_relationships(source)?;
         }
         graph.order = graph.containers_first()?;
         graph.find_groups();
@@ -138,38 +138,38 @@ impl<'p> Graph<'p> {
         });
     }
 
-    /// The vertex of that name.
+    /// Returns the vertex with this name.
     pub(crate) fn vertex(&self, name: &str) -> Option<VertexId> {
         self.by_name.get(name).copied()
     }
 
-    /// Whether a relationship, or a membership, leads from one to the other without a group between.
+    /// Returns whether a relationship or membership leads directly from `source` to `target`, with no group in between.
     pub(crate) fn has_edge(&self, source: VertexId, target: VertexId) -> bool {
         self.vertices[source].parents.contains(&target) || self.connected.contains(&(source, target))
     }
 
-    /// The vertex of that name, which a relationship or group names.
-    fn named(&self, name: &str, path: &str) -> Result<VertexId, Fault> {
+    /// Returns the vertex that a relationship or group refers to, or an error if it does not exist.
+    fn require_vertex(&self, name: &str, path: &str) -> Result<VertexId, BlueprintError> {
         self.vertex(name)
-            .ok_or_else(|| Fault::new(Class::Key, format!("there is no node or group '{name}'"), path))
+            .ok_or_else(|| BlueprintError::new(ErrorClass::Key, format!("there is no node or group '{name}'"), path))
     }
 
-    fn put_into_groups(&mut self, groups: &Map) -> Result<(), Fault> {
+    fn add_group_members(&mut self, groups: &Map) -> Result<(), BlueprintError> {
         for (name, group) in groups.iter() {
             let path = format!("scaling_groups.{name}.members");
-            let outer = self.named(name, &path)?;
+            let outer = self.require_vertex(name, &path)?;
             for member in group.get("members").and_then(Value::as_list).unwrap_or_default() {
-                let member = self.named(member.as_str().unwrap_or_default(), &path)?;
-                // In two groups: the later one counts, which no parsed blueprint has.
+                let member = self.require_vertex(member.as_str().unwrap_or_default(), &path)?;
+                // If a member is in two groups, the later one wins. This cannot happen in a parsed blueprint.
                 self.vertices[member].parents = vec![outer];
             }
         }
         Ok(())
     }
 
-    /// Takes a template's relationships. Of two to the same target the later one counts; one of containment whose source is in a
-    /// group leads to that group, and so does not compete with others.
-    fn relate(&mut self, source: VertexId) -> Result<(), Fault> {
+    /// Adds the relationships of a template. Of two relationships to the same target, the later one wins. If the source
+    /// is in a group, its containment relationship leads to that group, so it does not conflict with the others.
+    fn add_relationships(&mut self, source: VertexId) -> Result<(), BlueprintError> {
         let Some(node) = self.vertices[source].node else {
             return Ok(());
         };
@@ -178,7 +178,7 @@ impl<'p> Graph<'p> {
         let mut seen: HashMap<VertexId, usize> = HashMap::default();
         for (position, relationship) in node.relationships.iter().enumerate() {
             let path = || format!("nodes.{}.relationships[{position}]", node.name);
-            let target = self.named(&relationship.target_id, &path())?;
+            let target = self.require_vertex(&relationship.target_id, &path())?;
             if let (true, Some(group)) = (relationship.is_a(CONTAINED_IN), group) {
                 self.contain_group(group, target)?;
                 self.vertices[source].containment = Some(position);
@@ -214,14 +214,14 @@ impl<'p> Graph<'p> {
                     relationship.type_name
                 );
                 let path = format!("nodes.{}.relationships[{position}]", node.name);
-                return Err(Fault::new(Class::UnsupportedRelationship, message, path));
+                return Err(BlueprintError::new(ErrorClass::UnsupportedRelationship, message, path));
             }
         }
         Ok(())
     }
 
-    /// Puts the outermost group around `group` into `container`.
-    fn contain_group(&mut self, group: VertexId, container: VertexId) -> Result<(), Fault> {
+    /// Places the outermost group that encloses `group` in `container`.
+    fn contain_group(&mut self, group: VertexId, container: VertexId) -> Result<(), BlueprintError> {
         let mut top = group;
         let mut steps = 0;
         while let Some(outer) = self.vertices[top]
@@ -233,7 +233,7 @@ impl<'p> Graph<'p> {
             top = outer;
             steps += 1;
             if steps > self.vertices.len() {
-                return Err(circle(&self.vertices[group].name));
+                return Err(cycle_error(&self.vertices[group].name));
             }
         }
         if !self.vertices[top].parents.contains(&container) {
@@ -242,32 +242,37 @@ impl<'p> Graph<'p> {
         Ok(())
     }
 
-    /// The vertices in an order in which what contains comes before what is contained.
+    /// Sorts the vertices topologically, with containers before their contents.
     ///
     /// # Errors
-    /// When something contains itself.
-    fn containers_first(&self) -> Result<Vec<VertexId>, Fault> {
-        let mut waiting: Vec<usize> = self.vertices.iter().map(|vertex| vertex.parents.len()).collect();
+    /// If the containment has a cycle.
+    fn containers_first(&self) -> Result<Vec<VertexId>, BlueprintError> {
+        let mut pending_parents: Vec<usize> = self.vertices.iter().map(|vertex| vertex.parents.len()).collect();
         let mut children: Vec<Vec<VertexId>> = vec![Vec::new(); self.vertices.len()];
         for (id, vertex) in self.vertices.iter().enumerate() {
             for parent in &vertex.parents {
                 children[*parent].push(id);
             }
         }
-        let mut order: Vec<VertexId> = (0..self.vertices.len()).filter(|id| waiting[*id] == 0).collect();
+        let mut order: Vec<VertexId> = (0..self.vertices.len())
+            .filter(|id| pending_parents[*id] == 0)
+            .collect();
         let mut next = 0;
         while let Some(id) = order.get(next).copied() {
             next += 1;
             for child in &children[id] {
-                waiting[*child] -= 1;
-                if waiting[*child] == 0 {
+                pending_parents[*child] -= 1;
+                if pending_parents[*child] == 0 {
                     order.push(*child);
                 }
             }
         }
         if order.len() < self.vertices.len() {
-            let stuck = waiting.iter().position(|waiting| *waiting > 0).unwrap_or_default();
-            return Err(circle(&self.vertices[stuck].name));
+            let stuck = pending_parents
+                .iter()
+                .position(|pending_parents| *pending_parents > 0)
+                .unwrap_or_default();
+            return Err(cycle_error(&self.vertices[stuck].name));
         }
         Ok(order)
     }
@@ -288,7 +293,7 @@ impl<'p> Graph<'p> {
         self.groups = groups;
     }
 
-    /// The innermost group that both lie in, directly or through what contains them.
+    /// Returns the innermost group that encloses both vertices, directly or through their containers.
     pub(crate) fn shared_group(&self, one: VertexId, other: VertexId) -> Option<VertexId> {
         let (mut one, mut other) = (self.groups[one], self.groups[other]);
         loop {
@@ -302,17 +307,21 @@ impl<'p> Graph<'p> {
     }
 }
 
-fn is_to_one(relationship: &Relationship, path: &dyn Fn() -> String) -> Result<bool, Fault> {
+fn is_to_one(relationship: &Relationship, path: &dyn Fn() -> String) -> Result<bool, BlueprintError> {
     match relationship.properties.get("connection_type").and_then(Value::as_str) {
         Some("all_to_all") => Ok(false),
         Some("all_to_one") => Ok(true),
         _ => {
             let message = "the connection type is neither all_to_all nor all_to_one";
-            Err(Fault::new(Class::IllegalConnectedToConnectionType, message, path()))
+            Err(BlueprintError::new(
+                ErrorClass::IllegalConnectedToConnectionType,
+                message,
+                path(),
+            ))
         }
     }
 }
 
-fn circle(name: &str) -> Fault {
-    Fault::logic(100, format!("'{name}' contains itself"), format!("nodes.{name}"))
+fn cycle_error(name: &str) -> BlueprintError {
+    BlueprintError::logic(100, format!("'{name}' contains itself"), format!("nodes.{name}"))
 }

@@ -5,26 +5,26 @@ use serde::ser::{Serialize, SerializeMap, Serializer};
 
 use crate::Text;
 
-/// Gives the random parts of ids.
+/// Generates the random suffixes of instance IDs.
 pub trait IdSource {
-    /// Six characters of a–z and 0–9, different from call to call but for chance.
+    /// Returns six random characters from a-z and 0-9. Collisions are possible but unlikely.
     fn suffix(&mut self) -> String;
 }
 
 /// An instance of a node template.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Instance {
-    /// `<template>_<suffix>`; opaque, templates have underscores in their names too.
+    /// `<template>_<suffix>`. Treat it as opaque, because template names may contain underscores too.
     pub id: Text,
     /// The name of the template.
     pub node_id: Text,
-    /// The instance that it runs on: the first one met from the outermost container inwards that is a host.
+    /// The host instance: the outermost host in the containment chain.
     #[serde(default)]
     pub host_id: Option<Text>,
-    /// In the order of the template's relationships.
+    /// Ordered like the template's relationships.
     #[serde(default)]
     pub relationships: Vec<InstanceRelationship>,
-    /// The groups between the instance and its container, from the innermost outwards; none is told apart from no group.
+    /// The groups between the instance and its container, innermost first. An absent list is the same as an empty one.
     #[serde(default)]
     pub scaling_groups: Vec<GroupInstance>,
 }
@@ -35,23 +35,23 @@ pub struct InstanceRelationship {
     /// The relationship type.
     #[serde(rename = "type")]
     pub type_name: Text,
-    /// The target's template.
+    /// The name of the target's template.
     pub target_name: Text,
-    /// The target.
+    /// The ID of the target instance.
     pub target_id: Text,
 }
 
 /// An instance of a scaling group.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, serde::Serialize, Deserialize)]
 pub struct GroupInstance {
-    /// The group.
+    /// The group name.
     pub name: Text,
-    /// The id of this instance of it.
+    /// The ID of the group instance.
     pub id: Text,
 }
 
 impl Instance {
-    fn entries<M: SerializeMap>(&self, map: &mut M) -> Result<(), M::Error> {
+    fn serialize_entries<M: SerializeMap>(&self, map: &mut M) -> Result<(), M::Error> {
         map.serialize_entry("name", &self.node_id)?;
         map.serialize_entry("node_id", &self.node_id)?;
         map.serialize_entry("id", &self.id)?;
@@ -65,14 +65,14 @@ impl Instance {
         Ok(())
     }
 
-    /// Serialises it with one more entry.
+    /// Serializes the instance with an optional extra entry.
     pub(crate) fn serialize_with<S: Serializer>(
         &self,
         serializer: S,
         extra: Option<(&str, &str)>,
     ) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
-        self.entries(&mut map)?;
+        self.serialize_entries(&mut map)?;
         if let Some((key, value)) = extra {
             map.serialize_entry(key, value)?;
         }
@@ -80,8 +80,8 @@ impl Instance {
     }
 }
 
-/// As the plan of a deployment has it: `name`, `node_id`, `id`, `relationships`, and `host_id` and `scaling_groups` where there
-/// are any.
+/// Serializes in deployment plan format: `name`, `node_id`, `id` and `relationships`, plus `host_id` and
+/// `scaling_groups` if present.
 impl Serialize for Instance {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.serialize_with(serializer, None)

@@ -1,8 +1,8 @@
-//! Templates and their instances: how node templates and scaling groups lie in each other, and what instances that gives
+//! Expands node templates and scaling groups into instances, according to how they are nested
 //! (docs/reference/language.md#the-deployment-plan).
 //!
-//! The deployment plan expands templates from nothing; a modification expands them again around the instances that there are.
-//! Both are one expansion.
+//! A deployment plan expands the templates from scratch. A modification expands them again and reuses the existing
+//! instances. Both use the same algorithm.
 
 mod connect;
 mod expand;
@@ -11,6 +11,6 @@ mod instance;
 
 pub use instance::{GroupInstance, IdSource, Instance, InstanceRelationship};
 
-pub(crate) use connect::{Chosen, connect};
-pub(crate) use expand::{Existing, Expansion, Placed, expand};
+pub(crate) use connect::{TargetChoice, connect};
+pub(crate) use expand::{ExistingInstance, ExpandedInstance, Expansion, expand};
 pub(crate) use graph::{Connection, Graph, Template, VertexId};

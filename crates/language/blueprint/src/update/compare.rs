@@ -1,28 +1,28 @@
-//! What two plans differ in.
+//! Computes the differences between two plans.
 
 use std::sync::Arc;
 
 use rustc_hash::FxHashMap as HashMap;
 
 use super::Deployed;
-use super::step::{Action, EntityType, Part, Step};
+use super::step::{Action, EntityIdSegment, EntityType, Step};
 use crate::plan::{Node, Operations, Plugin, Relationship};
 use crate::{Map, Plan, Text, Value};
 
 const CONTAINED_IN: &str = "cloudify.relationships.contained_in";
 
-fn way(parts: &[&str]) -> Vec<Part> {
-    parts.iter().map(|part| Part::Name((*part).into())).collect()
+fn entity_path(parts: &[&str]) -> Vec<EntityIdSegment> {
+    parts.iter().map(|part| EntityIdSegment::Name((*part).into())).collect()
 }
 
-/// Every difference, in the order of the new plan; what is gone comes after what is there.
+/// Returns all differences in the order of the new plan. Within each collection, removals come last.
 pub(super) fn steps(deployed: &Deployed<'_>, plan: &Plan) -> Vec<Step> {
     let mut steps = Vec::new();
     if plan.description != *deployed.description {
         steps.push(Step::new(
             Action::Modify,
             EntityType::Description,
-            way(&["description"]),
+            entity_path(&["description"]),
         ));
     }
     let old: HashMap<&str, &Node> = deployed.nodes.iter().map(|node| (&*node.name, node)).collect();
@@ -30,19 +30,23 @@ pub(super) fn steps(deployed: &Deployed<'_>, plan: &Plan) -> Vec<Step> {
     compare_plugins(&plan.nodes, &old, &mut steps);
     compare_nodes(deployed, plan, &old, &new, &mut steps);
     for (action, name) in compare_maps(&plan.outputs, deployed.outputs, |new, old| new == old) {
-        steps.push(Step::new(action, EntityType::Output, way(&["outputs", &name])));
+        steps.push(Step::new(action, EntityType::Output, entity_path(&["outputs", &name])));
     }
     for (action, name) in compare_maps(&plan.workflows, deployed.workflows, |new, old| new == old) {
-        steps.push(Step::new(action, EntityType::Workflow, way(&["workflows", &name])));
+        steps.push(Step::new(
+            action,
+            EntityType::Workflow,
+            entity_path(&["workflows", &name]),
+        ));
     }
     for (action, name) in compare_maps(&plan.groups, deployed.groups, is_same_group) {
-        steps.push(Step::new(action, EntityType::Group, way(&["groups", &name])).unsupported());
+        steps.push(Step::new(action, EntityType::Group, entity_path(&["groups", &name])).unsupported());
     }
     steps
 }
 
 fn compare_maps(new: &Map, old: &Map, is_same: impl Fn(&Value, &Value) -> bool) -> Vec<(Action, Text)> {
-    if new.is_same(old) {
+    if new.ptr_eq(old) {
         return Vec::new();
     }
     let mut changes = Vec::new();
@@ -53,8 +57,8 @@ fn compare_maps(new: &Map, old: &Map, is_same: impl Fn(&Value, &Value) -> bool) 
             Some(_) => {}
         }
     }
-    let gone = old.keys().filter(|name| !new.contains_key(*name));
-    changes.extend(gone.map(|name| (Action::Remove, name.clone())));
+    let removed = old.keys().filter(|name| !new.contains_key(*name));
+    changes.extend(removed.map(|name| (Action::Remove, name.clone())));
     changes
 }
 
@@ -77,8 +81,8 @@ fn is_same_group(new: &Value, old: &Value) -> bool {
     members(new) == members(old) && rest(new) == rest(old)
 }
 
-/// Plugins that nodes get, or get with other fields. New nodes bring theirs with them, and a plugin that is no longer needed
-/// stays.
+/// Adds steps for plugins that are new or changed on existing nodes. New nodes include their plugins, and plugins that
+/// are no longer needed are not removed.
 fn compare_plugins(nodes: &[Node], old: &HashMap<&str, &Node>, steps: &mut Vec<Step>) {
     let mut compare = |section: &str, node: &Node, new: &[Plugin], before: &[Plugin]| {
         for plugin in new {
@@ -93,7 +97,7 @@ fn compare_plugins(nodes: &[Node], old: &HashMap<&str, &Node>, steps: &mut Vec<S
             steps.push(Step::new(
                 action,
                 EntityType::Plugin,
-                way(&[section, &node.name, plugin.name()]),
+                entity_path(&[section, &node.name, plugin.name()]),
             ));
         }
     };
@@ -118,28 +122,36 @@ fn compare_nodes(
 ) {
     for node in &plan.nodes {
         let Some(before) = old.get(&*node.name) else {
-            steps.push(Step::new(Action::Add, EntityType::Node, way(&["nodes", &node.name])));
+            steps.push(Step::new(
+                Action::Add,
+                EntityType::Node,
+                entity_path(&["nodes", &node.name]),
+            ));
             continue;
         };
-        // A node of another type, or in another container, is another node.
+        // A node with a different type or container is effectively a different node.
         if node.type_name != before.type_name || container(node) != container(before) {
-            steps.push(Step::new(Action::Modify, EntityType::Node, way(&["nodes", &node.name])).unsupported());
+            steps.push(Step::new(Action::Modify, EntityType::Node, entity_path(&["nodes", &node.name])).unsupported());
             continue;
         }
         compare_operations(
             &node.operations,
             &before.operations,
-            &way(&["nodes", &node.name, "operations"]),
+            &entity_path(&["nodes", &node.name, "operations"]),
             steps,
         );
         compare_relationships(node, before, steps);
         for (action, name) in compare_maps(&node.properties, &before.properties, |new, old| new == old) {
-            let id = way(&["nodes", &node.name, "properties", &name]);
+            let id = entity_path(&["nodes", &node.name, "properties", &name]);
             steps.push(Step::new(action, EntityType::Property, id));
         }
     }
     for node in deployed.nodes.iter().filter(|node| !new.contains_key(&*node.name)) {
-        steps.push(Step::new(Action::Remove, EntityType::Node, way(&["nodes", &node.name])));
+        steps.push(Step::new(
+            Action::Remove,
+            EntityType::Node,
+            entity_path(&["nodes", &node.name]),
+        ));
     }
 }
 
@@ -151,13 +163,13 @@ fn container(node: &Node) -> Option<&Text> {
     containment.map(|relationship| &relationship.target_id)
 }
 
-fn compare_operations(new: &Operations, old: &Operations, base: &[Part], steps: &mut Vec<Step>) {
-    if new.is_same(old) {
+fn compare_operations(new: &Operations, old: &Operations, base: &[EntityIdSegment], steps: &mut Vec<Step>) {
+    if new.ptr_eq(old) {
         return;
     }
     let mut add = |action: Action, name: &Text| {
         let mut id = base.to_vec();
-        id.push(Part::Name(name.clone()));
+        id.push(EntityIdSegment::Name(name.clone()));
         steps.push(Step::new(action, EntityType::Operation, id));
     };
     for (name, operation) in new.iter() {
@@ -172,7 +184,7 @@ fn compare_operations(new: &Operations, old: &Operations, base: &[Part], steps: 
     }
 }
 
-/// The positions of relationships by type and target; of several with the same, the first is matched with the first.
+/// Returns the relationship indexes by type and target. Relationships with the same key are matched in order.
 fn positions(node: &Node) -> HashMap<(&Text, &Text), Vec<usize>> {
     let mut positions: HashMap<_, Vec<usize>> = HashMap::default();
     for (index, relationship) in node.relationships.iter().enumerate() {
@@ -186,9 +198,9 @@ fn key(relationship: &Relationship) -> (&Text, &Text) {
 }
 
 fn compare_relationships(node: &Node, before: &Node, steps: &mut Vec<Step>) {
-    let at = |indexes: &[usize]| {
-        let mut id = way(&["nodes", &node.name, "relationships"]);
-        id.extend(indexes.iter().copied().map(Part::Index));
+    let relationship_path = |indexes: &[usize]| {
+        let mut id = entity_path(&["nodes", &node.name, "relationships"]);
+        id.extend(indexes.iter().copied().map(EntityIdSegment::Index));
         id
     };
     let (old, new) = (positions(before), positions(node));
@@ -201,14 +213,18 @@ fn compare_relationships(node: &Node, before: &Node, steps: &mut Vec<Step>) {
             .copied();
         *count += 1;
         let Some(old_index) = matching else {
-            steps.push(Step::new(Action::Add, EntityType::Relationship, at(&[index])));
+            steps.push(Step::new(
+                Action::Add,
+                EntityType::Relationship,
+                relationship_path(&[index]),
+            ));
             continue;
         };
         if old_index != index {
             steps.push(Step::new(
                 Action::Modify,
                 EntityType::Relationship,
-                at(&[old_index, index]),
+                relationship_path(&[old_index, index]),
             ));
         }
         let before = &before.relationships[old_index];
@@ -224,25 +240,29 @@ fn compare_relationships(node: &Node, before: &Node, steps: &mut Vec<Step>) {
                 &before.target_operations,
             ),
         ] {
-            let mut base = at(&[index]);
-            base.push(Part::Name(section.into()));
+            let mut base = relationship_path(&[index]);
+            base.push(EntityIdSegment::Name(section.into()));
             compare_operations(new, old, &base, steps);
         }
         for (action, name) in compare_maps(&relationship.properties, &before.properties, |new, old| new == old) {
-            let mut id = at(&[index]);
-            id.extend(way(&["properties", &name]));
+            let mut id = relationship_path(&[index]);
+            id.extend(entity_path(&["properties", &name]));
             steps.push(Step::new(action, EntityType::Property, id).unsupported());
         }
     }
     let mut seen: HashMap<_, usize> = HashMap::default();
     for (index, relationship) in before.relationships.iter().enumerate() {
         let count = seen.entry(key(relationship)).or_insert(0);
-        let is_there = new
+        let still_exists = new
             .get(&key(relationship))
             .is_some_and(|positions| positions.len() > *count);
         *count += 1;
-        if !is_there {
-            steps.push(Step::new(Action::Remove, EntityType::Relationship, at(&[index])));
+        if !still_exists {
+            steps.push(Step::new(
+                Action::Remove,
+                EntityType::Relationship,
+                relationship_path(&[index]),
+            ));
         }
     }
 }

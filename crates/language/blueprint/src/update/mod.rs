@@ -1,7 +1,8 @@
-//! Updates of a deployment: what two plans differ in, as steps (docs/deployment-updates.md).
+//! Deployment updates: computes the differences between two plans as a list of steps (docs/deployment-updates.md).
 //!
-//! A step says add, remove or modify of the outermost thing that differs: a node that is added is one step, whatever it has. The
-//! instances that come and go are [`crate::modification::modify`]'s business, with the nodes of both plans.
+//! A step adds, removes or modifies the outermost entity that differs, so an added node is one step regardless of its
+//! contents. Added and removed instances are computed separately by [`crate::modification::modify`], from the nodes of
+//! both plans.
 
 mod compare;
 mod order;
@@ -10,20 +11,17 @@ mod step;
 use crate::plan::Node;
 use crate::{Map, Plan, Value};
 
-pub use step::{Action, EntityType, Part, Step};
+pub use step::{Action, EntityIdSegment, EntityType, Step};
 
-/// What is deployed now, as far as updates look at it.
+/// The parts of the current deployment that an update compares.
 #[derive(Debug, Clone, Copy)]
 pub struct Deployed<'d> {
-    /// The nodes as they are stored.
+    /// The stored nodes.
     pub nodes: &'d [Node],
     /// The blueprint's description, or null.
     pub description: &'d Value,
-    /// By name.
     pub outputs: &'d Map,
-    /// By name.
     pub workflows: &'d Map,
-    /// By name.
     pub groups: &'d Map,
 }
 
@@ -39,17 +37,17 @@ impl<'d> From<&'d Plan> for Deployed<'d> {
     }
 }
 
-/// What an update does.
+/// The steps of an update.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Update {
-    /// What can be carried out, in the order in which it is to be.
+    /// The supported steps, in execution order.
     pub steps: Vec<Step>,
-    /// What no update can do: a node of another type or in another container, other relationship properties, other groups.
+    /// Changes that an update cannot make: a node's type or container, relationship properties, and groups.
     pub unsupported: Vec<Step>,
 }
 
 impl Update {
-    /// Compares what is deployed with a new plan whose functions are evaluated.
+    /// Compares the current deployment with a new, evaluated plan.
     pub fn between(deployed: &Deployed<'_>, plan: &Plan) -> Self {
         let (mut steps, unsupported): (Vec<_>, Vec<_>) =
             compare::steps(deployed, plan).into_iter().partition(Step::is_supported);
@@ -87,8 +85,8 @@ mod tests {
         let plan = |json: &Json| Plan::from_json(json).unwrap();
         let (old, new) = (plan(&old), plan(&new));
         let update = Update::between(&(&old).into(), &new);
-        let shown = |steps: Vec<Step>| steps.iter().map(ToString::to_string).collect();
-        (shown(update.steps), shown(update.unsupported))
+        let to_strings = |steps: Vec<Step>| steps.iter().map(ToString::to_string).collect();
+        (to_strings(update.steps), to_strings(update.unsupported))
     }
 
     #[test]
@@ -119,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_nodes_are_compared() {
+    fn node_properties_relationships_and_plugins_are_compared() {
         let old = json!({"nodes": [node("a", json!({
             "properties": {"same": 1, "gone": 1, "other": 1},
             "relationships": [relationship("r", "x"), relationship("r", "y"), relationship("s", "x")],
@@ -149,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn another_type_or_container_is_not_supported() {
+    fn changing_a_node_type_or_container_is_unsupported() {
         let contained =
             |target: &str| json!({"relationships": [relationship("cloudify.relationships.contained_in", target)]});
         let old = json!({"nodes": [node("a", contained("x")), node("x", json!({})), node("y", json!({}))]});
@@ -161,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn members_of_groups_have_no_order() {
+    fn group_member_order_is_ignored() {
         let old = json!({"groups": {"g": {"members": ["a", "b"]}, "h": {"members": ["a"]}}});
         let new = json!({"groups": {"g": {"members": ["b", "a"]}, "h": {"members": ["b"]}}});
         assert_eq!(steps(old, new), (vec![], vec!["modify groups:h".to_owned()]));

@@ -1,4 +1,4 @@
-//! The order in which steps are carried out.
+//! Sorts the steps of an update into execution order.
 
 use std::cmp::Reverse;
 
@@ -8,8 +8,8 @@ use super::step::{Action, EntityType, Step};
 use crate::Text;
 use crate::plan::Node;
 
-/// Sorts steps: removals first (relationships before nodes), then additions (nodes before relationships, targets before sources),
-/// then the rest. Otherwise they keep their order.
+/// Sorts steps: first removals (relationships before nodes), then additions (nodes before relationships, targets before
+/// sources), then the rest. The sort is stable.
 pub(super) fn sort(steps: &mut [Step], nodes: &[Node]) {
     let orders = topology_orders(steps, nodes);
     for step in steps.iter_mut().filter(|step| is_added_node(step)) {
@@ -31,7 +31,7 @@ fn is_added_node(step: &Step) -> bool {
     step.action == Action::Add && step.entity_type == EntityType::Node
 }
 
-/// Numbers the nodes that are added so that sources have lower numbers than their targets.
+/// Numbers the added nodes so that sources have lower numbers than their targets.
 fn topology_orders(steps: &[Step], nodes: &[Node]) -> HashMap<Text, usize> {
     let mut sources: HashMap<&Text, usize> = steps
         .iter()
@@ -62,7 +62,7 @@ fn topology_orders(steps: &[Step], nodes: &[Node]) -> HashMap<Text, usize> {
             }
         }
     }
-    // Nodes in a circle, which no parsed plan has, come last, in their order.
+    // Nodes in a cycle come last, in their original order. A parsed plan has no cycles.
     for node in added {
         let order = orders.len();
         orders.entry(node.name.clone()).or_insert(order);

@@ -6,19 +6,16 @@ use serde::ser::{Serialize, SerializeStruct, Serializer};
 
 use crate::Text;
 
-/// What happens to it.
+/// The action of a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Action {
-    /// It goes.
     Remove,
-    /// It comes.
     Add,
-    /// It changes.
     Modify,
 }
 
 impl Action {
-    /// As clients see it.
+    /// Returns the name that the API uses.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Remove => "remove",
@@ -28,10 +25,9 @@ impl Action {
     }
 }
 
-/// What it is.
+/// The type of entity that a step changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntityType {
-    /// A node.
     Node,
     /// A relationship of a node.
     Relationship,
@@ -39,20 +35,16 @@ pub enum EntityType {
     Property,
     /// An operation of a node or relationship.
     Operation,
-    /// A workflow.
     Workflow,
-    /// An output.
     Output,
-    /// The description.
     Description,
-    /// A group.
     Group,
     /// A plugin of a node.
     Plugin,
 }
 
 impl EntityType {
-    /// As clients see it.
+    /// Returns the name that the API uses.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Node => "node",
@@ -68,16 +60,16 @@ impl EntityType {
     }
 }
 
-/// A part of the way to an entity.
+/// A segment of the path to an entity.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Part {
-    /// A name: of a section, or of what is in it.
+pub enum EntityIdSegment {
+    /// The name of a section or of an entry in it.
     Name(Text),
-    /// A position among relationships.
+    /// The index of a relationship.
     Index(usize),
 }
 
-impl fmt::Display for Part {
+impl fmt::Display for EntityIdSegment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Name(name) => f.write_str(name),
@@ -86,29 +78,28 @@ impl fmt::Display for Part {
     }
 }
 
-/// Always a text: clients join the parts.
-impl Serialize for Part {
+/// Always serializes as a string, because clients join the segments.
+impl Serialize for EntityIdSegment {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
     }
 }
 
-/// One change.
+/// One change in a deployment update.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    /// What happens.
     pub action: Action,
-    /// What it happens to.
     pub entity_type: EntityType,
-    /// The way to it, from the section on. A relationship that moves has two positions: the old one and the new one.
-    pub entity_id: Vec<Part>,
-    /// For nodes that are added: higher ones are added first, so that targets are there before what is related to them.
+    /// The path of the entity, starting at its section. A relationship that moves has two indexes: the old one and the
+    /// new one.
+    pub entity_id: Vec<EntityIdSegment>,
+    /// The order of added nodes. Higher numbers are added first, so that targets exist before their sources.
     pub topology_order: usize,
     supported: bool,
 }
 
 impl Step {
-    pub(super) fn new(action: Action, entity_type: EntityType, entity_id: Vec<Part>) -> Self {
+    pub(super) fn new(action: Action, entity_type: EntityType, entity_id: Vec<EntityIdSegment>) -> Self {
         Self {
             action,
             entity_type,
@@ -125,21 +116,21 @@ impl Step {
         }
     }
 
-    /// Whether an update can do it.
+    /// Returns whether an update can execute this step.
     pub fn is_supported(&self) -> bool {
         self.supported
     }
 
-    /// The name of what it happens to, unless that has none.
+    /// Returns the name of the entity, if it has one.
     pub fn entity_name(&self) -> Option<&Text> {
         match self.entity_id.last() {
-            Some(Part::Name(name)) => Some(name),
+            Some(EntityIdSegment::Name(name)) => Some(name),
             _ => None,
         }
     }
 }
 
-/// `action`, `entity_type`, `entity_id` (a list), `topology_order`.
+/// Serializes `action`, `entity_type`, `entity_id` (a list) and `topology_order`.
 impl Serialize for Step {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut step = serializer.serialize_struct("Step", 4)?;
@@ -151,12 +142,12 @@ impl Serialize for Step {
     }
 }
 
-/// As older clients name entities: `add nodes:a:relationships:[0]`.
+/// Formats the step with the entity ID format of older clients: `add nodes:a:relationships:[0]`.
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.action.as_str())?;
-        for (index, part) in self.entity_id.iter().enumerate() {
-            write!(f, "{}{part}", if index == 0 { " " } else { ":" })?;
+        for (index, segment) in self.entity_id.iter().enumerate() {
+            write!(f, "{}{segment}", if index == 0 { " " } else { ":" })?;
         }
         Ok(())
     }

@@ -1,15 +1,15 @@
-//! Evaluation of functions, when a deployment plan is made and at run time.
+//! Tests of function evaluation, when a deployment plan is created and at run time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use conclave_blueprint::deployment::{DeploymentRequest, NoSurroundings, deployment_plan};
+use conclave_blueprint::deployment::{DeploymentRequest, NoManagerLookup, deployment_plan};
 use conclave_blueprint::functions::{
     EvaluationContext, Storage, StoredInstance, StoredNode, evaluate, evaluate_outputs, not_found,
 };
-use conclave_blueprint::{Class, Fault, Map, Plan, Text, Value};
+use conclave_blueprint::{BlueprintError, ErrorClass, Map, Plan, Text, Value};
 
-use crate::support::ids::Counting;
+use crate::support::ids::SequentialIds;
 use proptest::prelude::*;
 use serde_json::{Value as Json, json};
 
@@ -63,15 +63,15 @@ impl Store {
 }
 
 impl Storage for Store {
-    fn input(&self, name: &str) -> Result<Option<Value>, Fault> {
+    fn input(&self, name: &str) -> Result<Option<Value>, BlueprintError> {
         Ok(self.inputs.get(name).cloned())
     }
 
-    fn node(&self, id: &str) -> Result<Arc<StoredNode>, Fault> {
+    fn node(&self, id: &str) -> Result<Arc<StoredNode>, BlueprintError> {
         self.nodes.get(id).cloned().ok_or_else(|| not_found("node", id))
     }
 
-    fn instances_of(&self, node: &str) -> Result<Vec<Arc<StoredInstance>>, Fault> {
+    fn instances_of(&self, node: &str) -> Result<Vec<Arc<StoredInstance>>, BlueprintError> {
         Ok(self
             .instances
             .iter()
@@ -80,12 +80,12 @@ impl Storage for Store {
             .collect())
     }
 
-    fn instance(&self, id: &str) -> Result<Arc<StoredInstance>, Fault> {
+    fn instance(&self, id: &str) -> Result<Arc<StoredInstance>, BlueprintError> {
         let found = self.instances.iter().find(|instance| &*instance.id == id);
         found.cloned().ok_or_else(|| not_found("node instance", id))
     }
 
-    fn secret(&self, name: &str) -> Result<Option<Text>, Fault> {
+    fn secret(&self, name: &str) -> Result<Option<Text>, BlueprintError> {
         Ok(self.secrets.get(name).map(|secret| (*secret).into()))
     }
 }
@@ -110,21 +110,21 @@ fn store() -> Store {
         .instance("app_2", "app", json!({}), &[], &[("host", "host_1")])
 }
 
-fn value(json: Json, context: &EvaluationContext, store: &Store) -> Result<Json, Class> {
+fn value(json: Json, context: &EvaluationContext, store: &Store) -> Result<Json, ErrorClass> {
     evaluate(&Value::from(json), context, store)
         .map(|value| value.to_json())
-        .map_err(|fault| fault.class)
+        .map_err(|error| error.class)
 }
 
 #[test]
-fn the_instance_is_found_by_group_or_relationship() {
+fn get_attribute_resolves_the_instance_by_group_or_relationship() {
     let store = store();
     let ip = json!({"get_attribute": ["host", "ip"]});
     assert_eq!(value(ip.clone(), &as_self("app_1"), &store), Ok(json!("10.0.0.2")));
     assert_eq!(value(ip.clone(), &as_self("app_2"), &store), Ok(json!("10.0.0.1")));
     assert_eq!(
         value(ip, &EvaluationContext::default(), &store),
-        Err(Class::FunctionEvaluation)
+        Err(ErrorClass::FunctionEvaluation)
     );
     let all = json!({"get_attributes_list": ["host", "ip"]});
     assert_eq!(
@@ -137,7 +137,7 @@ fn the_instance_is_found_by_group_or_relationship() {
 }
 
 #[test]
-fn an_output_shows_why_its_instance_cannot_be_told() {
+fn output_with_an_ambiguous_instance_contains_the_error_message() {
     let mut store = store();
     store.secrets.insert("known", "x");
     let outputs = map(json!({
@@ -152,11 +152,11 @@ fn an_output_shows_why_its_instance_cannot_be_told() {
 }
 
 #[test]
-fn circles_end() {
-    let circle = json!({"get_attribute": ["SELF", "loop"]});
+fn cyclic_attribute_hits_the_recursion_limit() {
+    let cycle = json!({"get_attribute": ["SELF", "loop"]});
     assert_eq!(
-        value(circle, &as_self("host_1"), &store()),
-        Err(Class::EvaluationRecursionLimit)
+        value(cycle, &as_self("host_1"), &store()),
+        Err(ErrorClass::EvaluationRecursionLimit)
     );
 }
 
@@ -176,15 +176,15 @@ fn plan(nodes: Json, inputs: Json) -> Plan {
     Plan::from_json(&json!({"nodes": full, "inputs": inputs})).unwrap()
 }
 
-fn properties(nodes: Json, inputs: Json) -> Result<BTreeMap<String, Json>, Class> {
+fn properties(nodes: Json, inputs: Json) -> Result<BTreeMap<String, Json>, ErrorClass> {
     let request = DeploymentRequest::default();
     let deployed = deployment_plan(
         &plan(nodes, inputs),
         &request,
-        &NoSurroundings,
-        &mut Counting::default(),
+        &NoManagerLookup,
+        &mut SequentialIds::default(),
     );
-    let nodes = deployed.map_err(|fault| fault.class)?.plan.nodes;
+    let nodes = deployed.map_err(|error| error.class)?.plan.nodes;
     Ok(nodes
         .into_iter()
         .map(|node| (node.name.to_string(), Value::from(node.properties).to_json()))
@@ -192,7 +192,7 @@ fn properties(nodes: Json, inputs: Json) -> Result<BTreeMap<String, Json>, Class
 }
 
 #[test]
-fn properties_of_other_nodes_are_seen_with_their_own_eyes() {
+fn referenced_property_is_evaluated_in_its_own_node_context() {
     let nodes = json!({
         "a": {"p": {"get_property": ["b", "p"]}, "own": 1},
         "b": {"p": {"concat": [{"get_property": ["SELF", "own"]}, "-", {"get_input": ["i", "k", 0]}]}, "own": 2},
@@ -202,15 +202,15 @@ fn properties_of_other_nodes_are_seen_with_their_own_eyes() {
 }
 
 #[test]
-fn circles_of_properties_are_refused_and_one_that_names_itself_stays() {
-    let circle = json!({"a": {"p": {"get_property": ["b", "p"]}}, "b": {"p": {"get_property": ["a", "p"]}}});
-    assert_eq!(properties(circle, json!({})), Err(Class::EvaluationRecursionLimit));
+fn property_cycle_is_rejected_and_self_reference_is_unchanged() {
+    let cycle = json!({"a": {"p": {"get_property": ["b", "p"]}}, "b": {"p": {"get_property": ["a", "p"]}}});
+    assert_eq!(properties(cycle, json!({})), Err(ErrorClass::EvaluationRecursionLimit));
     let own = json!({"a": {"p": {"get_property": ["SELF", "p"]}}});
     assert_eq!(properties(own.clone(), json!({})).unwrap()["a"], own["a"]);
 }
 
 #[test]
-fn inputs_that_double_at_every_step_are_refused_soon() {
+fn exponentially_growing_inputs_hit_a_limit() {
     let mut inputs = serde_json::Map::new();
     inputs.insert("i0".into(), json!({"default": "0123456789"}));
     for index in 1..60 {
@@ -220,7 +220,7 @@ fn inputs_that_double_at_every_step_are_refused_soon() {
     let nodes = json!({"a": {"p": {"get_input": "i59"}}});
     let class = properties(nodes, inputs.into()).unwrap_err();
     assert!(
-        matches!(class, Class::Limit | Class::EvaluationRecursionLimit),
+        matches!(class, ErrorClass::Limit | ErrorClass::EvaluationRecursionLimit),
         "{class:?}"
     );
     let mut inputs = serde_json::Map::new();
@@ -232,19 +232,19 @@ fn inputs_that_double_at_every_step_are_refused_soon() {
     let nodes = json!({"a": {"p": {"get_input": "i21"}}});
     let class = properties(nodes, inputs.into()).unwrap_err();
     assert!(
-        matches!(class, Class::Limit | Class::EvaluationRecursionLimit),
+        matches!(class, ErrorClass::Limit | ErrorClass::EvaluationRecursionLimit),
         "{class:?}"
     );
 }
 
 #[test]
-fn what_holds_no_call_is_shared_not_copied() {
+fn values_without_calls_are_shared_not_copied() {
     let before = plan(
         json!({"a": {"p": {"deep": [1, {"k": "v"}]}, "q": {"get_input": "i"}}}),
         json!({"i": {"default": 1}}),
     );
     let request = DeploymentRequest::default();
-    let after = deployment_plan(&before, &request, &NoSurroundings, &mut Counting::default())
+    let after = deployment_plan(&before, &request, &NoManagerLookup, &mut SequentialIds::default())
         .unwrap()
         .plan;
     let part = |plan: &Plan| {
@@ -255,11 +255,11 @@ fn what_holds_no_call_is_shared_not_copied() {
             .cloned()
             .unwrap()
     };
-    assert!(part(&before).is_same(&part(&after)));
+    assert!(part(&before).ptr_eq(&part(&after)));
     assert_eq!(after.nodes[0].properties.get("q"), Some(&Value::Int(1)));
 }
 
-/// Any value, with many calls, good ones and bad ones.
+/// Generates arbitrary values with many function calls, both valid and invalid.
 fn any_value() -> impl Strategy<Value = Json> {
     let names = prop::sample::select(vec!["a", "b", "p", "q", "i", "SELF", "TARGET", "x"]);
     let leaf = prop_oneof![
@@ -284,7 +284,7 @@ fn any_value() -> impl Strategy<Value = Json> {
 
 proptest! {
     #[test]
-    fn no_value_makes_evaluation_panic(p in any_value(), q in any_value(), i in any_value()) {
+    fn evaluation_never_panics(p in any_value(), q in any_value(), i in any_value()) {
         let nodes = json!({"a": {"p": p, "q": q}, "b": {"p": q, "q": p}});
         let inputs = json!({"i": {"default": i.clone()}, "p": {"default": p.clone()}, "q": {"default": 1}});
         let plan = plan(nodes.clone(), inputs);
@@ -292,7 +292,7 @@ proptest! {
         let _ = conclave_blueprint::functions::requirements(&plan);
         for runtime_only in [false, true] {
             let request = DeploymentRequest { runtime_only, ..DeploymentRequest::default() };
-            let _ = deployment_plan(&plan, &request, &NoSurroundings, &mut Counting::default());
+            let _ = deployment_plan(&plan, &request, &NoManagerLookup, &mut SequentialIds::default());
         }
         let mut store = Store::default()
             .instance("a_1", "a", json!({"p": q}), &[], &[("b", "b_1")])

@@ -1,18 +1,18 @@
-//! The rules of expansion, on random topologies.
+//! Tests of template expansion, using random topologies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_blueprint::deployment::{DeploymentRequest, NoSurroundings, deployment_plan};
-use conclave_blueprint::modification::{Change, Changes, Situation, modify};
+use conclave_blueprint::deployment::{DeploymentRequest, NoManagerLookup, deployment_plan};
+use conclave_blueprint::modification::{Change, Changes, ModificationInput, modify};
 use conclave_blueprint::topology::Instance;
-use conclave_blueprint::{Class, Plan, Text};
+use conclave_blueprint::{ErrorClass, Plan, Text};
 
-use crate::support::ids::Counting;
+use crate::support::ids::SequentialIds;
 use proptest::prelude::*;
 
 use crate::support::templates::{Template, plan};
 
-/// Templates whose containers and targets come before them.
+/// Generates templates whose containers and targets come before them.
 fn topologies() -> impl Strategy<Value = Vec<Template>> {
     let one = (
         0..4_i64,
@@ -26,7 +26,7 @@ fn topologies() -> impl Strategy<Value = Vec<Template>> {
             let mut template = Template::new(&format!("n{index}"), count);
             template.is_host = is_host;
             if index > 0 {
-                let name = |at: prop::sample::Index| templates[at.index(index)].name.clone();
+                let name = |choice: prop::sample::Index| templates[choice.index(index)].name.clone();
                 template.container = container.map(name);
                 let targets: BTreeSet<String> = targets.into_iter().map(name).collect();
                 template.connected = targets
@@ -42,8 +42,8 @@ fn topologies() -> impl Strategy<Value = Vec<Template>> {
 
 fn deploy(plan: &Plan) -> Vec<Instance> {
     let request = DeploymentRequest::default();
-    deployment_plan(plan, &request, &NoSurroundings, &mut Counting::default())
-        .expect("it can be expanded")
+    deployment_plan(plan, &request, &NoManagerLookup, &mut SequentialIds::default())
+        .expect("the plan should expand")
         .instances
 }
 
@@ -55,12 +55,12 @@ fn by_node(instances: &[Instance]) -> BTreeMap<&str, Vec<&Instance>> {
     by_node
 }
 
-/// The product of the numbers along the containers.
+/// Returns the product of the instance counts along the containment chain.
 fn expected_count(name: &str, templates: &[Template]) -> i64 {
     let template = templates
         .iter()
         .find(|template| template.name == name)
-        .expect("it is a template");
+        .expect("the template should exist");
     let outer = template
         .container
         .as_ref()
@@ -70,7 +70,7 @@ fn expected_count(name: &str, templates: &[Template]) -> i64 {
 
 proptest! {
     #[test]
-    fn a_node_has_as_many_instances_as_its_containers_multiply_to(templates in topologies()) {
+    fn instance_count_is_the_product_of_the_container_counts(templates in topologies()) {
         let instances = deploy(&plan(&templates, &[]));
         let by_node = by_node(&instances);
         for template in &templates {
@@ -82,7 +82,7 @@ proptest! {
     }
 
     #[test]
-    fn relationships_lead_to_all_instances_or_to_the_one_container(templates in topologies()) {
+    fn relationships_target_all_instances_or_the_single_container(templates in topologies()) {
         let instances = deploy(&plan(&templates, &[]));
         let by_node = by_node(&instances);
         for template in &templates {
@@ -101,7 +101,7 @@ proptest! {
     }
 
     #[test]
-    fn the_outermost_host_is_the_host_of_all_in_it(templates in topologies()) {
+    fn host_id_is_the_outermost_host(templates in topologies()) {
         let instances = deploy(&plan(&templates, &[]));
         let find = |id: &Text| instances.iter().find(|instance| instance.id == *id);
         for instance in &instances {
@@ -122,7 +122,7 @@ proptest! {
     }
 
     #[test]
-    fn members_of_a_group_are_connected_within_their_instance_of_it(a in 0..4_i64, b in 0..4_i64, count in 0..4_i64) {
+    fn group_members_connect_only_within_their_group_instance(a in 0..4_i64, b in 0..4_i64, count in 0..4_i64) {
         let mut second = Template::new("b", b);
         second.connected = vec!["a".into()];
         let instances = deploy(&plan(&[Template::new("a", a), second], &[("g", vec!["a", "b"], count)]));
@@ -137,21 +137,21 @@ proptest! {
     }
 
     #[test]
-    fn scaling_gives_what_a_new_deployment_would_have(templates in topologies(), which in any::<prop::sample::Index>(), wanted in 0..5_u64) {
+    fn scaling_produces_the_same_topology_as_a_new_deployment(templates in topologies(), which in any::<prop::sample::Index>(), wanted in 0..5_u64) {
         let name = templates[which.index(templates.len())].name.clone();
         let before_plan = plan(&templates, &[]);
         let before = deploy(&before_plan);
         let change = Change { instances: wanted, ..Change::default() };
         let changes = Changes([(name.as_str().into(), change)].into_iter().collect());
-        let situation = Situation {
+        let input = ModificationInput {
             nodes: &before_plan.nodes,
             previous_nodes: &before_plan.nodes,
             scaling_groups: &before_plan.scaling_groups,
             instances: &before,
         };
-        // Ids that are in use are drawn again.
-        let modification = modify(&situation, &changes, &mut Counting::default()).unwrap();
-        let after = modification.finished(&before);
+        // The ID source starts over, so IDs that are in use must be regenerated.
+        let modification = modify(&input, &changes, &mut SequentialIds::default()).unwrap();
+        let after = modification.instances_after_finish(&before);
         let mut scaled = templates.clone();
         for template in scaled.iter_mut().filter(|template| template.name == name) {
             template.count = i64::try_from(wanted).unwrap();
@@ -172,7 +172,7 @@ proptest! {
 }
 
 #[test]
-fn scaling_in_removes_what_is_asked_for_and_keeps_what_is_not_to_go() {
+fn scale_in_respects_include_and_exclude_hints() {
     let plan = plan(&[Template::new("a", 4)], &[]);
     let before = deploy(&plan);
     let id = |index: usize| before[index].id.clone();
@@ -181,16 +181,16 @@ fn scaling_in_removes_what_is_asked_for_and_keeps_what_is_not_to_go() {
         remove: vec![id(0)],
         keep: vec![id(2)],
     };
-    let situation = Situation {
+    let input = ModificationInput {
         nodes: &plan.nodes,
         previous_nodes: &plan.nodes,
         scaling_groups: &plan.scaling_groups,
         instances: &before,
     };
     let changes = Changes([("a".into(), change)].into_iter().collect());
-    let after = modify(&situation, &changes, &mut Counting::default())
+    let after = modify(&input, &changes, &mut SequentialIds::default())
         .unwrap()
-        .finished(&before);
+        .instances_after_finish(&before);
     assert_eq!(
         after.iter().map(|instance| instance.id.clone()).collect::<Vec<_>>(),
         [id(2)]
@@ -198,7 +198,7 @@ fn scaling_in_removes_what_is_asked_for_and_keeps_what_is_not_to_go() {
 }
 
 #[test]
-fn a_few_lines_cannot_ask_for_billions_of_instances() {
+fn instance_and_relationship_counts_are_limited() {
     let mut templates = vec![Template::new("n0", 5_000)];
     for index in 1..5 {
         let mut template = Template::new(&format!("n{index}"), 5_000);
@@ -209,23 +209,23 @@ fn a_few_lines_cannot_ask_for_billions_of_instances() {
     let result = deployment_plan(
         &plan(&templates, &[]),
         &request,
-        &NoSurroundings,
-        &mut Counting::default(),
+        &NoManagerLookup,
+        &mut SequentialIds::default(),
     );
-    assert_eq!(result.unwrap_err().class, Class::Limit);
+    assert_eq!(result.unwrap_err().class, ErrorClass::Limit);
     let mut second = Template::new("b", 100_000);
     second.connected = vec!["a".into()];
     let result = deployment_plan(
         &plan(&[Template::new("a", 100_000), second], &[]),
         &request,
-        &NoSurroundings,
-        &mut Counting::default(),
+        &NoManagerLookup,
+        &mut SequentialIds::default(),
     );
-    assert_eq!(result.unwrap_err().class, Class::Limit);
+    assert_eq!(result.unwrap_err().class, ErrorClass::Limit);
 }
 
 #[test]
-fn a_container_of_itself_is_refused() {
+fn containment_cycle_is_rejected() {
     let mut template = Template::new("a", 1);
     template.container = Some("b".into());
     let mut other = Template::new("b", 1);
@@ -234,16 +234,16 @@ fn a_container_of_itself_is_refused() {
     let result = deployment_plan(
         &plan(&[template, other], &[]),
         &request,
-        &NoSurroundings,
-        &mut Counting::default(),
+        &NoManagerLookup,
+        &mut SequentialIds::default(),
     );
     assert_eq!(result.unwrap_err().code, Some(100));
 }
 
 #[test]
-fn an_id_source_that_repeats_itself_is_noticed() {
-    struct Stuck;
-    impl conclave_blueprint::topology::IdSource for Stuck {
+fn repeating_id_source_causes_an_error() {
+    struct ConstantIds;
+    impl conclave_blueprint::topology::IdSource for ConstantIds {
         fn suffix(&mut self) -> String {
             "aaaaaa".into()
         }
@@ -252,8 +252,8 @@ fn an_id_source_that_repeats_itself_is_noticed() {
     let result = deployment_plan(
         &plan(&[Template::new("a", 2)], &[]),
         &request,
-        &NoSurroundings,
-        &mut Stuck,
+        &NoManagerLookup,
+        &mut ConstantIds,
     );
-    assert_eq!(result.unwrap_err().class, Class::Limit);
+    assert_eq!(result.unwrap_err().class, ErrorClass::Limit);
 }

@@ -1,40 +1,42 @@
-//! The example blueprint, from text to instances, and what is said of broken ones.
+//! End-to-end tests of the example blueprint, from YAML to instances, and of the errors for invalid blueprints.
 
 use std::path::PathBuf;
 
-use conclave_blueprint::deployment::{DeploymentPlan, DeploymentRequest, NoSurroundings, deployment_plan};
+use conclave_blueprint::deployment::{DeploymentPlan, DeploymentRequest, NoManagerLookup, deployment_plan};
 use conclave_blueprint::plan::Node;
-use conclave_blueprint::{Class, Diagnostic, Fault, FolderResolver, Plan, Value, parse};
+use conclave_blueprint::{BlueprintError, Diagnostic, DirectoryResolver, ErrorClass, Plan, Value, parse};
 
-use crate::support::ids::Counting;
+use crate::support::ids::SequentialIds;
 use serde_json::json;
 
 fn example() -> PathBuf {
-    // Asked at run time: clones that share a target folder share this program.
+    // The variable is read at run time, because checkouts that share a target directory also share this test binary.
     PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap()).join("../../../docs/examples/hello-world")
 }
 
 fn plan() -> Plan {
-    parse("blueprint.yaml", &FolderResolver::new(&example())).unwrap()
+    parse("blueprint.yaml", &DirectoryResolver::new(&example())).unwrap()
 }
 
-fn deploy(inputs: serde_json::Value) -> Result<DeploymentPlan, Fault> {
+fn deploy(inputs: serde_json::Value) -> Result<DeploymentPlan, BlueprintError> {
     let inputs = Value::from(inputs).as_map().cloned().unwrap();
     let request = DeploymentRequest {
         inputs,
         ..DeploymentRequest::default()
     };
-    deployment_plan(&plan(), &request, &NoSurroundings, &mut Counting::default())
+    deployment_plan(&plan(), &request, &NoManagerLookup, &mut SequentialIds::default())
 }
 
 fn errors_of(text: &str) -> Vec<Diagnostic> {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("blueprint.yaml"), text).unwrap();
-    parse("blueprint.yaml", &FolderResolver::new(dir.path())).unwrap_err().0
+    parse("blueprint.yaml", &DirectoryResolver::new(dir.path()))
+        .unwrap_err()
+        .0
 }
 
 #[test]
-fn the_example_becomes_nodes_with_operations() {
+fn example_parses_into_nodes_with_operations() {
     let plan = plan();
     let page = plan.node("page").unwrap();
     let start = page.operations.get("cloudify.interfaces.lifecycle.start").unwrap();
@@ -55,12 +57,12 @@ fn the_example_becomes_nodes_with_operations() {
 }
 
 #[test]
-fn inputs_and_properties_are_evaluated_and_attributes_wait() {
+fn inputs_and_properties_are_evaluated_and_attributes_are_deferred() {
     let deployment = deploy(json!({"visitor": "reader"})).unwrap();
     let node = |name: &str| -> Node { deployment.plan.node(name).cloned().unwrap() };
     assert_eq!(node("page").properties.get("text"), Some(&"Hello, reader!".into()));
-    let folder = node("folder");
-    let create = folder.operations.get("cloudify.interfaces.lifecycle.create").unwrap();
+    let dir = node("folder");
+    let create = dir.operations.get("cloudify.interfaces.lifecycle.create").unwrap();
     assert_eq!(create.inputs.get("path"), Some(&"/tmp/conclave-hello-world".into()));
     assert!(!create.has_intrinsic_functions);
     let output = |name: &str| {
@@ -84,14 +86,14 @@ fn inputs_and_properties_are_evaluated_and_attributes_wait() {
 }
 
 #[test]
-fn inputs_must_be_known() {
-    let fault = deploy(json!({"vistor": "x"})).unwrap_err();
-    assert_eq!(fault.class, Class::UnknownInput);
-    assert!(fault.message.contains("vistor"), "{fault}");
+fn unknown_input_is_rejected() {
+    let error = deploy(json!({"vistor": "x"})).unwrap_err();
+    assert_eq!(error.class, ErrorClass::UnknownInput);
+    assert!(error.message.contains("vistor"), "{error}");
 }
 
 #[test]
-fn every_fault_is_reported_with_its_place() {
+fn every_error_is_reported_with_its_line() {
     let errors = errors_of(
         "tosca_definitions_version: cloudify_dsl_1_3\nimports: [cloudify/types/types.yaml]\nnode_templates:\n  a:\n    type: cloudify.nodes.Rot\n  b:\n    type: cloudify.nodes.Root\n    properties: {colour: red}\n    relationships:\n      - {type: cloudify.relationships.depends_on, target: c}\n",
     );
@@ -101,7 +103,7 @@ fn every_fault_is_reported_with_its_place() {
 }
 
 #[test]
-fn broken_texts_and_missing_imports_are_named() {
+fn invalid_yaml_and_unresolved_references_report_their_error_codes() {
     let yaml = errors_of("tosca_definitions_version: cloudify_dsl_1_3\nnode_templates: {a: [}\n");
     assert_eq!((yaml[0].code, yaml[0].line), (Some(-1), 2));
     let import =
@@ -120,18 +122,18 @@ fn broken_texts_and_missing_imports_are_named() {
     let input = errors_of(
         "tosca_definitions_version: cloudify_dsl_1_3\nimports: [cloudify/types/types.yaml]\ninputs: {size: {}}\noutputs: {o: {value: {get_input: sise}}}\n",
     );
-    assert_eq!((input[0].class, input[0].line), (Class::UnknownInput, 4));
+    assert_eq!((input[0].class, input[0].line), (ErrorClass::UnknownInput, 4));
     assert_eq!(input[0].suggestion.as_deref(), Some("size"));
 }
 
 #[test]
-fn contained_nodes_multiply() {
+fn contained_instance_count_is_multiplied_by_the_container_count() {
     let dir = tempfile::tempdir().unwrap();
     let text = "tosca_definitions_version: cloudify_dsl_1_3\nimports: [cloudify/types/types.yaml]\nnode_templates:\n  app:\n    type: cloudify.nodes.SoftwareComponent\n    instances: {deploy: 2}\n    relationships:\n      - {type: cloudify.relationships.contained_in, target: vm}\n      - {type: cloudify.relationships.connected_to, target: db}\n  vm:\n    type: cloudify.nodes.Compute\n    instances: {deploy: 3}\n  db:\n    type: cloudify.nodes.Database\n    instances: {deploy: 2}\n";
     std::fs::write(dir.path().join("blueprint.yaml"), text).unwrap();
-    let plan = parse("blueprint.yaml", &FolderResolver::new(dir.path())).unwrap();
+    let plan = parse("blueprint.yaml", &DirectoryResolver::new(dir.path())).unwrap();
     let request = DeploymentRequest::default();
-    let deployment = deployment_plan(&plan, &request, &NoSurroundings, &mut Counting::default()).unwrap();
+    let deployment = deployment_plan(&plan, &request, &NoManagerLookup, &mut SequentialIds::default()).unwrap();
     let of = |name: &str| {
         let instances = deployment.instances.iter();
         instances
@@ -140,7 +142,11 @@ fn contained_nodes_multiply() {
     };
     assert_eq!((of("vm").len(), of("app").len(), of("db").len()), (3, 6, 2));
     for app in of("app") {
-        assert_eq!(app.relationships.len(), 3, "its host and both databases");
+        assert_eq!(
+            app.relationships.len(),
+            3,
+            "expected relationships to the host and to both databases"
+        );
         assert_eq!(app.host_id.as_ref(), Some(&app.relationships[0].target_id));
     }
 }

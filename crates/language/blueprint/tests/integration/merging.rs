@@ -1,4 +1,4 @@
-//! The rules of merging, on blueprints that are cut into files at random.
+//! Tests of import merging, using blueprints that are split into files at random.
 
 use std::collections::BTreeMap;
 
@@ -6,13 +6,16 @@ use conclave_blueprint::{Import, Plan, Resolver, parse};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-/// Files by name.
+/// File contents by name.
 #[derive(Debug, Default)]
 struct Files(BTreeMap<String, String>);
 
 impl Resolver for Files {
     fn locate(&self, import: Import<'_>) -> Option<String> {
-        let (Import::Url(path) | Import::Working(path) | Import::Resource(path) | Import::Beside { path, .. }) = import;
+        let (Import::Url(path)
+        | Import::WorkingDirectory(path)
+        | Import::Resource(path)
+        | Import::Relative { path, .. }) = import;
         self.0.contains_key(path).then(|| path.to_owned())
     }
 
@@ -28,7 +31,7 @@ impl Resolver for Files {
     }
 }
 
-/// One entry of one section.
+/// A single entry of a blueprint section.
 #[derive(Debug, Clone)]
 struct Piece {
     section: &'static str,
@@ -36,7 +39,7 @@ struct Piece {
     value: Value,
 }
 
-/// A blueprint of a type, and inputs, templates and outputs that refer to each other: piece 0 is the type.
+/// Returns a blueprint with a node type (piece 0), and inputs, templates and outputs that refer to each other.
 fn pieces(count: usize) -> Vec<Piece> {
     let piece = |section, name: String, value| Piece { section, name, value };
     let schema = json!({"properties": {"size": {"default": 1}}});
@@ -61,7 +64,7 @@ fn pieces(count: usize) -> Vec<Piece> {
     pieces
 }
 
-/// A file of these pieces; JSON is YAML too.
+/// Returns a file with these pieces. It is JSON, which is valid YAML.
 fn file<'p>(pieces: impl IntoIterator<Item = &'p Piece>, imports: &[Value]) -> String {
     let mut document = json!({"tosca_definitions_version": "cloudify_dsl_1_5", "imports": imports});
     for piece in pieces {
@@ -73,26 +76,32 @@ fn file<'p>(pieces: impl IntoIterator<Item = &'p Piece>, imports: &[Value]) -> S
     document.to_string()
 }
 
-/// Each file imports those whose parent it is; file 0 is the main file.
-fn tree(pieces: &[Piece], places: &[usize], parents: &[usize]) -> Files {
+/// Distributes the pieces over a tree of files in which each file imports its children. File 0 is the main file.
+fn tree(pieces: &[Piece], file_indexes: &[usize], parents: &[usize]) -> Files {
     let files = parents.len() + 1;
-    let content = |at: usize| {
-        let held = pieces.iter().zip(places).filter(|(_, place)| **place % files == at);
+    let content = |file_number: usize| {
+        let file_pieces = pieces
+            .iter()
+            .zip(file_indexes)
+            .filter(|(_, file_index)| **file_index % files == file_number);
         let imports: Vec<Value> = (1..files)
-            .filter(|child| parents[child - 1] % child == at)
+            .filter(|child| parents[child - 1] % child == file_number)
             .map(|child| json!(format!("f{child}.yaml")))
             .collect();
-        (format!("f{at}.yaml"), file(held.map(|(piece, _)| piece), &imports))
+        (
+            format!("f{file_number}.yaml"),
+            file(file_pieces.map(|(piece, _)| piece), &imports),
+        )
     };
     Files((0..files).map(content).collect())
 }
 
 fn plan(files: &Files) -> Plan {
-    parse("f0.yaml", files).unwrap_or_else(|faults| panic!("{faults}\n{files:?}"))
+    parse("f0.yaml", files).unwrap_or_else(|errors| panic!("{errors}\n{files:?}"))
 }
 
-/// The plan as JSON, without the order of its nodes.
-fn in_no_order(plan: &Plan) -> Value {
+/// Returns the plan as JSON with its nodes sorted by ID.
+fn normalized(plan: &Plan) -> Value {
     let mut json = plan.to_json();
     let by_id = |node: &Value| node["id"].as_str().unwrap_or_default().to_owned();
     json["nodes"].as_array_mut().unwrap().sort_by_key(by_id);
@@ -101,7 +110,7 @@ fn in_no_order(plan: &Plan) -> Value {
 
 proptest! {
     #[test]
-    fn how_a_blueprint_is_cut_into_files_does_not_matter(
+    fn splitting_a_blueprint_into_files_does_not_change_the_plan(
         count in 1..5_usize,
         places in prop::collection::vec(any::<usize>(), 18),
         parents in prop::collection::vec(any::<usize>(), 0..5),
@@ -109,7 +118,7 @@ proptest! {
         let pieces = pieces(count);
         let whole = plan(&tree(&pieces, &places, &[]));
         let cut = plan(&tree(&pieces, &places, &parents));
-        prop_assert_eq!(in_no_order(&whole), in_no_order(&cut));
+        prop_assert_eq!(normalized(&whole), normalized(&cut));
     }
 
     #[test]
@@ -121,18 +130,18 @@ proptest! {
     ) {
         let pieces = pieces(count);
         let mut files = tree(&pieces, &places, &parents);
-        let once = in_no_order(&plan(&files));
-        // The last file imports one of those above it, perhaps itself.
+        let once = normalized(&plan(&files));
+        // The last file imports an earlier file or itself.
         let last = format!("f{}.yaml", parents.len());
         let target = format!("f{}.yaml", again.index(parents.len() + 1));
         let mut document: Value = serde_json::from_str(&files.0[&last]).unwrap();
         document["imports"] = json!([target]);
         files.0.insert(last, document.to_string());
-        prop_assert_eq!(once, in_no_order(&plan(&files)));
+        prop_assert_eq!(once, normalized(&plan(&files)));
     }
 
     #[test]
-    fn a_name_that_two_files_give_is_refused_whichever_comes_first(
+    fn name_defined_in_two_files_is_rejected_in_any_order(
         count in 1..4_usize,
         places in prop::collection::vec(any::<usize>(), 18),
         parents in prop::collection::vec(any::<usize>(), 1..5),
@@ -142,17 +151,17 @@ proptest! {
         let mut pieces = pieces(count);
         let mut places: Vec<usize> = places[..pieces.len()].to_vec();
         let files = parents.len() + 1;
-        let at = which.index(pieces.len());
-        let repeated = pieces[at].clone();
-        // Two files need not be different ones by chance.
-        places.push(places[at] % files + 1 + (other - 1) % parents.len());
+        let file_number = which.index(pieces.len());
+        let repeated = pieces[file_number].clone();
+        // The offset ensures that the duplicate ends up in a different file.
+        places.push(places[file_number] % files + 1 + (other - 1) % parents.len());
         pieces.push(repeated);
-        let faults = parse("f0.yaml", &tree(&pieces, &places, &parents)).unwrap_err();
-        prop_assert_eq!(faults.first().code, Some(4), "{}", faults);
+        let errors = parse("f0.yaml", &tree(&pieces, &places, &parents)).unwrap_err();
+        prop_assert_eq!(errors.first().code, Some(4), "{}", errors);
     }
 
     #[test]
-    fn a_name_space_renames_everything_and_changes_nothing_else(
+    fn namespace_prefixes_all_names_and_changes_nothing_else(
         count in 1..5_usize,
         places in prop::collection::vec(any::<usize>(), 18),
         parents in prop::collection::vec(any::<usize>(), 0..4),
@@ -162,10 +171,10 @@ proptest! {
         let mut files = tree(&pieces, &places, &parents);
         let import = json!("space--f0.yaml");
         files.0.insert("outer.yaml".into(), file([], &[import]));
-        let spaced = parse("outer.yaml", &files).unwrap_or_else(|faults| panic!("{faults}"));
+        let spaced = parse("outer.yaml", &files).unwrap_or_else(|errors| panic!("{errors}"));
         let unspaced: Value = serde_json::from_str(&spaced.to_json().to_string().replace("space--", "")).unwrap();
         let unspaced = Plan::from_json(&unspaced).unwrap();
-        prop_assert_eq!(in_no_order(&whole), in_no_order(&unspaced));
+        prop_assert_eq!(normalized(&whole), normalized(&unspaced));
         let named = |key: &conclave_blueprint::Text| key.starts_with("space--");
         prop_assert!(spaced.inputs.keys().all(named) && spaced.outputs.keys().all(named));
         prop_assert!(spaced.nodes.iter().all(|node| named(&node.id)));

@@ -1,12 +1,12 @@
-//! Ids that are the same in every run.
+//! Deterministic instance IDs.
 
 use conclave_blueprint::topology::IdSource;
 
-/// Ids that count.
+/// Generates sequential ID suffixes.
 #[derive(Default)]
-pub struct Counting(u32);
+pub struct SequentialIds(u32);
 
-impl IdSource for Counting {
+impl IdSource for SequentialIds {
     fn suffix(&mut self) -> String {
         self.0 += 1;
         format!("{:06}", self.0)

@@ -1,9 +1,9 @@
-//! Plans made in code.
+//! Builds plans programmatically.
 
 use conclave_blueprint::Plan;
 use serde_json::{Value, json};
 
-/// A node template in the making.
+/// A builder for a node template.
 #[derive(Debug, Clone)]
 pub struct Template {
     pub name: String,
@@ -47,7 +47,7 @@ impl Template {
     }
 }
 
-/// A plan of these templates and scaling groups: name, members, number of instances.
+/// Builds a plan from templates and scaling groups. Each group is a name, its members and its instance count.
 pub fn plan(templates: &[Template], groups: &[(&str, Vec<&str>, i64)]) -> Plan {
     let nodes: Vec<Value> = templates.iter().map(Template::to_json).collect();
     let groups: serde_json::Map<String, Value> = groups
@@ -59,5 +59,5 @@ pub fn plan(templates: &[Template], groups: &[(&str, Vec<&str>, i64)]) -> Plan {
             )
         })
         .collect();
-    Plan::from_json(&json!({"nodes": nodes, "scaling_groups": groups})).expect("it is a plan")
+    Plan::from_json(&json!({"nodes": nodes, "scaling_groups": groups})).expect("the JSON should be a valid plan")
 }

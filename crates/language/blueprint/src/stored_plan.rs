@@ -1,7 +1,9 @@
-//! Plans as they are stored. Nine tenths of a plan say that operations do nothing: *folded*, these stand under one key, which is all of their
-//! names with U+001F between them. Operations that do something keep their keys, so who looks for one need not unfold.
+//! The compact format in which plans are stored. About 90% of a plan consists of no-op operations. *Folding* stores
+//! them under a single key: their names joined by U+001F. Other operations keep their keys, so they can be looked up
+//! without unfolding.
 //!
-//! A template with the same operations and interfaces as the last one of its type says only that: its interfaces are `{"\u001f": null}`.
+//! If a template has the same operations and interfaces as the previous template of its type, it stores only a marker:
+//! its interfaces are `{"\u001f": null}`.
 
 use std::sync::Arc;
 
@@ -11,28 +13,29 @@ use crate::plan::{Node, Operations};
 use crate::{Map, Plan, Text, Value};
 
 const SEPARATOR: &str = "\u{1f}";
-/// Smaller plans are stored as they are: it costs little, and managers of format 1 read them while a cluster is upgraded.
-const TEMPLATES_MIN: usize = 100;
+/// Plans with fewer templates are stored unfolded. That costs little, and managers that use format 1 can read them
+/// during a cluster upgrade.
+const MIN_TEMPLATES_TO_FOLD: usize = 100;
 
 impl Plan {
-    /// As the JSON that managers store; [`Plan::from_json`] reads it.
+    /// Returns the JSON that managers store. [`Plan::from_json`] reads it.
     pub fn to_stored(&self) -> serde_json::Value {
-        if self.nodes.len() < TEMPLATES_MIN {
+        if self.nodes.len() < MIN_TEMPLATES_TO_FOLD {
             return self.to_json();
         }
         let (mut nodes, mut last) = (self.folded_nodes(), FxHashMap::default());
-        let ditto = Map::from_iter([(SEPARATOR, Value::Null)]);
+        let same_as_previous = Map::from_iter([(SEPARATOR, Value::Null)]);
         for node in &mut nodes {
             let before = last.insert(Arc::clone(&node.type_name), node.operations.clone());
-            // Folding has shared both, or neither.
-            if before.is_some_and(|before| before.is_same(&node.operations)) {
-                (node.operations, node.interfaces) = (Operations::default(), ditto.clone());
+            // Folding shares either both the operations and the interfaces or neither, so one comparison is enough.
+            if before.is_some_and(|before| before.ptr_eq(&node.operations)) {
+                (node.operations, node.interfaces) = (Operations::default(), same_as_previous.clone());
             }
         }
         Self { nodes, ..self.clone() }.to_json()
     }
 
-    /// Its node templates, with their operations and interfaces folded.
+    /// Returns the node templates with their operations and interfaces folded.
     pub fn folded_nodes(&self) -> Vec<Node> {
         let mut nodes = self.nodes.clone();
         let operations = |all: &Operations| fold(all.iter(), |operation| operation.is_no_op());
@@ -41,7 +44,7 @@ impl Plan {
         nodes
     }
 
-    /// Undoes [`Plan::to_stored`]; what is not folded stays as it is.
+    /// Reverses [`Plan::to_stored`]. Anything that is not folded is left unchanged.
     pub(crate) fn unfold(&mut self) {
         let mut last: FxHashMap<Text, (Operations, Map)> = FxHashMap::default();
         for node in &mut self.nodes {
@@ -60,7 +63,7 @@ impl Plan {
     }
 }
 
-/// Puts the first entry that is empty and all that equal it under one key.
+/// Stores the first empty entry, and all entries equal to it, under one key.
 fn fold<'a, V: Clone + PartialEq + 'a, M: FromIterator<(Text, V)>>(
     entries: impl Iterator<Item = (&'a Text, &'a V)>,
     is_empty: impl Fn(&V) -> bool,
@@ -84,36 +87,38 @@ fn unfold<'a, V: Clone + 'a, M: FromIterator<(Text, V)>>(entries: impl Iterator<
 
 /// Converts all operations and interfaces.
 fn convert(nodes: &mut [Node], operations: impl Fn(&Operations) -> Operations, interface: impl Fn(&Map) -> Map) {
-    let one = |value: &Value| {
+    let convert_interface = |value: &Value| {
         value
             .as_map()
             .map_or_else(|| value.clone(), |map| interface(map).into())
     };
     let mut last: FxHashMap<(Text, bool), [(Operations, Map); 2]> = FxHashMap::default();
-    // Most templates are like the one of their type before them: they share what was made of it.
-    let mut both = |type_name: &Text, is_target: bool, own: &mut Operations, interfaces: &mut Map| {
+    // Most templates equal the previous template of their type, so they share its converted result.
+    let mut convert_pair = |type_name: &Text, is_target: bool, own: &mut Operations, interfaces: &mut Map| {
         let [before, after] = last.entry((Arc::clone(type_name), is_target)).or_default();
-        if !((before.0.is_same(own) || before.0 == *own) && before.1 == *interfaces) {
-            let converted = interfaces.iter().map(|(name, value)| (Arc::clone(name), one(value)));
+        if !((before.0.ptr_eq(own) || before.0 == *own) && before.1 == *interfaces) {
+            let converted = interfaces
+                .iter()
+                .map(|(name, value)| (Arc::clone(name), convert_interface(value)));
             *after = (operations(own), converted.collect());
             *before = (own.clone(), interfaces.clone());
         }
         (*own, *interfaces) = after.clone();
     };
     for node in nodes {
-        both(&node.type_name, false, &mut node.operations, &mut node.interfaces);
-        for to in &mut node.relationships {
-            both(
-                &to.type_name,
+        convert_pair(&node.type_name, false, &mut node.operations, &mut node.interfaces);
+        for relationship in &mut node.relationships {
+            convert_pair(
+                &relationship.type_name,
                 false,
-                &mut to.source_operations,
-                &mut to.source_interfaces,
+                &mut relationship.source_operations,
+                &mut relationship.source_interfaces,
             );
-            both(
-                &to.type_name,
+            convert_pair(
+                &relationship.type_name,
                 true,
-                &mut to.target_operations,
-                &mut to.target_interfaces,
+                &mut relationship.target_operations,
+                &mut relationship.target_interfaces,
             );
         }
     }
@@ -122,7 +127,7 @@ fn convert(nodes: &mut [Node], operations: impl Fn(&Operations) -> Operations, i
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{FolderResolver, parse};
+    use crate::{DirectoryResolver, parse};
 
     fn plan(templates: usize) -> Plan {
         let mut text = String::from(
@@ -136,14 +141,14 @@ mod tests {
                  relationships: [{{type: cloudify.relationships.contained_in, target: host}}]\n"
             );
         }
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("blueprint.yaml"), text).unwrap();
-        parse("blueprint.yaml", &FolderResolver::new(folder.path())).unwrap()
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("blueprint.yaml"), text).unwrap();
+        parse("blueprint.yaml", &DirectoryResolver::new(dir.path())).unwrap()
     }
 
     #[test]
-    fn a_large_plan_is_stored_in_less_and_comes_back_whole() {
-        let plan = plan(TEMPLATES_MIN);
+    fn large_plan_is_folded_and_round_trips() {
+        let plan = plan(MIN_TEMPLATES_TO_FOLD);
         let stored = plan.to_stored();
         assert!(stored.to_string().len() * 3 < plan.to_json().to_string().len());
         assert_eq!(stored["nodes"][6]["operations"]["own.go"]["inputs"]["n"], 2);
@@ -151,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_plan_is_stored_as_format_1_did() {
+    fn small_plan_is_stored_in_format_1() {
         let plan = plan(3);
         assert_eq!(plan.to_stored(), plan.to_json());
     }

@@ -1,56 +1,56 @@
-//! What templates of a type share: merged interfaces and resolved operations, computed once per type.
+//! The merged interfaces and resolved operations that all templates of a type share. They are computed once per type.
 
 use std::sync::Arc;
 
-use conclave_yaml::{Place, Text};
+use conclave_yaml::{SharedStr, SourcePosition};
 
 use super::context::Context;
 use super::interfaces::{Interface, Interfaces, RawOperation, merge};
-use super::resolve::{Plugins, SharedOperation, Subject, report};
+use super::resolve::{Plugins, SharedOperation, Subject, report_resolve_error};
 use crate::document::Named;
 use crate::plan::Operations;
-use crate::{Fault, Map, Value};
+use crate::{BlueprintError, Map, Value};
 
-/// The interfaces of a type as a template gets them that overrides nothing.
-pub(super) struct Base {
+/// The interfaces and operations of a template that overrides nothing in its type.
+pub(super) struct TypeOperations {
     interfaces: Named<Named<Operation>>,
-    shown: Map,
+    plan_form: Map,
     operations: Operations,
-    /// In how many interfaces an operation's name occurs.
+    /// For each operation name, the number of interfaces that contain it.
     counts: Named<u32>,
-    has_faults: bool,
+    has_errors: bool,
 }
 
-/// An operation of a type, as a template gets it.
+/// A merged and resolved operation of a template.
 #[derive(Clone)]
 struct Operation {
     of_type: Arc<RawOperation>,
-    /// Whether the type has it.
-    is_known: bool,
-    shown: Value,
+    /// Whether the type declares this operation.
+    is_declared_by_type: bool,
+    plan_form: Value,
     resolved: SharedOperation,
-    missing: Vec<Text>,
-    /// What its implementation does wrong.
-    fault: Option<(Fault, Option<String>)>,
-    place: Place,
+    missing_inputs: Vec<SharedStr>,
+    /// The error from resolving the implementation, and a suggested name.
+    error: Option<(BlueprintError, Option<String>)>,
+    position: SourcePosition,
 }
 
-/// Interfaces of a template: as plans show them, and resolved.
+/// The interfaces of a template in plan format, and its resolved operations.
 #[derive(Clone)]
-pub(super) struct Resolved {
-    pub(super) shown: Map,
+pub(super) struct ResolvedInterfaces {
+    pub(super) plan_form: Map,
     pub(super) operations: Operations,
 }
 
-/// Makes and merges bases.
-pub(super) struct Resolver<'p> {
+/// Resolves the operations of types, and applies the overrides of templates to them.
+pub(super) struct OperationResolver<'p> {
     plugins: &'p Plugins<'p>,
-    /// The number of the fault of an operation that means nothing.
+    /// The error code for an implementation that cannot be resolved.
     code: i32,
     no_op: SharedOperation,
 }
 
-impl<'p> Resolver<'p> {
+impl<'p> OperationResolver<'p> {
     pub(super) fn new(plugins: &'p Plugins<'p>, code: i32) -> Self {
         Self {
             plugins,
@@ -66,34 +66,34 @@ impl<'p> Resolver<'p> {
         own: Option<&Arc<RawOperation>>,
         path: &str,
     ) -> Operation {
-        let (merged, missing) = merge(of_type.map(|raw| &**raw), own);
+        let (merged, missing_inputs) = merge(of_type.map(|raw| &**raw), own);
         let subject = Subject {
             kind: "operation",
             name,
             code: self.code,
             path,
         };
-        let (resolved, fault) = if merged.implementation.is_empty() {
+        let (resolved, error) = if merged.implementation.is_empty() {
             (self.no_op.clone(), None)
         } else {
-            match self.plugins.operation(&merged, subject) {
+            match self.plugins.resolve_operation(&merged, subject) {
                 Ok(operation) => (Arc::new(operation), None),
-                Err(fault) => (self.no_op.clone(), Some(fault)),
+                Err(error) => (self.no_op.clone(), Some(error)),
             }
         };
         Operation {
-            is_known: of_type.is_some(),
+            is_declared_by_type: of_type.is_some(),
             of_type: of_type.or(own).cloned().unwrap_or_else(|| merged.clone()),
-            shown: merged.to_map().into(),
+            plan_form: merged.to_map().into(),
             resolved,
-            missing,
-            fault,
-            place: merged.place,
+            missing_inputs,
+            error,
+            position: merged.position,
         }
     }
 
-    /// The base of a type.
-    pub(super) fn base(&self, interfaces: &Interfaces, path: &str) -> Base {
+    /// Resolves the operations of a type.
+    pub(super) fn base(&self, interfaces: &Interfaces, path: &str) -> TypeOperations {
         let mut all = Named::default();
         for (interface_name, operations) in interfaces.iter() {
             let mut interface = Named::default();
@@ -107,54 +107,55 @@ impl<'p> Resolver<'p> {
         for name in all.values().flat_map(Named::keys) {
             *counts.entry(name.clone()).or_insert(0) += 1;
         }
-        Base {
+        TypeOperations {
             counts,
-            shown: shown(&all),
+            plan_form: plan_form(&all),
             operations: flatten(&all),
-            has_faults: all.values().flat_map(Named::values).any(Operation::is_faulty),
+            has_errors: all.values().flat_map(Named::values).any(Operation::has_error),
             interfaces: all,
         }
     }
 
-    /// The interfaces of a template of that type. Faults stand at the operation, or at the template where an input has no value.
+    /// Returns the interfaces of a template of this type. Errors are reported at the operation, or at the template if
+    /// an input has no value.
     pub(super) fn resolve(
         &self,
         context: &mut Context<'_>,
-        base: &Base,
+        base: &TypeOperations,
         own: &Named<Interface>,
         path: &str,
-        place: Place,
-    ) -> Resolved {
+        position: SourcePosition,
+    ) -> ResolvedInterfaces {
         if own.is_empty() {
-            if base.has_faults {
-                report_all(context, &base.interfaces, path, place);
+            if base.has_errors {
+                report_errors(context, &base.interfaces, path, position);
             }
-            return Resolved {
-                shown: base.shown.clone(),
+            return ResolvedInterfaces {
+                plan_form: base.plan_form.clone(),
                 operations: base.operations.clone(),
             };
         }
-        context.effort.copy(base.counts.len());
+        context.parse_budget.record_copies(base.counts.len());
         let overrides = self.overrides(base, own, path);
-        let mut shown_all = base.shown.clone();
+        let mut plan_interfaces = base.plan_form.clone();
         for (interface, operations) in &overrides {
-            // Taken out rather than cloned, so that it is copied once at most.
-            let mut shown_interface = match std::mem::take(shown_all.entry((*interface).clone())) {
+            // The interface is moved out instead of cloned, so that it is copied at most once.
+            let mut plan_interface = match std::mem::take(plan_interfaces.entry((*interface).clone())) {
                 Value::Map(map) => map,
                 _ => Map::with_capacity(operations.len()),
             };
             for (name, operation) in operations {
-                shown_interface.insert((*name).clone(), operation.shown.clone());
+                plan_interface.insert((*name).clone(), operation.plan_form.clone());
             }
-            shown_all.insert((*interface).clone(), shown_interface);
+            plan_interfaces.insert((*interface).clone(), plan_interface);
         }
         let overridden = || overrides.iter().flat_map(|(_, operations)| operations);
-        let is_simple = !base.has_faults
+        let is_simple = !base.has_errors
             && overridden().all(|(name, operation)| {
-                !operation.is_faulty() && operation.is_known && base.counts.contains_key(&***name)
+                !operation.has_error() && operation.is_declared_by_type && base.counts.contains_key(&***name)
             });
         let operations = if is_simple {
-            patched(base, &overrides)
+            apply_overrides(base, &overrides)
         } else {
             let mut all = base.interfaces.clone();
             for (interface, operations) in &overrides {
@@ -163,20 +164,20 @@ impl<'p> Resolver<'p> {
                     interface.insert((*name).clone(), operation.clone());
                 }
             }
-            report_all(context, &all, path, place);
+            report_errors(context, &all, path, position);
             flatten(&all)
         };
-        Resolved {
-            shown: shown_all,
+        ResolvedInterfaces {
+            plan_form: plan_interfaces,
             operations,
         }
     }
 
-    fn overrides<'o>(&self, base: &Base, own: &'o Named<Interface>, path: &str) -> Overrides<'o> {
+    fn overrides<'o>(&self, base: &TypeOperations, own: &'o Named<Interface>, path: &str) -> Overrides<'o> {
         let mut overrides = Vec::with_capacity(own.len());
         for (interface, operations) in own {
             let known = base.interfaces.get(interface);
-            let operation = |(name, raw): (&'o Text, &Arc<RawOperation>)| {
+            let operation = |(name, raw): (&'o SharedStr, &Arc<RawOperation>)| {
                 let of_type = known
                     .and_then(|known| known.get(name))
                     .map(|operation| &operation.of_type);
@@ -189,29 +190,38 @@ impl<'p> Resolver<'p> {
     }
 }
 
-/// What a template writes, by interface and operation.
-type Overrides<'o> = Vec<(&'o Text, Vec<(&'o Text, Operation)>)>;
+/// The operations that a template declares, by interface and operation name.
+type Overrides<'o> = Vec<(&'o SharedStr, Vec<(&'o SharedStr, Operation)>)>;
 
 impl Operation {
-    fn is_faulty(&self) -> bool {
-        !self.missing.is_empty() || self.fault.is_some()
+    fn has_error(&self) -> bool {
+        !self.missing_inputs.is_empty() || self.error.is_some()
     }
 }
 
-fn report_all(context: &mut Context<'_>, interfaces: &Named<Named<Operation>>, path: &str, place: Place) {
+fn report_errors(
+    context: &mut Context<'_>,
+    interfaces: &Named<Named<Operation>>,
+    path: &str,
+    position: SourcePosition,
+) {
     for (interface, operations) in interfaces {
         for (name, operation) in operations {
             let path = || format!("{path}.{interface}.{name}");
-            if let Some(fault) = &operation.fault {
-                let at = if operation.place.line > 0 {
-                    operation.place
+            if let Some(error) = &operation.error {
+                let error_position = if operation.position.line > 0 {
+                    operation.position
                 } else {
-                    place
+                    position
                 };
-                report(context, fault.clone(), at);
+                report_resolve_error(context, error.clone(), error_position);
             }
-            if !operation.missing.is_empty() {
-                let names: Vec<String> = operation.missing.iter().map(|input| format!("'{input}'")).collect();
+            if !operation.missing_inputs.is_empty() {
+                let names: Vec<String> = operation
+                    .missing_inputs
+                    .iter()
+                    .map(|input| format!("'{input}'"))
+                    .collect();
                 let (inputs, are) = if names.len() == 1 {
                     ("Input", "is")
                 } else {
@@ -221,17 +231,17 @@ fn report_all(context: &mut Context<'_>, interfaces: &Named<Named<Operation>>, p
                     "{inputs} {} of operation '{interface}.{name}' {are} missing a value",
                     names.join(", ")
                 );
-                context.fail(Fault::logic(107, message, path()), place);
+                context.fail(BlueprintError::logic(107, message, path()), position);
             }
         }
     }
 }
 
-fn shown(interfaces: &Named<Named<Operation>>) -> Map {
+fn plan_form(interfaces: &Named<Named<Operation>>) -> Map {
     let operations = |interface: &Named<Operation>| -> Map {
         interface
             .iter()
-            .map(|(name, operation)| (name.clone(), operation.shown.clone()))
+            .map(|(name, operation)| (name.clone(), operation.plan_form.clone()))
             .collect()
     };
     interfaces
@@ -240,7 +250,7 @@ fn shown(interfaces: &Named<Named<Operation>>) -> Map {
         .collect()
 }
 
-/// Operations by `interface.operation`, and by their name alone where it occurs once.
+/// Indexes the operations by `interface.operation`, and also by short name if that name is unique.
 fn flatten(interfaces: &Named<Named<Operation>>) -> Operations {
     let mut all: Named<Option<SharedOperation>> = Named::default();
     for (interface, operations) in interfaces {
@@ -251,7 +261,7 @@ fn flatten(interfaces: &Named<Named<Operation>>) -> Operations {
                 Some(operation.resolved.clone())
             };
             all.insert(name.clone(), short);
-            all.insert(dotted(interface, name), Some(operation.resolved.clone()));
+            all.insert(qualified_name(interface, name), Some(operation.resolved.clone()));
         }
     }
     all.into_iter()
@@ -259,12 +269,12 @@ fn flatten(interfaces: &Named<Named<Operation>>) -> Operations {
         .collect()
 }
 
-/// The operations of a type with those that a template overrides and none that it adds.
-fn patched(base: &Base, overrides: &Overrides<'_>) -> Operations {
+/// Returns the type's operations with the template's overrides applied. The template must not add new operations.
+fn apply_overrides(base: &TypeOperations, overrides: &Overrides<'_>) -> Operations {
     let mut operations = base.operations.clone();
     for (interface, overridden) in overrides {
         for (name, operation) in overridden {
-            operations.insert(dotted(interface, name), operation.resolved.clone());
+            operations.insert(qualified_name(interface, name), operation.resolved.clone());
             if base.counts.get(&***name) == Some(&1) {
                 operations.insert((*name).clone(), operation.resolved.clone());
             }
@@ -273,6 +283,6 @@ fn patched(base: &Base, overrides: &Overrides<'_>) -> Operations {
     operations
 }
 
-fn dotted(interface: &str, name: &str) -> Text {
+fn qualified_name(interface: &str, name: &str) -> SharedStr {
     format!("{interface}.{name}").into()
 }

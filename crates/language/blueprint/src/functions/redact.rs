@@ -1,4 +1,4 @@
-//! Secrets do not go into what is said of an evaluation that failed: that ends in events and logs.
+//! Redacts secrets from evaluation errors, because those messages end up in events and logs.
 
 use std::collections::BTreeSet;
 
@@ -6,33 +6,41 @@ use serde_json::Value;
 
 use crate::Text;
 
-const MASK: &str = "********";
+/// The replacement for a redacted secret.
+pub const MASK: &str = "********";
 
-/// The text without these secrets, and without the parts of those that are JSON.
-pub fn masked(text: &str, secrets: &[Text]) -> String {
+/// Returns the text with these secrets redacted, including the individual values of secrets that are JSON.
+pub fn redact_secrets(text: &str, secrets: &[Text]) -> String {
+    let parts = secret_parts(secrets);
+    parts
+        .iter()
+        .fold(text.to_owned(), |text, part| text.replace(part.as_str(), MASK))
+}
+
+/// Returns the strings that would reveal these secrets or a part of them, longest first.
+pub fn secret_parts(secrets: &[Text]) -> Vec<String> {
     let mut parts = BTreeSet::new();
     for secret in secrets {
         parts.insert((secret.len(), secret.to_string()));
-        // Values are shown as Python writes them, in which quotes and control characters are escaped.
+        // Messages format values as Python does, which escapes quotes and control characters, so the pieces between
+        // them are redacted too.
         let pieces = secret.split(|c: char| c.is_control() || "'\"\\".contains(c));
         pieces.filter(|piece| piece.len() > 3).for_each(|part| {
             parts.insert((part.len(), part.to_owned()));
         });
         if let Ok(json @ (Value::Object(_) | Value::Array(_))) = serde_json::from_str(secret) {
-            leaves(&json, &mut parts);
+            collect_json_leaves(&json, &mut parts);
         }
     }
-    // The longest first: a secret may be a part of another.
-    let parts = parts.iter().rev().map(|(_, part)| part);
-    parts
-        .filter(|part| !part.trim().is_empty())
-        .fold(text.to_owned(), |text, part| text.replace(part.as_str(), MASK))
+    // The longest strings come first, because one secret may be a substring of another.
+    let parts = parts.into_iter().rev().map(|(_, part)| part);
+    parts.filter(|part| !part.trim().is_empty()).collect()
 }
 
-fn leaves(value: &Value, parts: &mut BTreeSet<(usize, String)>) {
+fn collect_json_leaves(value: &Value, parts: &mut BTreeSet<(usize, String)>) {
     match value {
-        Value::Object(fields) => fields.values().for_each(|value| leaves(value, parts)),
-        Value::Array(items) => items.iter().for_each(|value| leaves(value, parts)),
+        Value::Object(fields) => fields.values().for_each(|value| collect_json_leaves(value, parts)),
+        Value::Array(items) => items.iter().for_each(|value| collect_json_leaves(value, parts)),
         Value::Null | Value::Bool(_) => {}
         Value::String(text) => drop(parts.insert((text.len(), text.clone()))),
         Value::Number(number) => {
@@ -56,7 +64,7 @@ mod tests {
             "",
         ];
         let secrets = secrets.map(Text::from);
-        let mask = |text: &str| masked(text, &secrets);
+        let mask = |text: &str| redact_secrets(text, &secrets);
         assert_eq!(mask("no 'open sesame' here"), "no '********' here");
         assert_eq!(mask("ali has 4711"), "******** has ********");
         assert!(!mask(r"'it\'s\nlong'").contains("long"));

@@ -1,29 +1,30 @@
-//! Where in the files a call stands that the finished plan is at fault for: plans have other paths than texts.
+//! Maps the path of a function call in the plan to its path in the blueprint source, which has a different structure.
 
 use conclave_yaml::Node;
 
 use crate::document::Document;
 
-/// The path in the text for a path in the plan, as far as the text has it: inputs of operations may come from a type.
-pub(super) fn written(document: &Document, path: &str) -> String {
+/// Returns the source path for a path in the plan, as far as it exists in the source. Operation inputs may be inherited
+/// from a type.
+pub(super) fn to_source_path(document: &Document, path: &str) -> String {
     let Some(rest) = path.strip_prefix("nodes.") else {
         return path.to_owned();
     };
     let Some(templates) = document.entries("node_templates") else {
         return path.to_owned();
     };
-    // Names may hold dots: the longest one counts.
-    let mut ends = rest.rmatch_indices('.').map(|(at, _)| at);
+    // Names may contain dots, so the longest matching name is used.
+    let mut ends = rest.rmatch_indices('.').map(|(index, _)| index);
     let named = ends.find_map(|end| Some((end, &templates.get(&rest[..end])?.value)));
     let Some((end, template)) = named else {
         return format!("node_templates.{rest}");
     };
-    let (name, below) = (&rest[..end], &rest[end + 1..]);
-    let found = match below.strip_prefix("operations.") {
+    let (name, remainder) = (&rest[..end], &rest[end + 1..]);
+    let found = match remainder.strip_prefix("operations.") {
         Some(operation) => in_interfaces(template, "interfaces", operation),
-        None => in_relationships(template, below),
+        None => in_relationships(template, remainder),
     };
-    format!("node_templates.{name}.{}", found.as_deref().unwrap_or(below))
+    format!("node_templates.{name}.{}", found.as_deref().unwrap_or(remainder))
 }
 
 fn in_relationships(template: &Node, path: &str) -> Option<String> {
@@ -38,7 +39,7 @@ fn in_relationships(template: &Node, path: &str) -> Option<String> {
     })
 }
 
-/// An operation is named with its interface, or alone.
+/// Finds an operation in the interfaces. The path may use the operation's qualified name or its short name.
 fn in_interfaces(node: &Node, section: &str, path: &str) -> Option<String> {
     let interfaces = node.get(section)?.as_map()?;
     interfaces.iter().find_map(|(interface, operations)| {
@@ -55,11 +56,11 @@ fn in_interfaces(node: &Node, section: &str, path: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::{FolderResolver, parse};
+    use crate::{DirectoryResolver, parse};
 
     #[test]
-    fn calls_are_marked_where_they_stand() {
-        let folder = tempfile::tempdir().unwrap();
+    fn call_errors_point_to_the_source_position() {
+        let dir = tempfile::tempdir().unwrap();
         let text = "tosca_definitions_version: cloudify_dsl_1_3
 plugins: {p: {executor: central_deployment_agent, install: false}}
 relationships: {r: {}}
@@ -74,24 +75,24 @@ node_templates:
     relationships:
       - {type: r, target: a, source_interfaces: {i: {op: {implementation: p.f, inputs: {k: {get_input: z}}}}}}
 ";
-        std::fs::write(folder.path().join("blueprint.yaml"), text).unwrap();
-        let faults = parse("blueprint.yaml", &FolderResolver::new(folder.path()))
+        std::fs::write(dir.path().join("blueprint.yaml"), text).unwrap();
+        let errors = parse("blueprint.yaml", &DirectoryResolver::new(dir.path()))
             .unwrap_err()
             .0;
-        let marked = |fault: &crate::Diagnostic| {
-            fault
+        let marked = |error: &crate::Diagnostic| {
+            error
                 .source_line
                 .chars()
-                .skip(fault.column as usize - 1)
+                .skip(error.column as usize - 1)
                 .take(12)
                 .collect::<String>()
         };
-        let marked: Vec<(u32, String)> = faults.iter().map(|fault| (fault.line, marked(fault))).collect();
+        let marked: Vec<(u32, String)> = errors.iter().map(|error| (error.line, marked(error))).collect();
         let call = |line| (line, "get_input: x".to_owned());
         assert_eq!(
             marked,
             [call(9), (11, "get_input: y".into()), (13, "get_input: z".into())],
-            "{faults:?}"
+            "{errors:?}"
         );
     }
 }

@@ -1,78 +1,78 @@
-//! The kinds of faults, named as clients of the original know them (docs/reference/language.md#errors).
+//! Error classes, named after the exceptions that Cloudify's clients know (docs/reference/language.md#errors).
 
-/// The kind of a fault.
+/// The class of an error.
 ///
-/// Blueprint faults of the first four kinds carry a number; the others are told apart by their name alone.
+/// Errors of the first four classes have a numeric code. The others are identified only by their class name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Class {
-    /// The text or the shape of an element.
+pub enum ErrorClass {
+    /// Invalid syntax, or an element with an invalid structure.
     Format,
-    /// What elements say about each other.
+    /// Elements that are inconsistent with each other, such as a reference to an undefined type.
     Logic,
-    /// A text with characters that are not allowed, or a display on the wrong type.
+    /// A string with illegal characters, or `display` on an input of the wrong type.
     InputType,
-    /// Labels, schedules, inputs that violate their type.
+    /// An invalid label or schedule, or an input that violates its type.
     Parsing,
-    /// Inputs without value or default.
+    /// A required input that has neither a value nor a default.
     MissingRequiredInput,
-    /// Values, or calls, for inputs that are not declared.
+    /// A value for, or a reference to, an undeclared input.
     UnknownInput,
-    /// A path into an input that leads nowhere.
+    /// A path that does not exist in the value of an input.
     InputEvaluation,
     /// A value that violates a constraint.
     Constraint,
-    /// A call whose result cannot be computed.
+    /// A function call that cannot be evaluated.
     FunctionEvaluation,
-    /// A call that the version of the language does not know, or with bad arguments.
+    /// A function that the DSL version does not support, or a call with invalid arguments.
     FunctionValidation,
-    /// Secrets that do not exist.
+    /// A secret that does not exist.
     UnknownSecret,
-    /// Secrets are used where none can be looked up.
+    /// `get_secret` is used where secrets cannot be looked up.
     UnsupportedGetSecret,
-    /// Calls that lead to calls without end.
+    /// Function calls that recurse without end.
     EvaluationRecursionLimit,
-    /// `get_sys` of an unknown entity.
+    /// `get_sys` with an unknown entity.
     UnknownSysEntity,
-    /// `get_sys` of an unknown property.
+    /// `get_sys` with an unknown property.
     UnknownSysProperty,
-    /// A `plugin:` or `blueprint:` import that nothing satisfies.
+    /// A `plugin:` or `blueprint:` import that cannot be resolved.
     InvalidBlueprintImport,
     /// `connection_type` is neither `all_to_all` nor `all_to_one`.
     IllegalConnectedToConnectionType,
-    /// A relationship outside the three known families.
+    /// A relationship that does not derive from `depends_on`, `connected_to` or `contained_in`.
     UnsupportedRelationship,
     /// `all_to_one` with several targets in use.
     IllegalAllToOneState,
     /// `all_to_one` within a scaling group.
     UnsupportedAllToOneInGroup,
-    /// A bad time of a schedule.
+    /// An invalid time in a schedule.
     NonRecoverable,
-    /// A value of a wrong kind, or a bad argument.
+    /// A value of the wrong kind, or an invalid argument.
     Value,
-    /// A name that is not there.
+    /// A name that does not exist.
     Key,
-    /// A type that does not fit.
+    /// A type mismatch.
     Type,
-    /// A position beyond the end.
+    /// An index that is out of range.
     Index,
-    /// The text holds characters that YAML does not allow.
+    /// The file contains characters that YAML does not allow.
     Reader,
-    /// The text is no YAML: its words and indentation.
+    /// Invalid YAML tokens or indentation.
     Scanner,
-    /// The text is no YAML: anchors, aliases, several documents.
+    /// Invalid YAML anchors or aliases, or several documents in one file.
     Composer,
-    /// The text is YAML that makes no values: tags, keys, merges.
+    /// Well-formed YAML that cannot be converted to values, because of its tags, keys or merges.
     Constructor,
-    /// An element lacks a part that is looked for.
+    /// An element lacks a required child element.
     ElementMatch,
-    /// Something in the model that does not exist.
+    /// An entity that does not exist in the manager.
     NotFound,
-    /// The text is larger, deeper or wider than this implementation takes.
+    /// The blueprint exceeds a limit of this implementation, such as size or nesting depth.
     Limit,
 }
 
-impl Class {
-    /// The name that clients of the original know.
+impl ErrorClass {
+    /// Returns the exception name that Cloudify's clients know.
     pub fn name(self) -> &'static str {
         match self {
             Self::Format => "DSLParsingFormatException",
@@ -111,8 +111,8 @@ impl Class {
     }
 }
 
-/// The name that clients of the original know.
-impl std::fmt::Display for Class {
+/// Writes the exception name that Cloudify's clients know.
+impl std::fmt::Display for ErrorClass {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.name())
     }

@@ -1,41 +1,42 @@
-//! Which plugins nodes use, and where they must be installed (docs/reference/language.md#plugins).
+//! Determines which plugins the nodes use and where they must be installed (docs/reference/language.md#plugins).
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasherDefault;
 use std::sync::Arc;
 
-use conclave_yaml::Text;
+use conclave_yaml::SharedStr;
 
 use super::context::Context;
 use super::resolve::Plugins;
-use super::template_relationships::Targets;
-use super::types::place_of;
-use crate::Fault;
+use super::template_relationships::NodeIndex;
+use super::types::entry_position;
+use crate::BlueprintError;
 use crate::plan::{Node, Operations, Plugin, PluginList};
 
 const CENTRAL: &str = "central_deployment_agent";
 const HOST_AGENT: &str = "host_agent";
 
 type FastMap<K, V> = HashMap<K, V, BuildHasherDefault<rustc_hash::FxHasher>>;
-/// A plugin's name, and where it runs.
-type Use = (Text, Text);
+/// A plugin's name and its executor.
+type PluginUse = (SharedStr, SharedStr);
 
-/// Lists of plugins, each made once.
-struct Lists<'p> {
+/// A cache of plugin lists, so that equal lists are built only once.
+struct PluginListCache<'p> {
     plugins: &'p Plugins<'p>,
-    by_uses: FastMap<Vec<Use>, PluginList>,
-    /// By address of operations that are shared.
-    by_operations: FastMap<usize, Arc<Vec<Use>>>,
+    by_uses: FastMap<Vec<PluginUse>, PluginList>,
+    /// Keyed by the address of the shared operations.
+    by_operations: FastMap<usize, Arc<Vec<PluginUse>>>,
 }
 
-impl Lists<'_> {
-    /// The plugins that operations use. The operations must live as long as this does, as they are known by their address.
-    fn uses(&mut self, operations: &Operations) -> Arc<Vec<Use>> {
+impl PluginListCache<'_> {
+    /// Returns the plugins that the operations use. The operations must outlive this cache, because it is keyed by
+    /// their address.
+    fn uses(&mut self, operations: &Operations) -> Arc<Vec<PluginUse>> {
         if operations.is_empty() {
             return Arc::default();
         }
-        let make = || {
-            let mut uses: Vec<Use> = operations
+        let build = || {
+            let mut uses: Vec<PluginUse> = operations
                 .iter()
                 .filter(|(_, operation)| !operation.plugin.is_empty())
                 .map(|(_, operation)| {
@@ -51,14 +52,14 @@ impl Lists<'_> {
         };
         self.by_operations
             .entry(operations.address())
-            .or_insert_with(make)
+            .or_insert_with(build)
             .clone()
     }
 
-    fn list(&mut self, uses: Vec<Use>) -> PluginList {
+    fn list(&mut self, uses: Vec<PluginUse>) -> PluginList {
         let plugins = self.plugins;
-        let make = |uses: &Vec<Use>| {
-            let plugin = |(name, executor): &Use| {
+        let build = |uses: &Vec<PluginUse>| {
+            let plugin = |(name, executor): &PluginUse| {
                 let mut fields = plugins.get(name)?.0.clone();
                 fields.insert("executor", executor);
                 Some(Plugin(fields))
@@ -68,7 +69,7 @@ impl Lists<'_> {
         if let Some(known) = self.by_uses.get(&uses) {
             return known.clone();
         }
-        let list: PluginList = make(&uses);
+        let list: PluginList = build(&uses);
         self.by_uses.insert(uses, list.clone());
         list
     }
@@ -78,33 +79,33 @@ impl Lists<'_> {
 pub(super) fn set_plugins(
     context: &mut Context<'_>,
     nodes: &mut [Node],
-    targets: &Targets,
+    targets: &NodeIndex,
     is_host: &[bool],
     plugins: &Plugins<'_>,
 ) {
-    let mut lists = Lists {
+    let mut lists = PluginListCache {
         plugins,
         by_uses: FastMap::default(),
         by_operations: FastMap::default(),
     };
-    let mut uses: Vec<Vec<Use>> = nodes
+    let mut uses: Vec<Vec<PluginUse>> = nodes
         .iter()
         .map(|node| (*lists.uses(&node.operations)).clone())
         .collect();
-    for (at, node) in nodes.iter().enumerate() {
+    for (index, node) in nodes.iter().enumerate() {
         for relationship in &node.relationships {
-            uses[at].extend(lists.uses(&relationship.source_operations).iter().cloned());
+            uses[index].extend(lists.uses(&relationship.source_operations).iter().cloned());
             if let Some(target) = targets.get(&relationship.target_id) {
                 let incoming = lists.uses(&relationship.target_operations);
-                for one in incoming.iter() {
-                    if !uses[target].contains(one) {
-                        uses[target].push(one.clone());
+                for plugin_use in incoming.iter() {
+                    if !uses[target].contains(plugin_use) {
+                        uses[target].push(plugin_use.clone());
                     }
                 }
             }
         }
     }
-    let mut on_hosts: FastMap<Text, BTreeMap<Text, Use>> = FastMap::default();
+    let mut on_hosts: FastMap<SharedStr, BTreeMap<SharedStr, PluginUse>> = FastMap::default();
     for (node, mut uses) in nodes.iter_mut().zip(uses) {
         uses.sort_unstable();
         uses.dedup();
@@ -114,15 +115,15 @@ pub(super) fn set_plugins(
             .cloned()
             .collect();
         node.deployment_plugins_to_install = lists.list(central);
-        for one in uses.iter().filter(|(_, executor)| &**executor == HOST_AGENT) {
+        for plugin_use in uses.iter().filter(|(_, executor)| &**executor == HOST_AGENT) {
             match &node.host_id {
                 Some(host) => {
                     on_hosts
                         .entry(host.clone())
                         .or_default()
-                        .insert(one.0.clone(), one.clone());
+                        .insert(plugin_use.0.clone(), plugin_use.clone());
                 }
-                None => report_homeless(context, &node.name, &one.0),
+                None => report_missing_host(context, &node.name, &plugin_use.0),
             }
         }
         node.plugins = lists.list(uses);
@@ -133,44 +134,47 @@ pub(super) fn set_plugins(
     }
 }
 
-fn report_homeless(context: &mut Context<'_>, node: &str, plugin: &str) {
+fn report_missing_host(context: &mut Context<'_>, node: &str, plugin: &str) {
     let message = format!(
         "node '{node}' has no relationship which makes it contained within a host and it has a plugin '{plugin}' with \
          '{HOST_AGENT}' as an executor. These types of plugins must be installed on a host"
     );
-    let place = place_of(context, "node_templates", node);
-    context.fail(Fault::logic(24, message, format!("node_templates.{node}")), place);
+    let position = entry_position(context, "node_templates", node);
+    context.fail(
+        BlueprintError::logic(24, message, format!("node_templates.{node}")),
+        position,
+    );
 }
 
-/// The plugins of a whole plan.
-pub(super) struct WholePlan {
+/// The plugins of the entire plan.
+pub(super) struct PlanPlugins {
     pub(super) deployment: PluginList,
     pub(super) host_agent: PluginList,
 }
 
-/// One plugin per name, of all nodes.
-pub(super) fn whole_plan(nodes: &[Node]) -> WholePlan {
+/// Collects the plugins of all nodes, one per name.
+pub(super) fn plan_plugins(nodes: &[Node]) -> PlanPlugins {
     let mut deployment: BTreeMap<String, Plugin> = BTreeMap::new();
     let mut host_agent: BTreeMap<String, Plugin> = BTreeMap::new();
     let mut last: Option<&PluginList> = None;
     for node in nodes {
-        // Neighbours often have the same list.
+        // Consecutive nodes often share the same list.
         if !last.is_some_and(|last| Arc::ptr_eq(last, &node.deployment_plugins_to_install)) {
-            take(&mut deployment, &node.deployment_plugins_to_install);
+            add_missing(&mut deployment, &node.deployment_plugins_to_install);
         }
         last = Some(&node.deployment_plugins_to_install);
         if let Some(plugins) = &node.plugins_to_install {
-            take(&mut host_agent, plugins);
+            add_missing(&mut host_agent, plugins);
         }
     }
     let list = |plugins: BTreeMap<String, Plugin>| Arc::new(plugins.into_values().collect());
-    WholePlan {
+    PlanPlugins {
         deployment: list(deployment),
         host_agent: list(host_agent),
     }
 }
 
-fn take(into: &mut BTreeMap<String, Plugin>, plugins: &PluginList) {
+fn add_missing(into: &mut BTreeMap<String, Plugin>, plugins: &PluginList) {
     for plugin in plugins.iter() {
         if !into.contains_key(plugin.name()) {
             into.insert(plugin.name().to_owned(), plugin.clone());
