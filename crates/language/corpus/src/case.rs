@@ -1,54 +1,53 @@
-//! Cases as they lie in the folder.
+//! Loads test cases from the corpus directory.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-/// Why the corpus cannot be read.
+/// An error while reading the corpus.
 #[derive(Debug, thiserror::Error)]
 pub enum CorpusError {
-    /// A file or folder cannot be read.
+    /// A file or directory cannot be read.
     #[error("{0} cannot be read")]
     Read(PathBuf, #[source] std::io::Error),
-    /// A file is no JSON.
-    #[error("{0} is no JSON")]
+    /// A file is not valid JSON.
+    #[error("{0} is not valid JSON")]
     Json(PathBuf, #[source] serde_json::Error),
-    /// A digest that no fragment has.
+    /// No fragment has this digest.
     #[error("there is no fragment {0}")]
     Fragment(String),
 }
 
-/// The folder.
+/// A corpus directory.
 #[derive(Debug, Clone)]
 pub struct Corpus {
     root: PathBuf,
 }
 
 impl Corpus {
-    /// The corpus in that folder.
     pub fn new(root: impl Into<PathBuf>) -> Self {
         Self { root: root.into() }
     }
 
-    /// What the cases import.
+    /// Returns the directory of the files that cases import.
     pub fn resources(&self) -> PathBuf {
         self.root.join("resources")
     }
 
-    /// The cases of all kinds, by kind and name.
+    /// Returns the cases of all kinds, sorted by kind and name. A kind whose directory is missing has no cases.
     ///
     /// # Errors
-    /// When a folder cannot be read. A kind that is not there has no cases.
+    /// If a directory cannot be read.
     pub fn cases(&self) -> Result<Vec<Case>, CorpusError> {
         let mut cases = Vec::new();
         for kind in ["blueprints", "snippets", "mutants"] {
-            let folder = self.root.join(kind);
-            if !folder.is_dir() {
+            let dir = self.root.join(kind);
+            if !dir.is_dir() {
                 continue;
             }
-            let read = |error| CorpusError::Read(folder.clone(), error);
-            for entry in fs::read_dir(&folder).map_err(read)? {
+            let read = |error| CorpusError::Read(dir.clone(), error);
+            for entry in fs::read_dir(&dir).map_err(read)? {
                 let path = entry.map_err(read)?.path();
                 if path.join("case.json").is_file() {
                     cases.push(Case::new(path, Some(kind))?);
@@ -59,24 +58,24 @@ impl Corpus {
         Ok(cases)
     }
 
-    /// The cases somewhere below a folder, by the names of their folders.
+    /// Finds cases recursively below a directory, and sorts them by directory name.
     ///
     /// # Errors
-    /// When a folder cannot be read.
-    pub fn cases_below(folder: &Path) -> Result<Vec<Case>, CorpusError> {
+    /// If a directory cannot be read.
+    pub fn cases_below(dir: &Path) -> Result<Vec<Case>, CorpusError> {
         let mut cases = Vec::new();
-        let mut waiting = vec![folder.to_owned()];
-        while let Some(folder) = waiting.pop() {
-            if folder.join("case.json").is_file() {
-                cases.push(Case::new(folder, None)?);
+        let mut pending = vec![dir.to_owned()];
+        while let Some(dir) = pending.pop() {
+            if dir.join("case.json").is_file() {
+                cases.push(Case::new(dir, None)?);
                 continue;
             }
-            let read = |error| CorpusError::Read(folder.clone(), error);
-            for entry in fs::read_dir(&folder).map_err(read)? {
+            let read = |error| CorpusError::Read(dir.clone(), error);
+            for entry in fs::read_dir(&dir).map_err(read)? {
                 let entry = entry.map_err(read)?;
-                // Links are not followed: they may lead round in a circle.
+                // Symlinks are not followed, because they may form a cycle.
                 if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                    waiting.push(entry.path());
+                    pending.push(entry.path());
                 }
             }
         }
@@ -84,10 +83,10 @@ impl Corpus {
         Ok(cases)
     }
 
-    /// Puts fragments in where `expected` names them.
+    /// Replaces the `$fragment` references in `expected` with the contents of the fragments.
     ///
     /// # Errors
-    /// When one is not there.
+    /// If a fragment does not exist.
     pub fn with_fragments(&self, mut expected: Value) -> Result<Value, CorpusError> {
         for section in expected
             .as_object_mut()
@@ -106,53 +105,48 @@ impl Corpus {
     }
 }
 
-/// A case.
+/// A test case.
 #[derive(Debug, Clone)]
 pub struct Case {
-    /// Its folder's name, with its kind in front where it is one of a corpus.
+    /// The directory name, prefixed with the kind if the case is part of a corpus.
     pub name: String,
-    /// Where it lies.
-    pub folder: PathBuf,
-    /// `case.json`.
+    pub dir: PathBuf,
+    /// The contents of `case.json`.
     pub description: Value,
 }
 
 impl Case {
-    fn new(folder: PathBuf, kind: Option<&str>) -> Result<Self, CorpusError> {
-        let name = folder
+    fn new(dir: PathBuf, kind: Option<&str>) -> Result<Self, CorpusError> {
+        let name = dir
             .file_name()
             .map(|name| name.to_string_lossy().into_owned())
             .unwrap_or_default();
-        let description = read_json(&folder.join("case.json"))?;
+        let description = read_json(&dir.join("case.json"))?;
         let name = kind.map_or_else(|| name.clone(), |kind| format!("{kind}/{name}"));
-        Ok(Self {
-            name,
-            folder,
-            description,
-        })
+        Ok(Self { name, dir, description })
     }
 
-    /// The main file's name.
+    /// Returns the name of the main file.
     pub fn main(&self) -> &str {
         self.description["main"].as_str().unwrap_or("blueprint.yaml")
     }
 
-    /// Whether operations are written short in the expected plan.
+    /// Returns whether the expected plan uses the compact form for operations.
     pub fn is_compact(&self) -> bool {
         self.description["compact"] == true
     }
 
-    /// Whether the version of the language decides what may be used.
+    /// Returns whether features are checked against the DSL version.
     pub fn validates_version(&self) -> bool {
         self.description["options"]["validate_version"] != false
     }
 
-    /// One of its files, if it is there.
+    /// Reads a JSON file of the case, if it exists.
     ///
     /// # Errors
-    /// When it is there and cannot be read.
+    /// If the file exists but cannot be read.
     pub fn file(&self, name: &str) -> Result<Option<Value>, CorpusError> {
-        let path = self.folder.join(name);
+        let path = self.dir.join(name);
         if path.is_file() {
             read_json(&path).map(Some)
         } else {

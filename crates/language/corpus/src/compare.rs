@@ -1,33 +1,31 @@
-//! What two values differ in.
+//! Compares actual and expected JSON values.
 
 use serde_json::Value;
 
-/// A place where two values differ.
+/// A difference between two values.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Difference {
-    /// The way to it, with dots.
+    /// The dotted path of the difference.
     pub path: String,
-    /// What we have there.
-    pub ours: Value,
-    /// What is expected there.
+    pub actual: Value,
     pub expected: Value,
 }
 
 impl std::fmt::Display for Difference {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}: is {}, expected {}", self.path, self.ours, self.expected)
+        write!(f, "{}: is {}, expected {}", self.path, self.actual, self.expected)
     }
 }
 
-/// The innermost places where the two differ; `null` stands for what is not there. Numbers are compared as JSON writes them: 1
-/// and 1.0 differ.
-pub fn differences(ours: &Value, expected: &Value) -> Vec<Difference> {
+/// Returns the innermost differences between the two values; `null` represents a missing value. Numbers are compared by
+/// their JSON form, so 1 and 1.0 differ.
+pub fn differences(actual: &Value, expected: &Value) -> Vec<Difference> {
     let mut found = Vec::new();
-    collect(String::new(), ours, expected, &mut found);
+    collect(String::new(), actual, expected, &mut found);
     found
 }
 
-fn collect(path: String, ours: &Value, expected: &Value, found: &mut Vec<Difference>) {
+fn collect(path: String, actual: &Value, expected: &Value, found: &mut Vec<Difference>) {
     let join = |key: &str| {
         if path.is_empty() {
             key.to_owned()
@@ -35,14 +33,14 @@ fn collect(path: String, ours: &Value, expected: &Value, found: &mut Vec<Differe
             format!("{path}.{key}")
         }
     };
-    match (ours, expected) {
+    match (actual, expected) {
         (Value::Object(left), Value::Object(right)) => {
-            for (key, ours) in left {
+            for (key, actual) in left {
                 match right.get(key) {
-                    Some(expected) => collect(join(key), ours, expected, found),
+                    Some(expected) => collect(join(key), actual, expected, found),
                     None => found.push(Difference {
                         path: format!("{} (not expected)", join(key)),
-                        ours: ours.clone(),
+                        actual: actual.clone(),
                         expected: Value::Null,
                     }),
                 }
@@ -50,27 +48,27 @@ fn collect(path: String, ours: &Value, expected: &Value, found: &mut Vec<Differe
             for (key, expected) in right.iter().filter(|(key, _)| !left.contains_key(*key)) {
                 found.push(Difference {
                     path: format!("{} (missing)", join(key)),
-                    ours: Value::Null,
+                    actual: Value::Null,
                     expected: expected.clone(),
                 });
             }
         }
         (Value::Array(left), Value::Array(right)) if left.len() == right.len() => {
-            for (index, (ours, expected)) in left.iter().zip(right).enumerate() {
-                collect(format!("{path}[{index}]"), ours, expected, found);
+            for (index, (actual, expected)) in left.iter().zip(right).enumerate() {
+                collect(format!("{path}[{index}]"), actual, expected, found);
             }
         }
-        _ if ours == expected => {}
+        _ if actual == expected => {}
         _ => found.push(Difference {
             path,
-            ours: ours.clone(),
+            actual: actual.clone(),
             expected: expected.clone(),
         }),
     }
 }
 
-/// Classes of the original that leak out of its inside: it is enough to fail at the same stage.
-const LEAKED: [&str; 10] = [
+/// Internal exception classes that leak out of Cloudify. For these, any error at the same stage counts as a match.
+const INTERNAL_ERROR_CLASSES: [&str; 10] = [
     "ValueError",
     "KeyError",
     "TypeError",
@@ -83,13 +81,13 @@ const LEAKED: [&str; 10] = [
     "AssertionError",
 ];
 
-/// Whether a fault of ours is the one that is expected: by its code where that is known, else by its class.
+/// Returns whether an error matches the expected one: by code if a code is expected, and otherwise by class.
 pub(crate) fn is_expected(class: &str, code: Option<i32>, expected: &Value) -> bool {
-    if let Some(wanted) = expected["code"].as_i64() {
-        return code.map(i64::from) == Some(wanted);
+    if let Some(required) = expected["code"].as_i64() {
+        return code.map(i64::from) == Some(required);
     }
-    let wanted = expected["class"].as_str().unwrap_or_default();
-    LEAKED.contains(&wanted) || wanted == class
+    let required = expected["class"].as_str().unwrap_or_default();
+    INTERNAL_ERROR_CLASSES.contains(&required) || required == class
 }
 
 #[cfg(test)]
@@ -99,10 +97,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn differences_are_found_where_they_are() {
-        let ours = json!({"a": {"b": [1, 2]}, "c": 1, "e": 0});
+    fn differences_report_their_paths() {
+        let actual = json!({"a": {"b": [1, 2]}, "c": 1, "e": 0});
         let expected = json!({"a": {"b": [1, 3]}, "c": 1.0, "d": 0});
-        let found: Vec<String> = differences(&ours, &expected)
+        let found: Vec<String> = differences(&actual, &expected)
             .into_iter()
             .map(|difference| difference.path)
             .collect();
@@ -110,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn codes_count_before_classes() {
+    fn error_code_takes_precedence_over_class() {
         assert!(is_expected("X", Some(1), &json!({"class": "Y", "code": 1})));
         assert!(!is_expected("Y", Some(2), &json!({"class": "Y", "code": 1})));
         assert!(is_expected("Y", None, &json!({"class": "Y", "code": null})));

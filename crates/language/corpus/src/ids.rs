@@ -1,21 +1,21 @@
-//! Ids that are the same in every run.
+//! Deterministic instance IDs.
 
 use conclave_blueprint::topology::IdSource;
 
-/// A sequence of suffixes that looks random and is not.
+/// A seeded pseudo-random sequence of ID suffixes.
 #[derive(Debug, Clone)]
-pub(crate) struct Ids(u64);
+pub(crate) struct SeededIds(u64);
 
-impl Ids {
+impl SeededIds {
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed)
     }
 }
 
-impl IdSource for Ids {
+impl IdSource for SeededIds {
     fn suffix(&mut self) -> String {
         const ALPHABET: &[u8; 36] = b"abcdefghijklmnopqrstuvwxyz0123456789";
-        // A linear congruential generator; its upper bits are good enough for ids of a test.
+        // This is a linear congruential generator. Its upper bits are random enough for test IDs.
         self.0 = self
             .0
             .wrapping_mul(6_364_136_223_846_793_005)

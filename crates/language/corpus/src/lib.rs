@@ -1,16 +1,16 @@
-//! The blueprint corpus: a folder of cases, each a blueprint with what is expected to become of it.
+//! The blueprint corpus: a directory of test cases, each a blueprint with its expected results.
 //!
-//! [`results`] takes a case through parsing, deployment, modifications and evaluation; [`run`] says where that differs from what
-//! is expected. Expectations are in a canonical form, in which random ids are renamed and what has no order is
-//! sorted; [`canonical`] brings ours into the same form.
+//! [`results`] runs a case through parsing, deployment, modifications and evaluation, and [`run`] reports where the
+//! results differ from the expected ones. Expected results are stored in a canonical form, in which random IDs are
+//! renamed and unordered lists are sorted. [`canonical`] converts the actual results to the same form.
 
 pub mod canonical;
 mod case;
+mod case_storage;
 mod compare;
 mod ids;
 mod results;
 mod run;
-mod stored;
 
 pub use case::{Case, Corpus, CorpusError};
 pub use compare::{Difference, differences};

@@ -1,34 +1,36 @@
-//! What becomes of a case: its results in the form in which they are expected.
+//! Runs a case and returns its results in the format of the expected results.
 
-use conclave_blueprint::deployment::{DeploymentPlan, DeploymentRequest, Search, Surroundings, deployment_plan};
+use conclave_blueprint::deployment::{DeploymentPlan, DeploymentRequest, EntitySearch, ManagerLookup, deployment_plan};
 use conclave_blueprint::functions::{
     EvaluationContext, evaluate_capabilities, evaluate_node, evaluate_node_instance, evaluate_outputs, evaluate_payload,
 };
-use conclave_blueprint::modification::{Changes, Situation, modify};
+use conclave_blueprint::modification::{Changes, ModificationInput, modify};
 use conclave_blueprint::topology::Instance;
-use conclave_blueprint::{Fault, FolderResolver, Map, Options, Plan, PluginRecord, Value, parse_with};
+use conclave_blueprint::{
+    BlueprintError, DirectoryResolver, Map, ParseOptions, Plan, PluginMetadata, Value, parse_with,
+};
 use indexmap::IndexMap;
 use serde_json::{Value as Json, json};
 
 use crate::canonical;
 use crate::case::{Case, Corpus, CorpusError};
-use crate::ids::Ids;
-use crate::stored::Stored;
+use crate::case_storage::CaseStorage;
+use crate::ids::SeededIds;
 
-/// The results of a case, each in the form of the file `expected.<name>.json`.
+/// The results of a case, each in the format of the file `expected.<name>.json`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Results {
-    /// `{"plan": …}` or `{"error": …}`; large sections are written out.
+    /// `{"plan": …}` or `{"error": …}`. Large sections are inline instead of being replaced by fragments.
     pub plan: Json,
-    /// `{"deployment": …}` or `{"error": …}`: for cases with inputs whose plan is fine.
+    /// `{"deployment": …}` or `{"error": …}`, for cases that have inputs and a valid plan.
     pub deployment: Option<Json>,
-    /// `{"steps": …}`: for cases with modifications whose deployment is fine.
+    /// `{"steps": …}`, for cases that have modifications and a valid deployment.
     pub modify: Option<Json>,
-    /// `{"results": …}`: for cases with evaluations.
+    /// `{"results": …}`, for cases that have evaluations.
     pub evaluate: Option<Json>,
 }
 
-/// A fault as the corpus writes it.
+/// An error in the format of the corpus.
 struct Failure {
     class: &'static str,
     code: Option<i32>,
@@ -36,19 +38,19 @@ struct Failure {
     message: String,
 }
 
-impl From<Fault> for Failure {
-    fn from(fault: Fault) -> Self {
+impl From<BlueprintError> for Failure {
+    fn from(error: BlueprintError) -> Self {
         Self {
-            class: fault.class.name(),
-            code: fault.code,
-            path: fault.path,
-            message: fault.message,
+            class: error.class.name(),
+            code: error.code,
+            path: error.path,
+            message: error.message,
         }
     }
 }
 
 impl Failure {
-    /// The message is for people: expectations have none.
+    /// Returns the error as JSON. The message is only for readers; expected results do not contain one.
     fn to_json(&self) -> Json {
         let mut error = json!({"class": self.class, "code": self.code, "message": self.message});
         if !self.path.is_empty() {
@@ -58,10 +60,10 @@ impl Failure {
     }
 }
 
-/// What becomes of a case.
+/// Runs a case and returns its results.
 ///
 /// # Errors
-/// When its files cannot be read.
+/// If the files of the case cannot be read.
 pub fn results(corpus: &Corpus, case: &Case) -> Result<Results, CorpusError> {
     let plan = parse_case(corpus, case);
     let mut results = Results {
@@ -95,20 +97,20 @@ fn plan_result(case: &Case, plan: &Result<Plan, Failure>) -> Json {
 }
 
 fn parse_case(corpus: &Corpus, case: &Case) -> Result<Plan, Failure> {
-    let mut resolver = FolderResolver::new(&case.folder).with_resources(&corpus.resources());
+    let mut resolver = DirectoryResolver::new(&case.dir).with_resources(&corpus.resources());
     let records = case.description["resolver"]["plugin_metadata"].as_object();
     for (package, record) in records.into_iter().flatten() {
         let part = |key: &str| Value::from(&record[key]);
-        let record = PluginRecord {
+        let record = PluginMetadata {
             labels: part("labels"),
             blueprint_labels: part("blueprint_labels"),
             resource_tags: part("resource_tags"),
         };
         resolver = resolver.with_plugin_record(package, record);
     }
-    let options = Options {
+    let options = ParseOptions {
         validate_version: case.validates_version(),
-        ..Options::default()
+        ..ParseOptions::default()
     };
     parse_with(case.main(), &resolver, &options).map_err(|diagnostics| {
         let first = diagnostics.first();
@@ -121,21 +123,21 @@ fn parse_case(corpus: &Corpus, case: &Case) -> Result<Plan, Failure> {
     })
 }
 
-/// The model that a deployment is made in.
-struct Conditions<'c>(&'c Json);
+/// A mock of the manager's data for creating a deployment.
+struct MockManager<'c>(&'c Json);
 
-impl Surroundings for Conditions<'_> {
-    fn has_secret(&self, name: &str) -> Result<Option<bool>, Fault> {
+impl ManagerLookup for MockManager<'_> {
+    fn has_secret(&self, name: &str) -> Result<Option<bool>, BlueprintError> {
         let supported = self.0["no_secrets_support"] != true;
         Ok(supported.then(|| self.0["secrets"].get(name).is_some()))
     }
 
-    fn search(&self) -> Option<&dyn Search> {
+    fn search(&self) -> Option<&dyn EntitySearch> {
         self.0["values_getter"].is_object().then_some(self)
     }
 }
 
-impl Search for Conditions<'_> {
+impl EntitySearch for MockManager<'_> {
     fn has_deployment(&self) -> bool {
         self.0["values_getter"]["deployment_id"].is_string()
     }
@@ -144,11 +146,16 @@ impl Search for Conditions<'_> {
         self.0["values_getter"]["blueprint_id"].is_string()
     }
 
-    fn finds(&self, type_name: &str, value: &Value, constraints: &[(&str, &Value)]) -> Result<bool, Fault> {
+    fn entity_exists(
+        &self,
+        type_name: &str,
+        value: &Value,
+        constraints: &[(&str, &Value)],
+    ) -> Result<bool, BlueprintError> {
         let known = self.0["values_getter"]["values"][type_name].as_array();
         let known = known.is_some_and(|known| known.contains(&value.to_json()));
         let name = value.as_str().unwrap_or_default();
-        let fits = |pattern: &Value| {
+        let matches_pattern = |pattern: &Value| {
             let satisfies = |(key, part): (&conclave_blueprint::Text, &Value)| {
                 let part = part.as_str().unwrap_or_default();
                 match &**key {
@@ -162,7 +169,7 @@ impl Search for Conditions<'_> {
             pattern.as_map().is_none_or(|pattern| pattern.iter().all(satisfies))
         };
         let mut patterns = constraints.iter().filter(|(operator, _)| *operator == "name_pattern");
-        Ok(known && patterns.all(|(_, pattern)| fits(pattern)))
+        Ok(known && patterns.all(|(_, pattern)| matches_pattern(pattern)))
     }
 }
 
@@ -180,37 +187,37 @@ fn deploy(plan: &Plan, conditions: &Json) -> Result<DeploymentPlan, Failure> {
     Ok(deployment_plan(
         plan,
         &request,
-        &Conditions(conditions),
-        &mut Ids::new(1),
+        &MockManager(conditions),
+        &mut SeededIds::new(1),
     )?)
 }
 
 fn modify_all(request: &Json, deployed: DeploymentPlan) -> Json {
     let mut plan = deployed.plan;
     let mut instances = deployed.instances;
-    let mut ids = Ids::new(2);
+    let mut ids = SeededIds::new(2);
     let mut steps = Vec::new();
     for step in request["steps"].as_array().into_iter().flatten() {
         let before = to_json(&instances);
         let modified = with_real_ids(&step["modified"], &canonical::instances(&before).ids);
         let result = Changes::from_values(&map(&modified)).and_then(|changes| {
-            let situation = Situation {
+            let input = ModificationInput {
                 nodes: &plan.nodes,
                 previous_nodes: &plan.nodes,
                 scaling_groups: &plan.scaling_groups,
                 instances: &instances,
             };
-            modify(&situation, &changes, &mut ids)
+            modify(&input, &changes, &mut ids)
         });
         let modification = match result {
             Ok(modification) => modification,
-            Err(fault) => {
-                steps.push(Failure::from(fault).to_json());
+            Err(error) => {
+                steps.push(Failure::from(error).to_json());
                 continue;
             }
         };
         let lists = serde_json::to_value(&modification).unwrap_or_default();
-        instances = modification.finished(&instances);
+        instances = modification.instances_after_finish(&instances);
         steps.push(json!({
             "modification": canonical::modification(&lists, &before).value,
             "after": canonical::instances(&to_json(&instances)).value,
@@ -225,28 +232,28 @@ fn evaluate_all(request: &Json) -> Json {
     let results: Vec<Json> = items
         .map(|item| match evaluate(item) {
             Ok(value) => json!({"value": value.to_json()}),
-            Err(fault) => Failure::from(fault).to_json(),
+            Err(error) => Failure::from(error).to_json(),
         })
         .collect();
     json!({"results": results})
 }
 
-fn evaluate(item: &Json) -> Result<Value, Fault> {
-    let storage = Stored(&item["storage"]);
+fn evaluate(item: &Json) -> Result<Value, BlueprintError> {
+    let storage = CaseStorage(&item["storage"]);
     let payload = map(&item["payload"]);
-    let end = |key: &str| item["context"][key].as_str().map(str::to_owned);
+    let context_value = |key: &str| item["context"][key].as_str().map(str::to_owned);
     let context = EvaluationContext {
-        self_id: end("self"),
-        source_id: end("source"),
-        target_id: end("target"),
+        self_id: context_value("self"),
+        source_id: context_value("source"),
+        target_id: context_value("target"),
         self_node: None,
-        source_node: end("source_node"),
-        target_node: end("target_node"),
+        source_node: context_value("source_node"),
+        target_node: context_value("target_node"),
     };
     let result = match item["kind"].as_str() {
         Some("outputs") => evaluate_outputs(&payload, &storage),
         Some("capabilities") => evaluate_capabilities(&payload, &storage),
-        Some("node") => evaluate_node(&payload, end("instance").as_deref(), &storage),
+        Some("node") => evaluate_node(&payload, context_value("instance").as_deref(), &storage),
         Some("node_instance") => evaluate_node_instance(&payload, &storage),
         _ => evaluate_payload(&payload, &context, &storage),
     };
@@ -260,7 +267,7 @@ fn to_json(instances: &[Instance]) -> Vec<Json> {
         .collect()
 }
 
-/// Hints name instances by their canonical ids.
+/// Replaces the canonical instance IDs in the hints with the real IDs.
 fn with_real_ids(modified: &Json, canonical: &IndexMap<String, String>) -> Json {
     let real: IndexMap<&str, &str> = canonical
         .iter()
@@ -283,7 +290,7 @@ fn with_real_ids(modified: &Json, canonical: &IndexMap<String, String>) -> Json 
     modified
 }
 
-/// What finishing a modification does to the stored numbers of instances.
+/// Updates the stored instance counts, as finishing a modification does.
 fn set_counts(plan: &mut Plan, modified: &Json) {
     for (name, change) in modified.as_object().into_iter().flatten() {
         let count = Value::from(&change["instances"]);

@@ -1,4 +1,4 @@
-//! Comparing what becomes of a case with what is expected.
+//! Compares the results of a case with the expected results.
 
 use serde_json::Value as Json;
 
@@ -6,49 +6,48 @@ use crate::case::{Case, Corpus, CorpusError};
 use crate::compare::{differences, is_expected};
 use crate::results::results;
 
-/// A part of a case.
+/// A stage of a case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
     /// Parsing.
     Plan,
-    /// Making a deployment.
+    /// Creating the deployment.
     Deployment,
-    /// Modifying it.
+    /// Modifying the deployment.
     Modification,
     /// Evaluating functions at run time.
     Evaluation,
 }
 
-/// What became of a part of a case.
+/// The outcome of one stage of a case.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Outcome {
-    /// The case.
+    /// The name of the case.
     pub case: String,
-    /// The part.
     pub stage: Stage,
-    /// Where it differs from what is expected; nothing if it does not.
-    pub faults: Vec<String>,
+    /// The differences from the expected result; empty if the stage passed.
+    pub mismatches: Vec<String>,
 }
 
 impl Outcome {
-    /// Whether it is as expected.
-    pub fn is_good(&self) -> bool {
-        self.faults.is_empty()
+    /// Returns whether the result matches the expected one.
+    pub fn passed(&self) -> bool {
+        self.mismatches.is_empty()
     }
 }
 
-/// Compares all results of a case that it has expectations for.
+/// Runs a case and compares each result for which it has an expected result.
 ///
 /// # Errors
-/// When its files cannot be read.
+/// If the files of the case cannot be read.
 pub fn run(corpus: &Corpus, case: &Case) -> Result<Vec<Outcome>, CorpusError> {
     let results = results(corpus, case)?;
     let mut outcomes = Vec::new();
-    let mut add = |stage: Stage, faults: Vec<String>| {
+    let mut add = |stage: Stage, mismatches: Vec<String>| {
         outcomes.push(Outcome {
             case: case.name.clone(),
             stage,
-            faults,
+            mismatches,
         })
     };
     if let Some(expected) = case.file("expected.plan.json")? {
@@ -58,7 +57,7 @@ pub fn run(corpus: &Corpus, case: &Case) -> Result<Vec<Outcome>, CorpusError> {
         };
         add(Stage::Plan, compare(&results.plan, &expected));
     }
-    for (stage, file, list, ours) in [
+    for (stage, file, list, actual) in [
         (Stage::Deployment, "expected.deployment.json", None, results.deployment),
         (
             Stage::Modification,
@@ -74,45 +73,49 @@ pub fn run(corpus: &Corpus, case: &Case) -> Result<Vec<Outcome>, CorpusError> {
         ),
     ] {
         let Some(expected) = case.file(file)? else { continue };
-        let ours = ours.unwrap_or_default();
-        let faults = match list {
-            None => compare(&ours, &expected),
-            Some(list) => compare_all(&ours[list], &expected[list]),
+        let actual = actual.unwrap_or_default();
+        let mismatches = match list {
+            None => compare(&actual, &expected),
+            Some(list) => compare_all(&actual[list], &expected[list]),
         };
-        add(stage, faults);
+        add(stage, mismatches);
     }
     Ok(outcomes)
 }
 
-/// Compares a result, or its error, with what is expected.
-fn compare(ours: &Json, expected: &Json) -> Vec<String> {
-    match (ours.get("error"), expected.get("error")) {
-        (Some(ours), Some(expected)) => {
-            let code = ours["code"].as_i64().and_then(|code| i32::try_from(code).ok());
-            if is_expected(ours["class"].as_str().unwrap_or_default(), code, expected) {
+/// Compares a result or error with the expected one.
+fn compare(actual: &Json, expected: &Json) -> Vec<String> {
+    match (actual.get("error"), expected.get("error")) {
+        (Some(actual), Some(expected)) => {
+            let code = actual["code"].as_i64().and_then(|code| i32::try_from(code).ok());
+            if is_expected(actual["class"].as_str().unwrap_or_default(), code, expected) {
                 return Vec::new();
             }
-            vec![format!("is {ours}, expected {expected}")]
+            vec![format!("is {actual}, expected {expected}")]
         }
-        (Some(ours), None) => vec![format!("is {ours}, expected a result")],
+        (Some(actual), None) => vec![format!("is {actual}, expected a result")],
         (None, Some(expected)) => vec![format!("is fine, expected {expected}")],
-        (None, None) => differences(ours, expected).iter().map(ToString::to_string).collect(),
+        (None, None) => differences(actual, expected).iter().map(ToString::to_string).collect(),
     }
 }
 
-fn compare_all(ours: &Json, expected: &Json) -> Vec<String> {
+fn compare_all(actual: &Json, expected: &Json) -> Vec<String> {
     let list = |value: &Json| value.as_array().cloned().unwrap_or_default();
-    let (ours, expected) = (list(ours), list(expected));
-    let mut faults = Vec::new();
-    if ours.len() < expected.len() {
-        faults.push(format!("there are {} results, expected {}", ours.len(), expected.len()));
+    let (actual, expected) = (list(actual), list(expected));
+    let mut mismatches = Vec::new();
+    if actual.len() < expected.len() {
+        mismatches.push(format!(
+            "there are {} results, expected {}",
+            actual.len(),
+            expected.len()
+        ));
     }
-    for (index, (ours, expected)) in ours.iter().zip(&expected).enumerate() {
-        faults.extend(
-            compare(ours, expected)
+    for (index, (actual, expected)) in actual.iter().zip(&expected).enumerate() {
+        mismatches.extend(
+            compare(actual, expected)
                 .into_iter()
-                .map(|fault| format!("{index}: {fault}")),
+                .map(|mismatch| format!("{index}: {mismatch}")),
         );
     }
-    faults
+    mismatches
 }

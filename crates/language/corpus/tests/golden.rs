@@ -1,28 +1,29 @@
-//! Every case gives what it is expected to give, none left out: the project's own, and public blueprints where there are any.
+//! Checks that every case produces its expected results, with no exceptions. It covers the project's own cases, and the
+//! public blueprints if they are available.
 
-#![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use std::path::{Path, PathBuf};
 
 use conclave_corpus::{Corpus, run};
 
-/// Asked at run time: clones that share a target folder share this program.
+/// Reads the variable at run time, because checkouts that share a target directory also share this test binary.
 fn package_dir() -> PathBuf {
     std::env::var_os("CARGO_MANIFEST_DIR").unwrap().into()
 }
 
-fn check(folder: &Path) {
-    let corpus = Corpus::new(folder);
+fn check(dir: &Path) {
+    let corpus = Corpus::new(dir);
     let cases = corpus.cases().unwrap();
-    assert!(!cases.is_empty(), "there are no cases in {}", folder.display());
+    assert!(!cases.is_empty(), "there are no cases in {}", dir.display());
     let mut bad = Vec::new();
     let mut count = 0;
     for case in &cases {
         for outcome in run(&corpus, case).unwrap() {
             count += 1;
-            if let Some(fault) = outcome.faults.first() {
-                let fault: String = fault.chars().take(600).collect();
-                bad.push(format!("{} {:?}: {fault}", outcome.case, outcome.stage));
+            if let Some(mismatch) = outcome.mismatches.first() {
+                let mismatch: String = mismatch.chars().take(600).collect();
+                bad.push(format!("{} {:?}: {mismatch}", outcome.case, outcome.stage));
             }
         }
     }
@@ -31,7 +32,7 @@ fn check(folder: &Path) {
 }
 
 #[test]
-fn own_cases_give_what_is_expected() {
+fn own_cases_match_expected_results() {
     check(&package_dir().join("cases"));
 }
 

@@ -1,4 +1,4 @@
-//! Names for the vertices of a graph that do not depend on how they were called: by refinement of colours.
+//! Canonical labelling of a graph by colour refinement. The labels do not depend on the original vertex names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use sha2::{Digest, Sha256};
 
 use super::text::text;
 
-/// A graph: for every vertex what it is by itself, and edges with labels.
+/// A graph with an initial value for each vertex, and labelled edges.
 #[derive(Debug, Default)]
 pub(super) struct Graph {
     pub(super) seeds: IndexMap<String, Value>,
@@ -19,7 +19,7 @@ fn digest(value: &Value) -> String {
     digest_of(&text(value))
 }
 
-/// The digest of a text, in hexadecimal digits.
+/// Returns the SHA-256 digest of a string in hexadecimal.
 pub(super) fn digest_of(text: &str) -> String {
     let mut hex = String::with_capacity(64);
     for byte in Sha256::digest(text.as_bytes()) {
@@ -31,7 +31,7 @@ pub(super) fn digest_of(text: &str) -> String {
 type Edges<'g> = Vec<Vec<(&'g str, usize)>>;
 
 impl Graph {
-    /// A colour for every vertex, all different: equal for graphs that are equal but for the names of their vertices.
+    /// Returns a distinct colour for each vertex. Graphs that differ only in their vertex names get the same colours.
     pub(super) fn colours(&self) -> IndexMap<String, String> {
         let count = self.seeds.len();
         let (mut outgoing, mut incoming): (Edges<'_>, Edges<'_>) = (vec![Vec::new(); count], vec![Vec::new(); count]);
@@ -50,12 +50,12 @@ impl Graph {
     }
 }
 
-/// Mixes the colours of the neighbours into each colour until that tells no more vertices apart.
+/// Mixes the neighbours' colours into each colour until this no longer distinguishes more vertices.
 fn refine(mut colours: Vec<String>, outgoing: &Edges<'_>, incoming: &Edges<'_>) -> Vec<String> {
     let distinct = |colours: &[String]| colours.iter().collect::<BTreeSet<_>>().len();
     let mut count = distinct(&colours);
     loop {
-        let around = |edges: &[(&str, usize)]| {
+        let neighbours = |edges: &[(&str, usize)]| {
             let mut seen: Vec<(&str, &str)> = edges
                 .iter()
                 .map(|(label, other)| (*label, colours[*other].as_str()))
@@ -69,8 +69,8 @@ fn refine(mut colours: Vec<String>, outgoing: &Edges<'_>, incoming: &Edges<'_>) 
             .map(|vertex| {
                 digest(&json!([
                     colours[vertex],
-                    around(&outgoing[vertex]),
-                    around(&incoming[vertex])
+                    neighbours(&outgoing[vertex]),
+                    neighbours(&incoming[vertex])
                 ]))
             })
             .collect();
@@ -83,7 +83,7 @@ fn refine(mut colours: Vec<String>, outgoing: &Edges<'_>, incoming: &Edges<'_>) 
     }
 }
 
-/// A vertex of the smallest colour that several share.
+/// Returns a vertex with the smallest colour that several vertices share.
 fn first_tie(colours: &[String]) -> Option<usize> {
     let mut classes: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for (vertex, colour) in colours.iter().enumerate() {

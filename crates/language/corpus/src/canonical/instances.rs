@@ -1,4 +1,4 @@
-//! The canonical form of node instances: ids renamed to `<node or group>#<n>`.
+//! The canonical form of node instances, in which IDs are renamed to `<node or group>#<n>`.
 
 use indexmap::IndexMap;
 use serde_json::{Value, json};
@@ -6,12 +6,12 @@ use serde_json::{Value, json};
 use super::colour::Graph;
 use super::text::text;
 
-/// Lists of instances whose ids are renamed together, and the new id of every old one.
+/// Instances with canonical IDs, and the mapping from the old IDs.
 #[derive(Debug, Clone)]
 pub struct Renamed<T> {
-    /// What was renamed.
+    /// The renamed instances.
     pub value: T,
-    /// New ids by old ones, groups and hosts included.
+    /// New IDs by old ID, including groups and hosts.
     pub ids: IndexMap<String, String>,
 }
 
@@ -34,7 +34,7 @@ pub fn instances(list: &[Value]) -> Renamed<Vec<Value>> {
     Renamed { value, ids }
 }
 
-/// Renames the instances of a modification's four lists, together with those that there were before.
+/// Renames the instances in the four lists of a modification, consistently with the instances that existed before it.
 pub fn modification(lists: &Value, before: &[Value]) -> Renamed<Value> {
     const LISTS: [&str; 4] = [
         "added_and_related",
@@ -73,7 +73,7 @@ pub fn modification(lists: &Value, before: &[Value]) -> Renamed<Value> {
     }
 }
 
-/// Adds a list's vertices and edges; `tag` tells the edges of several lists apart.
+/// Adds the vertices and edges of a list. `tag` distinguishes the edges of different lists.
 fn collect(list: &[Value], tag: &str, names: &mut IndexMap<String, String>, graph: &mut Graph) {
     for instance in list {
         names
@@ -142,7 +142,7 @@ fn rewrite(instance: &Value, ids: &IndexMap<String, String>) -> Value {
             })
         })
         .collect();
-    // The order of several targets of one relationship is free.
+    // The order of several targets of one relationship is unspecified, so they are sorted.
     let mut order: IndexMap<(String, String), usize> = IndexMap::new();
     let kind = |relationship: &Value| (string(relationship, "type"), string(relationship, "target_name"));
     for (index, relationship) in relationships.iter().enumerate() {
@@ -178,8 +178,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_instances_do_not_matter() {
-        let make = |ids: [&str; 4]| {
+    fn canonical_form_does_not_depend_on_instance_ids() {
+        let build = |ids: [&str; 4]| {
             let [a, b, c, d] = ids;
             let relate = |target: &str| json!([{"type": "t", "target_name": "n", "target_id": target}]);
             vec![
@@ -189,8 +189,8 @@ mod tests {
                 json!({"id": d, "node_id": "m", "relationships": relate(a), "host_id": b}),
             ]
         };
-        let first = instances(&make(["n_1", "n_2", "m_1", "m_2"]));
-        let mut other = make(["n_x", "n_a", "m_z", "m_b"]);
+        let first = instances(&build(["n_1", "n_2", "m_1", "m_2"]));
+        let mut other = build(["n_x", "n_a", "m_z", "m_b"]);
         other.reverse();
         assert_eq!(first.value, instances(&other).value);
     }

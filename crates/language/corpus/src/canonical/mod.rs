@@ -1,5 +1,5 @@
-//! The canonical form of plans, deployment plans and modifications: two results are equal exactly when their canonical forms
-//! are.
+//! The canonical form of plans, deployment plans and modifications. Two results are equivalent if and only if their
+//! canonical forms are equal.
 
 mod colour;
 mod instances;

@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use super::instances::instances;
 use super::text::text;
 
-/// What a deployment plan takes over from the plan, and what is not repeated for that reason.
+/// Sections that a deployment plan copies unchanged from the plan, and that its canonical form therefore omits.
 const UNCHANGED: [&str; 17] = [
     "version",
     "description",
@@ -32,7 +32,7 @@ const PLAN_PLUGINS: [&str; 3] = [
     "host_agent_plugins_to_install",
 ];
 
-/// The canonical form of a plan. `compact` shortens what real blueprints repeat.
+/// Returns the canonical form of a plan. `compact` abbreviates the parts that real blueprints repeat.
 pub fn plan(plan: &Value, compact: bool) -> Value {
     let mut result = plan.clone();
     let mut nodes: Vec<Value> = plan["nodes"].as_array().cloned().unwrap_or_default();
@@ -55,16 +55,16 @@ pub fn plan(plan: &Value, compact: bool) -> Value {
     }
     for section in ["groups", "scaling_groups"] {
         for group in result[section].as_object_mut().into_iter().flat_map(Map::values_mut) {
-            sort_texts(&mut group["members"]);
+            sort_by_json(&mut group["members"]);
         }
     }
-    sort_texts(&mut result["imported_blueprints"]);
+    sort_by_json(&mut result["imported_blueprints"]);
     for list in result["requirements"]
         .as_object_mut()
         .into_iter()
         .flat_map(Map::values_mut)
     {
-        sort_texts(list);
+        sort_by_json(list);
     }
     if let Some(map) = result.as_object_mut() {
         map.remove("node_instances");
@@ -73,7 +73,7 @@ pub fn plan(plan: &Value, compact: bool) -> Value {
     result
 }
 
-fn sort_texts(list: &mut Value) {
+fn sort_by_json(list: &mut Value) {
     if let Some(items) = list.as_array_mut() {
         items.sort_by_key(text);
     }
@@ -86,7 +86,7 @@ fn sort_plugins(holder: &mut Value, key: &str) {
     }
 }
 
-/// Leaves the interfaces out, writes repeated operations short and plugins as references into `table`.
+/// Removes the interfaces, abbreviates repeated operations, and replaces plugins with references into `table`.
 fn shorten(node: &mut Value, table: &mut Map<String, Value>) {
     if let Some(map) = node.as_object_mut() {
         map.remove("interfaces");
@@ -127,17 +127,17 @@ fn shorten_operations(holder: &mut Value, key: &str) {
         let mut same = operations
             .iter()
             .filter(|(other, value)| other.ends_with(&ending) && *value == operation);
-        let written = match (same.next(), same.next()) {
+        let abbreviated = match (same.next(), same.next()) {
             (Some((full, _)), None) => format!("={full}").into(),
             _ if *operation == no_op => "-".into(),
             _ => operation.clone(),
         };
-        short.insert(name.clone(), written);
+        short.insert(name.clone(), abbreviated);
     }
     *operations = short;
 }
 
-/// Replaces large sections by the digests of their canonical texts, as expectations do.
+/// Replaces large sections with the digests of their canonical JSON, as in the expected results.
 pub fn with_digests(mut plan: Value) -> Value {
     const SECTIONS: [&str; 5] = [
         "relationships",
@@ -146,18 +146,18 @@ pub fn with_digests(mut plan: Value) -> Value {
         "policy_types",
         "policy_triggers",
     ];
-    const CHARACTERS_MIN: usize = 1_500;
+    const MIN_FRAGMENT_CHARS: usize = 1_500;
     for key in SECTIONS {
         let Some(section) = plan.get_mut(key) else { continue };
         let text = text(section);
-        if text.chars().count() >= CHARACTERS_MIN {
+        if text.chars().count() >= MIN_FRAGMENT_CHARS {
             *section = json!({"$fragment": super::colour::digest_of(&text)});
         }
     }
     plan
 }
 
-/// The canonical form of a deployment plan that was made from `original`: what it changes, and its instances.
+/// Returns the canonical form of a deployment plan that was created from `original`: its changes and its instances.
 pub fn deployment(original: &Value, deployment: &Value) -> Value {
     let before = plan(original, true);
     let after = plan(deployment, true);
@@ -173,7 +173,7 @@ pub fn deployment(original: &Value, deployment: &Value) -> Value {
         let old = old
             .binary_search_by(|other| other["id"].as_str().cmp(&node["id"].as_str()))
             .ok()
-            .map(|at| &old[at]);
+            .map(|index| &old[index]);
         let fields: Map<String, Value> = node
             .as_object()
             .into_iter()

@@ -1,8 +1,8 @@
-//! The canonical text of a value: keys sorted, no blanks, nothing escaped that need not be.
+//! Canonical JSON: sorted keys, no whitespace, and minimal escaping.
 
 use serde_json::Value;
 
-/// The canonical text.
+/// Returns the canonical JSON of a value.
 pub fn text(value: &Value) -> String {
     let mut out = String::new();
     push(&mut out, value);
@@ -22,7 +22,8 @@ fn push(out: &mut String, value: &Value) {
             out.push(']');
         }
         Value::Object(map) => {
-            // Whether maps keep an order depends on a feature that any crate may switch on: sort them here.
+            // Whether `serde_json` maps preserve insertion order depends on a feature that any crate may enable, so the
+            // keys are sorted here.
             let mut entries: Vec<_> = map.iter().collect();
             entries.sort_by(|left, right| left.0.cmp(right.0));
             out.push('{');
@@ -41,13 +42,14 @@ fn push(out: &mut String, value: &Value) {
     }
 }
 
-/// As the tools that made the expectations write it: with an exponent of two digits and a sign, below 1e-4 and from 1e16 on.
+/// Formats a float like the tools that generated the expected results: with a signed exponent of at least two digits
+/// below 1e-4 and from 1e16 upwards.
 fn float(number: f64) -> String {
     if number == 0.0 || (1e-4..1e16).contains(&number.abs()) {
         return format!("{number:?}");
     }
-    let shown = format!("{number:e}");
-    let (digits, exponent) = shown.split_once('e').unwrap_or((&shown, "0"));
+    let formatted = format!("{number:e}");
+    let (digits, exponent) = formatted.split_once('e').unwrap_or((&formatted, "0"));
     let (sign, exponent) = exponent.strip_prefix('-').map_or(('+', exponent), |rest| ('-', rest));
     format!("{digits}e{sign}{exponent:0>2}")
 }
@@ -55,7 +57,7 @@ fn float(number: f64) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn keys_are_sorted_and_nothing_is_blank() {
+    fn canonical_json_has_sorted_keys_and_no_whitespace() {
         let value = serde_json::json!({"b": [1, "é\n"], "a": null});
         assert_eq!(super::text(&value), r#"{"a":null,"b":[1,"é\n"]}"#);
         assert_eq!(

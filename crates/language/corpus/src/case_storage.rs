@@ -1,15 +1,15 @@
-//! What functions read at run time, out of a case.
+//! A `Storage` implementation that reads runtime data from a test case.
 
 use std::sync::Arc;
 
 use conclave_blueprint::functions::{Storage, StoredInstance, StoredNode, not_found};
-use conclave_blueprint::{Fault, Map, Text, Value};
+use conclave_blueprint::{BlueprintError, Map, Text, Value};
 use serde_json::Value as Json;
 
 const CONTAINED_IN: &str = "cloudify.relationships.contained_in";
 
-/// The `storage` of an evaluation.
-pub(crate) struct Stored<'c>(pub(crate) &'c Json);
+/// The `storage` object of an evaluation.
+pub(crate) struct CaseStorage<'c>(pub(crate) &'c Json);
 
 fn text(value: &Json) -> Text {
     value.as_str().unwrap_or_default().into()
@@ -41,8 +41,8 @@ fn stored_instance(instance: &Json) -> Arc<StoredInstance> {
     })
 }
 
-impl Stored<'_> {
-    fn entry(&self, section: &str, keys: &[&str]) -> Result<Value, Fault> {
+impl CaseStorage<'_> {
+    fn entry(&self, section: &str, keys: &[&str]) -> Result<Value, BlueprintError> {
         let found = keys.iter().try_fold(&self.0[section], |value, key| value.get(*key));
         found
             .map(Value::from)
@@ -50,12 +50,12 @@ impl Stored<'_> {
     }
 }
 
-impl Storage for Stored<'_> {
-    fn input(&self, name: &str) -> Result<Option<Value>, Fault> {
+impl Storage for CaseStorage<'_> {
+    fn input(&self, name: &str) -> Result<Option<Value>, BlueprintError> {
         Ok(self.0["inputs"].get(name).map(Value::from))
     }
 
-    fn node(&self, id: &str) -> Result<Arc<StoredNode>, Fault> {
+    fn node(&self, id: &str) -> Result<Arc<StoredNode>, BlueprintError> {
         let node = list(self.0, "nodes")
             .iter()
             .find(|node| node["id"] == id)
@@ -72,7 +72,7 @@ impl Storage for Stored<'_> {
         }))
     }
 
-    fn instances_of(&self, node: &str) -> Result<Vec<Arc<StoredInstance>>, Fault> {
+    fn instances_of(&self, node: &str) -> Result<Vec<Arc<StoredInstance>>, BlueprintError> {
         let all = list(self.0, "node_instances").iter();
         Ok(all
             .filter(|instance| instance["node_id"] == node)
@@ -80,38 +80,38 @@ impl Storage for Stored<'_> {
             .collect())
     }
 
-    fn instance(&self, id: &str) -> Result<Arc<StoredInstance>, Fault> {
+    fn instance(&self, id: &str) -> Result<Arc<StoredInstance>, BlueprintError> {
         let found = list(self.0, "node_instances")
             .iter()
             .find(|instance| instance["id"] == id);
         found.map(stored_instance).ok_or_else(|| not_found("node instance", id))
     }
 
-    fn secret(&self, name: &str) -> Result<Option<Text>, Fault> {
+    fn secret(&self, name: &str) -> Result<Option<Text>, BlueprintError> {
         Ok(self.0["secrets"].get(name).map(text))
     }
 
-    fn capability(&self, deployment: &str, name: &str) -> Result<Value, Fault> {
+    fn capability(&self, deployment: &str, name: &str) -> Result<Value, BlueprintError> {
         self.entry("capabilities", &[deployment, name])
     }
 
-    fn group_capability(&self, path: &[Value]) -> Result<Value, Fault> {
+    fn group_capability(&self, path: &[Value]) -> Result<Value, BlueprintError> {
         let keys: Vec<&str> = path.iter().take(2).filter_map(Value::as_str).collect();
         self.entry("group_capabilities", &keys)
     }
 
-    fn label(&self, key: &str) -> Result<Vec<Text>, Fault> {
+    fn label(&self, key: &str) -> Result<Vec<Text>, BlueprintError> {
         let values = self.0["labels"].get(key).and_then(Json::as_array);
         values
             .map(|values| values.iter().map(text).collect())
             .ok_or_else(|| not_found("label", key))
     }
 
-    fn sys(&self, entity: &str, property: &str) -> Result<Value, Fault> {
+    fn sys(&self, entity: &str, property: &str) -> Result<Value, BlueprintError> {
         self.entry("sys", &[entity, property])
     }
 
-    fn consumers(&self) -> Result<Vec<(Text, Text)>, Fault> {
+    fn consumers(&self) -> Result<Vec<(Text, Text)>, BlueprintError> {
         let consumers = self.0["consumers"].as_object().into_iter().flatten();
         Ok(consumers.map(|(id, name)| (id.as_str().into(), text(name))).collect())
     }
