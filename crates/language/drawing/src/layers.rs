@@ -1,27 +1,29 @@
-//! The order of siblings: in layers, so that arrows lead down, and within the layers so that few of them cross.
+//! Layered layout of sibling boxes: assigns layers so that arrows point down, and orders each layer to reduce
+//! crossings.
 
 use rustc_hash::FxHashMap as HashMap;
 
-/// How often the layers are gone through to bring connected siblings near each other.
+/// Number of sweeps over the layers during crossing reduction.
 const SWEEPS: usize = 6;
-/// Arrows that pass through layers get places there, unless they are so many that nobody could follow them anyway.
-const PASSES_MAX: usize = 20_000;
+/// Maximum number of dummy slots for arrows that span several layers. Above this limit, no dummy slots are created,
+/// because the arrows would be unreadable anyway.
+const MAX_DUMMY_SLOTS: usize = 20_000;
 
-/// What stands at a place of a layer.
+/// An entry in a layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Slot {
-    /// A sibling, by its position among them.
+    /// A sibling, identified by its index.
     Item(usize),
-    /// Where an arrow, by its position, passes through the layer.
-    Pass(usize),
+    /// A dummy slot that reserves space for the arrow with this index to pass through the layer.
+    Dummy(usize),
 }
 
-/// Siblings in layers.
+/// Siblings arranged in layers.
 #[derive(Debug, Default)]
 pub(crate) struct Layers {
     pub(crate) rows: Vec<Vec<Slot>>,
-    /// By arrow: its way through the layers, as layer and place, from the source's side to the target's.
-    pub(crate) passes: Vec<Vec<(usize, usize)>>,
+    /// For each arrow, the layer and position of its dummy slots, ordered from source to target.
+    pub(crate) dummy_slots: Vec<Vec<(usize, usize)>>,
 }
 
 /// Arranges `count` siblings with arrows between them; siblings without arrows are left out.
@@ -42,12 +44,12 @@ pub(crate) fn arrange(count: usize, arrows: &[(usize, usize)]) -> Layers {
     for item in (0..count).filter(|item| connected[*item]) {
         rows[levels[item]].push(Slot::Item(item));
     }
-    // Neighbours of every slot in the layer above and below, passes included.
+    // Each link connects two slots in adjacent layers, including dummy slots.
     let mut links: Vec<(Slot, Slot)> = Vec::new();
     let length = |(source, target): &(usize, usize)| levels[*source].abs_diff(levels[*target]).saturating_sub(1);
-    let few = arrows.iter().map(length).sum::<usize>() <= PASSES_MAX;
+    let within_limit = arrows.iter().map(length).sum::<usize>() <= MAX_DUMMY_SLOTS;
     for (index, (source, target)) in arrows.iter().enumerate() {
-        if !few && levels[*source].abs_diff(levels[*target]) > 1 {
+        if !within_limit && levels[*source].abs_diff(levels[*target]) > 1 {
             continue;
         }
         let (top, bottom) = if levels[*source] <= levels[*target] {
@@ -58,36 +60,36 @@ pub(crate) fn arrange(count: usize, arrows: &[(usize, usize)]) -> Layers {
         let mut above = Slot::Item(top);
         let between = levels[bottom].saturating_sub(levels[top] + 1);
         for row in rows.iter_mut().skip(levels[top] + 1).take(between) {
-            row.push(Slot::Pass(index));
-            links.push((above, Slot::Pass(index)));
-            above = Slot::Pass(index);
+            row.push(Slot::Dummy(index));
+            links.push((above, Slot::Dummy(index)));
+            above = Slot::Dummy(index);
         }
         links.push((above, Slot::Item(bottom)));
     }
     reduce_crossings(&mut rows, &levels, &links);
-    let mut passes = vec![Vec::new(); arrows.len()];
+    let mut dummy_slots = vec![Vec::new(); arrows.len()];
     for (level, row) in rows.iter().enumerate() {
-        for (place, slot) in row.iter().enumerate() {
-            if let Slot::Pass(arrow) = slot {
-                passes[*arrow].push((level, place));
+        for (position, slot) in row.iter().enumerate() {
+            if let Slot::Dummy(arrow) = slot {
+                dummy_slots[*arrow].push((level, position));
             }
         }
     }
     for (index, (source, target)) in arrows.iter().enumerate() {
         if levels[*source] > levels[*target] {
-            passes[index].reverse();
+            dummy_slots[index].reverse();
         }
     }
-    Layers { rows, passes }
+    Layers { rows, dummy_slots }
 }
 
-/// The length of the longest way to each sibling, arrows that close a circle left out.
+/// Returns each sibling's layer: the length of the longest path to it, ignoring arrows that close a cycle.
 fn levels(count: usize, arrows: &[(usize, usize)]) -> Vec<usize> {
     let mut outgoing: Vec<Vec<usize>> = vec![Vec::new(); count];
     for (source, target) in arrows.iter().filter(|(source, target)| source != target) {
         outgoing[*source].push(*target);
     }
-    // A walk in depth first; an arrow to what the walk stands in closes a circle.
+    // This is a depth-first search. An arrow to an item that is still on the stack closes a cycle.
     let mut state = vec![0_u8; count];
     let mut finished: Vec<usize> = Vec::with_capacity(count);
     let mut forward: Vec<Vec<usize>> = vec![Vec::new(); count];
@@ -124,7 +126,7 @@ fn levels(count: usize, arrows: &[(usize, usize)]) -> Vec<usize> {
             levels[*target] = levels[*target].max(levels[*item] + 1);
         }
     }
-    // What has only targets sinks down to just above the nearest of them.
+    // An item without incoming arrows moves down to the layer just above its nearest target.
     for item in &finished {
         let nearest = forward[*item].iter().map(|target| levels[*target]).min();
         let is_source = levels[*item] == 0;
@@ -135,25 +137,25 @@ fn levels(count: usize, arrows: &[(usize, usize)]) -> Vec<usize> {
     levels
 }
 
-/// What a slot is linked to in the next layer. A key is its kind, its number and its layer.
+/// The slots that each slot is linked to in an adjacent layer. A key consists of the slot's kind, index and layer.
 type Neighbours = HashMap<(u8, usize, usize), Vec<(u8, usize, usize)>>;
 
-/// Sorts each layer by the mean place of its neighbours, downwards and upwards in turn.
+/// Sorts each layer by the mean position of its neighbours (barycenter heuristic), sweeping down and up alternately.
 fn reduce_crossings(rows: &mut [Vec<Slot>], levels: &[usize], links: &[(Slot, Slot)]) {
     let key = |slot: Slot, level: usize| match slot {
         Slot::Item(item) => (0, item, levels[item]),
-        Slot::Pass(arrow) => (1, arrow, level),
+        Slot::Dummy(arrow) => (1, arrow, level),
     };
-    // A pass has one place in each layer that it goes through, so its key names the layer as well.
+    // An arrow has one dummy slot in each layer that it crosses, so the key includes the layer.
     let mut above = Neighbours::default();
     let mut below = Neighbours::default();
     let mut depth: HashMap<usize, usize> = HashMap::default();
     for (top, bottom) in links {
         let level = match top {
             Slot::Item(item) => levels[*item],
-            Slot::Pass(arrow) => depth[arrow],
+            Slot::Dummy(arrow) => depth[arrow],
         };
-        if let Slot::Pass(arrow) = bottom {
+        if let Slot::Dummy(arrow) = bottom {
             depth.insert(*arrow, level + 1);
         }
         let (top, bottom) = (key(*top, level), key(*bottom, level + 1));
@@ -171,32 +173,32 @@ fn reduce_crossings(rows: &mut [Vec<Slot>], levels: &[usize], links: &[(Slot, Sl
             let other = if downwards { level - 1 } else { level + 1 };
             let neighbours = if downwards { &above } else { &below };
             let width = rows[other].len().max(1) as f64;
-            let places: HashMap<_, f64> = rows[other]
+            let positions: HashMap<_, f64> = rows[other]
                 .iter()
                 .enumerate()
-                .map(|(place, slot)| (key(*slot, other), (place as f64 + 0.5) / width))
+                .map(|(position, slot)| (key(*slot, other), (position as f64 + 0.5) / width))
                 .collect();
-            let own = rows[level].len().max(1) as f64;
-            let mut weighed: Vec<(f64, Slot)> = rows[level]
+            let row_width = rows[level].len().max(1) as f64;
+            let mut weighted: Vec<(f64, Slot)> = rows[level]
                 .iter()
                 .enumerate()
-                .map(|(place, slot)| {
+                .map(|(position, slot)| {
                     let near: Vec<f64> = neighbours
                         .get(&key(*slot, level))
                         .into_iter()
                         .flatten()
-                        .filter_map(|neighbour| places.get(neighbour).copied())
+                        .filter_map(|neighbour| positions.get(neighbour).copied())
                         .collect();
-                    // What has no neighbours there keeps its place.
+                    // A slot without neighbours in the other layer keeps its position.
                     let mean = match near.len() {
-                        0 => (place as f64 + 0.5) / own,
+                        0 => (position as f64 + 0.5) / row_width,
                         count => near.iter().sum::<f64>() / count as f64,
                     };
                     (mean, *slot)
                 })
                 .collect();
-            weighed.sort_by(|left, right| left.0.total_cmp(&right.0));
-            rows[level] = weighed.into_iter().map(|(_, slot)| slot).collect();
+            weighted.sort_by(|left, right| left.0.total_cmp(&right.0));
+            rows[level] = weighted.into_iter().map(|(_, slot)| slot).collect();
         }
     }
 }
@@ -206,30 +208,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn arrows_lead_down_and_long_ones_pass_between() {
+    fn arrows_point_down_and_long_arrows_get_dummy_slots() {
         let layers = arrange(4, &[(0, 1), (1, 2), (0, 2)]);
         assert_eq!(layers.rows.len(), 3);
         assert_eq!(layers.rows[0], [Slot::Item(0)]);
         assert_eq!(layers.rows[2], [Slot::Item(2)]);
-        assert_eq!(layers.passes[2].len(), 1);
-        assert!(layers.rows[1].contains(&Slot::Item(1)) && layers.rows[1].contains(&Slot::Pass(2)));
+        assert_eq!(layers.dummy_slots[2].len(), 1);
+        assert!(layers.rows[1].contains(&Slot::Item(1)) && layers.rows[1].contains(&Slot::Dummy(2)));
     }
 
     #[test]
-    fn circles_are_no_obstacle() {
+    fn cyclic_graph_is_layered() {
         let layers = arrange(3, &[(0, 1), (1, 2), (2, 0)]);
         assert_eq!(layers.rows.len(), 3);
     }
 
     #[test]
-    fn crossings_are_untangled() {
+    fn crossings_are_removed() {
         let layers = arrange(4, &[(0, 3), (1, 2)]);
-        let place = |item: usize| {
+        let position = |item: usize| {
             layers
                 .rows
                 .iter()
                 .find_map(|row| row.iter().position(|slot| *slot == Slot::Item(item)))
         };
-        assert_eq!(place(0) < place(1), place(3) < place(2));
+        assert_eq!(position(0) < position(1), position(3) < position(2));
     }
 }

@@ -1,25 +1,24 @@
-//! Where every box is and how large.
+//! Computes the position and size of every box.
 
 use super::layers::{Layers, Slot, arrange};
 use super::tree::{BoxId, Tree};
 
-/// Space between siblings, and between a box and what lies in it.
+/// Gap between siblings. `PADDING` is the gap between a box and its children.
 const GAP: f64 = 28.0;
 const PADDING: f64 = 20.0;
-/// Space between layers: room for arrows to bend.
+/// Gap between layers, which leaves space for arrows to bend.
 const LAYER_GAP: f64 = 56.0;
-/// The width of an arrow that passes through a layer.
-const PASS: f64 = 14.0;
-/// A box's name and type.
+/// Width reserved for an arrow that passes through a layer.
+const DUMMY_SLOT_WIDTH: f64 = 14.0;
+/// Height of a box's header, which holds its name and type.
 pub(crate) const HEADER: f64 = 46.0;
-/// A scaling group's name.
+/// Height of a scaling group's header, which holds its name.
 pub(crate) const GROUP_HEADER: f64 = 26.0;
 const BOX_WIDTH_MIN: f64 = 150.0;
 const BOX_WIDTH_MAX: f64 = 420.0;
-/// Rows of unconnected siblings are no wider than this, unless one sibling is.
+/// Maximum width of a row of unconnected siblings, unless a single sibling is wider.
 const ROW_WIDTH: f64 = 1_100.0;
 
-/// A rectangle.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct Rect {
     pub(crate) x: f64,
@@ -42,24 +41,24 @@ impl Rect {
     }
 }
 
-/// The places of all boxes, and the points that arrows pass through.
+/// The positions of all boxes and the waypoints of all arrows.
 #[derive(Debug, Default)]
 pub(crate) struct Layout {
     pub(crate) boxes: Vec<Rect>,
-    /// By arrow: points on its way between its ends' outermost boxes.
+    /// For each arrow, its waypoints between the outermost boxes that contain its two ends.
     pub(crate) points: Vec<Vec<(f64, f64)>>,
 }
 
-/// The inside of a box: places relative to its corner, before it is known where the box is.
+/// The layout of a box's children, relative to its top-left corner. It is computed before the box itself is positioned.
 #[derive(Debug, Default)]
-struct Inside {
-    /// Upper left corners of what lies in it.
+struct InnerLayout {
+    /// Top-left corner of each child.
     corners: Vec<(BoxId, f64, f64)>,
-    /// Points of arrows.
+    /// Waypoints by arrow index.
     points: Vec<(usize, Vec<(f64, f64)>)>,
 }
 
-/// The width of a text in the picture's font, roughly.
+/// Estimates the width of a string in the diagram's font.
 pub(crate) fn text_width(text: &str, size: f64) -> f64 {
     text.chars()
         .map(|character| if character.is_ascii() { 0.61 } else { 0.95 })
@@ -67,30 +66,33 @@ pub(crate) fn text_width(text: &str, size: f64) -> f64 {
         * size
 }
 
-/// What a box shows besides what lies in it.
+/// The space that a box needs for its own content, excluding its children.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct Label {
-    /// Of the widest line.
+    /// Width of the widest line.
     pub(crate) width: f64,
-    /// Below the name and the type.
-    pub(crate) room: f64,
+    /// Additional height below the name and type.
+    pub(crate) extra_height: f64,
 }
 
 impl Layout {
     pub(crate) fn new(tree: &Tree, labels: &[Label]) -> Self {
         let mut arrows: Vec<Vec<(usize, BoxId, BoxId)>> = vec![Vec::new(); tree.children.len()];
         for (index, arrow) in tree.arrows.iter().enumerate() {
-            if let Some((around, source, target)) = tree.siblings(*arrow) {
-                arrows[around].push((index, source, target));
+            if let Some((container, source, target)) = tree.siblings(*arrow) {
+                arrows[container].push((index, source, target));
             }
         }
         let mut sizes = vec![(0.0, 0.0); tree.children.len()];
-        let mut insides: Vec<Inside> = Vec::new();
-        insides.resize_with(tree.children.len(), Inside::default);
-        // What lies inside is measured before what is around it.
+        let mut inner_layouts: Vec<InnerLayout> = Vec::new();
+        inner_layouts.resize_with(tree.children.len(), InnerLayout::default);
+        // Children are measured before their container.
         for id in tree.order.iter().rev().copied() {
-            let own = labels.get(id).copied().unwrap_or_default();
-            let (width, height) = (own.width.clamp(BOX_WIDTH_MIN, BOX_WIDTH_MAX), HEADER + own.room);
+            let label = labels.get(id).copied().unwrap_or_default();
+            let (width, height) = (
+                label.width.clamp(BOX_WIDTH_MIN, BOX_WIDTH_MAX),
+                HEADER + label.extra_height,
+            );
             if tree.children[id].is_empty() && id != tree.root() {
                 sizes[id] = (width, height);
                 continue;
@@ -100,14 +102,14 @@ impl Layout {
                 _ if tree.is_group(id) => GROUP_HEADER,
                 _ => height,
             };
-            let (inside, size) = place(&tree.children[id], &arrows[id], &sizes, header);
-            insides[id] = inside;
+            let (inner, size) = place_children(&tree.children[id], &arrows[id], &sizes, header);
+            inner_layouts[id] = inner;
             sizes[id] = (size.0.max(width), size.1.max(height));
         }
-        Self::from_insides(tree, &sizes, insides)
+        Self::from_inner_layouts(tree, &sizes, inner_layouts)
     }
 
-    fn from_insides(tree: &Tree, sizes: &[(f64, f64)], insides: Vec<Inside>) -> Self {
+    fn from_inner_layouts(tree: &Tree, sizes: &[(f64, f64)], inner_layouts: Vec<InnerLayout>) -> Self {
         let mut layout = Self {
             boxes: sizes
                 .iter()
@@ -121,11 +123,11 @@ impl Layout {
         };
         for id in &tree.order {
             let Rect { x, y, .. } = layout.boxes[*id];
-            for (child, left, top) in &insides[*id].corners {
+            for (child, left, top) in &inner_layouts[*id].corners {
                 layout.boxes[*child].x = x + left;
                 layout.boxes[*child].y = y + top;
             }
-            for (arrow, points) in &insides[*id].points {
+            for (arrow, points) in &inner_layouts[*id].points {
                 layout.points[*arrow] = points.iter().map(|(left, top)| (x + left, y + top)).collect();
             }
         }
@@ -133,51 +135,52 @@ impl Layout {
     }
 }
 
-/// Places siblings below a header: connected ones in layers, the others in rows. Answers their places and the size of it all.
-fn place(
+/// Positions siblings below a header: connected ones in layers, the others in rows. Returns their positions and the
+/// total size.
+fn place_children(
     children: &[BoxId],
     arrows: &[(usize, BoxId, BoxId)],
     sizes: &[(f64, f64)],
     header: f64,
-) -> (Inside, (f64, f64)) {
+) -> (InnerLayout, (f64, f64)) {
     let position = |id: BoxId| children.binary_search(&id).unwrap_or_default();
-    // Children are in the order of their ids. Several arrows between the same two count once for the arrangement.
+    // Children are sorted by ID. Several arrows between the same pair count once for the arrangement.
     let pairs: Vec<(usize, usize)> = arrows
         .iter()
         .map(|(_, source, target)| (position(*source), position(*target)))
         .collect();
     let layers = arrange(children.len(), &pairs);
-    let mut inside = Inside::default();
-    let layered = place_layers(children, arrows, sizes, header, &layers, &mut inside);
+    let mut inner = InnerLayout::default();
+    let layered = place_layers(children, arrows, sizes, header, &layers, &mut inner);
     let mut placed = vec![false; children.len()];
     for (source, target) in pairs {
         placed[source] = true;
         placed[target] = true;
     }
-    let loose: Vec<BoxId> = children
+    let unconnected: Vec<BoxId> = children
         .iter()
         .zip(placed)
         .filter(|(_, placed)| !placed)
         .map(|(id, _)| *id)
         .collect();
-    let rows = place_rows(&loose, sizes, layered.1, layered.0, &mut inside);
+    let rows = place_rows(&unconnected, sizes, layered.1, layered.0, &mut inner);
     let width = layered.0.max(rows.0);
     let height = rows.1.max(layered.1);
-    (inside, (width + 2.0 * PADDING, height + PADDING))
+    (inner, (width + 2.0 * PADDING, height + PADDING))
 }
 
-/// Answers the width of the layers, and where they end.
+/// Positions the layered siblings. Returns the width of the layers and their bottom edge.
 fn place_layers(
     children: &[BoxId],
     arrows: &[(usize, BoxId, BoxId)],
     sizes: &[(f64, f64)],
     header: f64,
     layers: &Layers,
-    inside: &mut Inside,
+    inner: &mut InnerLayout,
 ) -> (f64, f64) {
     let width_of = |slot: &Slot| match slot {
         Slot::Item(item) => sizes[children[*item]].0,
-        Slot::Pass(_) => PASS,
+        Slot::Dummy(_) => DUMMY_SLOT_WIDTH,
     };
     let widths: Vec<f64> = layers
         .rows
@@ -187,26 +190,26 @@ fn place_layers(
     let width = widths.iter().copied().fold(0.0, f64::max);
     let mut top = header + PADDING;
     let mut points: Vec<Vec<(f64, f64)>> = vec![Vec::new(); arrows.len()];
-    for (row, own) in layers.rows.iter().zip(&widths) {
+    for (row, row_width) in layers.rows.iter().zip(&widths) {
         let height = row
             .iter()
             .map(|slot| match slot {
                 Slot::Item(item) => sizes[children[*item]].1,
-                Slot::Pass(_) => 0.0,
+                Slot::Dummy(_) => 0.0,
             })
             .fold(0.0, f64::max);
-        // A short row is spread a little, so that what is connected lies below each other more often.
-        let spread = ((width - own) / (row.len() + 1) as f64).min(GAP * 3.0);
-        let total = own + spread * row.len().saturating_sub(1) as f64;
+        // A short row is spread out slightly, so that connected boxes line up vertically more often.
+        let spread = ((width - row_width) / (row.len() + 1) as f64).min(GAP * 3.0);
+        let total = row_width + spread * row.len().saturating_sub(1) as f64;
         let mut left = PADDING + (width - total) / 2.0;
         for slot in row {
             match slot {
                 Slot::Item(item) => {
                     let id = children[*item];
-                    inside.corners.push((id, left, top + (height - sizes[id].1) / 2.0));
+                    inner.corners.push((id, left, top + (height - sizes[id].1) / 2.0));
                 }
-                Slot::Pass(arrow) => {
-                    let middle = left + PASS / 2.0;
+                Slot::Dummy(arrow) => {
+                    let middle = left + DUMMY_SLOT_WIDTH / 2.0;
                     points[*arrow].extend([(middle, top), (middle, top + height)]);
                 }
             }
@@ -215,17 +218,17 @@ fn place_layers(
         top += height + LAYER_GAP;
     }
     for ((index, _, _), mut points) in arrows.iter().zip(points) {
-        // An arrow that leads up passes the layers from below.
-        let upwards = layers.passes.get(inside.points.len()).is_some_and(|passes| {
-            passes
+        // An arrow that points up crosses the layers from bottom to top.
+        let upwards = layers.dummy_slots.get(inner.points.len()).is_some_and(|slots| {
+            slots
                 .first()
-                .zip(passes.last())
+                .zip(slots.last())
                 .is_some_and(|(first, last)| first.0 > last.0)
         });
         if upwards {
             points.reverse();
         }
-        inside.points.push((*index, points));
+        inner.points.push((*index, points));
     }
     let bottom = if layers.rows.is_empty() {
         header + PADDING
@@ -235,24 +238,33 @@ fn place_layers(
     (width, bottom)
 }
 
-/// Places siblings in rows from `top` on. Answers their width, and where they end.
-fn place_rows(loose: &[BoxId], sizes: &[(f64, f64)], top: f64, width: f64, inside: &mut Inside) -> (f64, f64) {
-    if loose.is_empty() {
+/// Positions siblings in rows, starting at `top`. Returns the width of the rows and their bottom edge.
+fn place_rows(
+    unconnected: &[BoxId],
+    sizes: &[(f64, f64)],
+    top: f64,
+    width: f64,
+    inner: &mut InnerLayout,
+) -> (f64, f64) {
+    if unconnected.is_empty() {
         return (0.0, top);
     }
-    let total: f64 = loose.iter().map(|id| (sizes[*id].0 + GAP) * (sizes[*id].1 + GAP)).sum();
-    // About half as high as wide, at least as wide as the layers above and the widest sibling.
-    let widest = loose.iter().map(|id| sizes[*id].0).fold(0.0, f64::max);
-    let wanted = (total * 1.8).sqrt().clamp(widest, ROW_WIDTH.max(widest)).max(width);
+    let total: f64 = unconnected
+        .iter()
+        .map(|id| (sizes[*id].0 + GAP) * (sizes[*id].1 + GAP))
+        .sum();
+    // The block is about half as high as it is wide, and at least as wide as the layers above and the widest sibling.
+    let widest = unconnected.iter().map(|id| sizes[*id].0).fold(0.0, f64::max);
+    let target_width = (total * 1.8).sqrt().clamp(widest, ROW_WIDTH.max(widest)).max(width);
     let mut top = if width > 0.0 { top + LAYER_GAP } else { top };
     let (mut left, mut height, mut used) = (PADDING, 0.0_f64, 0.0_f64);
-    for id in loose {
+    for id in unconnected {
         let (own_width, own_height) = sizes[*id];
-        if left > PADDING && left + own_width > PADDING + wanted {
+        if left > PADDING && left + own_width > PADDING + target_width {
             top += height + GAP;
             (left, height) = (PADDING, 0.0);
         }
-        inside.corners.push((*id, left, top));
+        inner.corners.push((*id, left, top));
         used = used.max(left + own_width - PADDING);
         left += own_width + GAP;
         height = height.max(own_height);

@@ -1,21 +1,22 @@
-//! Drawings of topologies: a plan as an SVG picture, or as places for those who draw it themselves.
+//! Topology diagrams: renders a plan as SVG, or returns the coordinates for callers that do their own rendering.
 //!
-//! What is contained in a node lies inside of it; scaling groups are dashed boxes around their members; other relationships are
-//! arrows, from the source down to what it needs. Pure: a plan comes in, a text goes out. The time is linear in the size of the
-//! plan but for the sorting of neighbours, and nothing recurses, however deep containers lie in each other.
+//! Contained nodes are nested inside their container, and scaling groups are dashed boxes around their members. Other
+//! relationships are arrows that point from the source down to the target. The crate does no I/O. The running time is
+//! linear in the size of the plan, except for sorting neighbours. No function recurses, so the nesting depth is
+//! unlimited.
 
+mod diagram;
 mod layers;
 mod layout;
-mod places;
 mod route;
 mod svg;
 mod tree;
 
 use conclave_blueprint::Plan;
 
-pub use places::{Arrow, Of, Picture, Placed, place};
+pub use diagram::{Arrow, BoxKind, Diagram, PlacedBox, lay_out};
 
-/// The picture of a plan's topology, as the text of an SVG file.
+/// Renders a plan's topology as an SVG document.
 pub fn svg(plan: &Plan) -> String {
     let tree = tree::Tree::new(plan);
     let layout = layout::Layout::new(&tree, &svg::labels(plan));

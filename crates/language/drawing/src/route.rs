@@ -1,14 +1,13 @@
-//! The ways of arrows.
+//! Routes arrows between boxes.
 
 use std::fmt::Write;
 
 use super::layout::{Layout, Rect};
 use super::tree::Tree;
 
-/// How far arrows end from each other on a side of a box at most.
+/// Maximum spacing between arrow endpoints on one side of a box.
 const SPACING_MAX: f64 = 16.0;
 
-/// A side of a box.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Side {
     Top,
@@ -18,16 +17,16 @@ enum Side {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct End {
+struct Endpoint {
     side: Side,
-    /// Where the arrow comes from or leads to, along the side: ends are sorted by it.
+    /// Coordinate, along this side, of the arrow's next point. Endpoints are sorted by it.
     towards: f64,
     at: (f64, f64),
 }
 
-/// The ways of all arrows as the `d` of paths; nothing for an arrow that has none.
+/// Returns the `d` attribute of the SVG path for each arrow.
 pub(crate) fn paths(tree: &Tree, layout: &Layout) -> Vec<String> {
-    let mut ends: Vec<[End; 2]> = tree
+    let mut ends: Vec<[Endpoint; 2]> = tree
         .arrows
         .iter()
         .zip(&layout.points)
@@ -38,7 +37,7 @@ pub(crate) fn paths(tree: &Tree, layout: &Layout) -> Vec<String> {
             [end(&source, &target, first), end(&target, &source, last)]
         })
         .collect();
-    spread(tree, layout, &mut ends);
+    spread_endpoints(tree, layout, &mut ends);
     ends.iter()
         .zip(&layout.points)
         .map(|(ends, points)| path(ends, points))
@@ -49,10 +48,11 @@ fn middle_of(rect: &Rect) -> f64 {
     rect.y + rect.height / 2.0
 }
 
-/// The side of `own` that faces the other box: above or below it where they do not overlap in height.
-fn end(own: &Rect, other: &Rect, towards: (f64, f64)) -> End {
+/// Chooses the side of `own` that faces the other box: the top or bottom if the boxes do not overlap vertically.
+fn end(own: &Rect, other: &Rect, towards: (f64, f64)) -> Endpoint {
     let side = if other.y >= own.bottom() || (own.y <= other.y && other.bottom() <= own.bottom()) {
-        // Below, or inside: then from the bottom line inwards.
+        // The other box is below this one or inside it. In the second case, the arrow runs inwards from the bottom
+        // edge.
         Side::Bottom
     } else if other.bottom() <= own.y || (other.y <= own.y && own.bottom() <= other.bottom()) {
         Side::Top
@@ -66,15 +66,15 @@ fn end(own: &Rect, other: &Rect, towards: (f64, f64)) -> End {
     } else {
         towards.1
     };
-    End {
+    Endpoint {
         side,
         towards: along,
         at: (0.0, 0.0),
     }
 }
 
-/// Gives every end its own place on its side, in the order of where the arrows go.
-fn spread(tree: &Tree, layout: &Layout, ends: &mut [[End; 2]]) {
+/// Gives each endpoint a distinct position on its side, ordered by the direction of the arrows.
+fn spread_endpoints(tree: &Tree, layout: &Layout, ends: &mut [[Endpoint; 2]]) {
     let mut by_side: Vec<(usize, Side, f64, usize, usize)> = Vec::with_capacity(ends.len() * 2);
     for (index, (arrow, pair)) in tree.arrows.iter().zip(ends.iter()).enumerate() {
         for (which, id) in [arrow.source, arrow.target].into_iter().enumerate() {
@@ -97,8 +97,8 @@ fn spread(tree: &Tree, layout: &Layout, ends: &mut [[End; 2]]) {
         };
         let spacing = (length * 0.8 / group.len() as f64).min(SPACING_MAX);
         let first = start + length / 2.0 - spacing * (group.len() - 1) as f64 / 2.0;
-        for (place, (.., index, which)) in group.iter().enumerate() {
-            let along = first + spacing * place as f64;
+        for (position, (.., index, which)) in group.iter().enumerate() {
+            let along = first + spacing * position as f64;
             ends[*index][*which].at = match side {
                 Side::Top => (along, rect.y),
                 Side::Bottom => (along, rect.bottom()),
@@ -109,8 +109,8 @@ fn spread(tree: &Tree, layout: &Layout, ends: &mut [[End; 2]]) {
     }
 }
 
-/// A point a way out from an end, in the direction that its side faces.
-fn outside(end: &End, distance: f64) -> (f64, f64) {
+/// Returns the point at `distance` from an endpoint, in the direction that its side faces.
+fn control_point(end: &Endpoint, distance: f64) -> (f64, f64) {
     let (x, y) = end.at;
     match end.side {
         Side::Top => (x, y - distance),
@@ -120,27 +120,27 @@ fn outside(end: &End, distance: f64) -> (f64, f64) {
     }
 }
 
-/// A curve from end to end, through the points between.
-fn path(ends: &[End; 2], points: &[(f64, f64)]) -> String {
+/// Builds a Bézier curve between the two endpoints, through the given waypoints.
+fn path(ends: &[Endpoint; 2], points: &[(f64, f64)]) -> String {
     let mut d = String::new();
     let (start, finish) = (ends[0].at, ends[1].at);
     let _ = write!(d, "M{:.1} {:.1}", start.0, start.1);
     let mut current = start;
-    let reach = |from: (f64, f64), to: (f64, f64)| {
+    let control_distance = |from: (f64, f64), to: (f64, f64)| {
         ((to.1 - from.1).abs().max((to.0 - from.0).abs() * 0.35) * 0.5).clamp(12.0, 90.0)
     };
-    let mut leave: Option<(f64, f64)> = None;
+    let mut next_control: Option<(f64, f64)> = None;
     let stops = points
         .iter()
         .copied()
         .map(|point| (point, None))
         .chain([(finish, Some(&ends[1]))]);
     for (stop, end) in stops {
-        let distance = reach(current, stop);
+        let distance = control_distance(current, stop);
         let down = if stop.1 >= current.1 { distance } else { -distance };
-        let first = leave.unwrap_or_else(|| outside(&ends[0], distance));
+        let first = next_control.unwrap_or_else(|| control_point(&ends[0], distance));
         let second = match end {
-            Some(end) => outside(end, distance),
+            Some(end) => control_point(end, distance),
             None => (stop.0, stop.1 - down),
         };
         let _ = write!(
@@ -149,7 +149,7 @@ fn path(ends: &[End; 2], points: &[(f64, f64)]) -> String {
             first.0, first.1, second.0, second.1, stop.0, stop.1
         );
         current = stop;
-        leave = Some((stop.0, stop.1 + down));
+        next_control = Some((stop.0, stop.1 + down));
     }
     d
 }

@@ -1,4 +1,4 @@
-//! The picture as text.
+//! Renders the diagram as SVG.
 
 use std::fmt::{Display, Write};
 
@@ -30,7 +30,7 @@ svg{background:#fbfbfd;font-family:system-ui,'Segoe UI','Helvetica Neue',Arial,s
 .edge{fill:none;stroke-width:1.5;stroke-opacity:.85}.connected{stroke:#2f6fc0}.depends{stroke:#8391a5;stroke-dasharray:5 3.5}\
 .other{stroke:#c2571a}.legend{font-size:11.5px;fill:#4c5768}";
 
-/// A text that is safe between tags and in attributes.
+/// Escapes a string for use in XML content and attributes.
 fn escaped(text: &str) -> impl Display + '_ {
     struct Escaped<'t>(&'t str);
     impl Display for Escaped<'_> {
@@ -41,7 +41,7 @@ fn escaped(text: &str) -> impl Display + '_ {
                     '>' => f.write_str("&gt;")?,
                     '&' => f.write_str("&amp;")?,
                     '"' => f.write_str("&quot;")?,
-                    // XML has no place for other control characters.
+                    // XML does not allow most control characters.
                     control if control.is_control() => f.write_char(' ')?,
                     other => f.write_char(other)?,
                 }
@@ -52,8 +52,8 @@ fn escaped(text: &str) -> impl Display + '_ {
     Escaped(text)
 }
 
-/// The text, cut at the end if it is wider than `width`.
-fn fitted(text: &str, size: f64, width: f64) -> String {
+/// Truncates `text` with an ellipsis if it is wider than `width`.
+fn truncate_to_width(text: &str, size: f64, width: f64) -> String {
     if text_width(text, size) <= width {
         return text.to_owned();
     }
@@ -69,7 +69,7 @@ fn fitted(text: &str, size: f64, width: f64) -> String {
     cut
 }
 
-/// A kind of node, by the types that it is derived from.
+/// Classifies a node by its type hierarchy. The result is a CSS class.
 fn kind(node: &Node) -> &'static str {
     let is = |parts: &[&str]| {
         let mut names = node.type_hierarchy.iter().map(|name| name.to_ascii_lowercase());
@@ -107,7 +107,7 @@ fn kind(node: &Node) -> &'static str {
     }
 }
 
-/// The kind of its arrow.
+/// Classifies a relationship. The result is the CSS class of its arrow.
 pub(crate) fn family(relationship: &Relationship) -> &'static str {
     if relationship.is_a("cloudify.relationships.connected_to") {
         "connected"
@@ -118,7 +118,8 @@ pub(crate) fn family(relationship: &Relationship) -> &'static str {
     }
 }
 
-/// The number of instances, where it is not one: a number, or a mark for what a function will give.
+/// Returns the instance count badge, or `None` for a single instance. A count that an intrinsic function computes is
+/// shown as `×?`.
 fn count_of(properties: Option<&Value>) -> Option<String> {
     match properties?.get("default_instances")? {
         Value::Int(1) => None,
@@ -135,27 +136,30 @@ fn short_type(name: &str) -> &str {
     name.strip_prefix("cloudify.").unwrap_or(name)
 }
 
-/// By box, what is written on it.
+/// Measures the label of each box, indexed by box ID.
 pub(crate) fn labels(plan: &Plan) -> Vec<Label> {
-    const AROUND: f64 = 34.0;
+    const LABEL_PADDING: f64 = 34.0;
     let badge = |count: Option<String>| count.map_or(0.0, |count| text_width(&count, TYPE_SIZE) + 18.0);
     let nodes = plan.nodes.iter().map(|node| {
         let name = text_width(&node.name, NAME_SIZE) + badge(node_count(node));
-        name.max(text_width(short_type(&node.type_name), TYPE_SIZE)) + AROUND
+        name.max(text_width(short_type(&node.type_name), TYPE_SIZE)) + LABEL_PADDING
     });
     let groups = plan
         .scaling_groups
         .iter()
-        .map(|(name, group)| text_width(name, NAME_SIZE) + badge(count_of(group.get("properties"))) + AROUND);
-    let label = |width| Label { width, room: 0.0 };
+        .map(|(name, group)| text_width(name, NAME_SIZE) + badge(count_of(group.get("properties"))) + LABEL_PADDING);
+    let label = |width| Label {
+        width,
+        extra_height: 0.0,
+    };
     nodes.chain(groups).map(label).collect()
 }
 
-/// Writes the picture.
+/// Renders the SVG document.
 pub(crate) fn write(plan: &Plan, tree: &Tree, layout: &Layout) -> String {
-    let whole = layout.boxes[tree.root()];
-    let width = (whole.width + 2.0 * MARGIN).max(520.0);
-    let height = whole.height + TITLE + LEGEND + MARGIN;
+    let bounds = layout.boxes[tree.root()];
+    let width = (bounds.width + 2.0 * MARGIN).max(520.0);
+    let height = bounds.height + TITLE + LEGEND + MARGIN;
     let mut out = String::with_capacity(1_024 + 700 * tree.children.len());
     let _ = write!(
         out,
@@ -178,9 +182,9 @@ pub(crate) fn write(plan: &Plan, tree: &Tree, layout: &Layout) -> String {
     let _ = write!(
         out,
         "<g transform=\"translate({:.1} {TITLE})\">",
-        (width - whole.width) / 2.0
+        (width - bounds.width) / 2.0
     );
-    // Names are written last, so that no line runs over them.
+    // Labels are written last, so that no arrow covers them.
     let mut labels = String::with_capacity(300 * tree.children.len());
     for id in tree.order.iter().copied().filter(|id| *id != tree.root()) {
         match plan.nodes.get(id) {
@@ -229,7 +233,7 @@ fn title(out: &mut String, plan: &Plan, width: f64) {
         .map(str::trim)
         .find(|line| !line.is_empty())
         .unwrap_or("Topology");
-    let line = fitted(line, 17.0, width);
+    let line = truncate_to_width(line, 17.0, width);
     let counts = format!(
         "{} node templates, {} scaling groups, {}",
         plan.nodes.len(),
@@ -251,8 +255,8 @@ fn node_box(out: &mut String, labels: &mut String, node: &Node, rect: &Rect) {
     let badge = count
         .as_deref()
         .map_or(0.0, |count| text_width(count, TYPE_SIZE) + 18.0);
-    let name = fitted(&node.name, NAME_SIZE, width - 22.0 - badge);
-    let type_name = fitted(short_type(&node.type_name), TYPE_SIZE, width - 22.0);
+    let name = truncate_to_width(&node.name, NAME_SIZE, width - 22.0 - badge);
+    let type_name = truncate_to_width(short_type(&node.type_name), TYPE_SIZE, width - 22.0);
     let _ = write!(
         out,
         "<g><title>{} ({})</title><rect class=\"box {kind}\" x=\"{x:.1}\" y=\"{y:.1}\" width=\"{width:.1}\" \
@@ -289,14 +293,14 @@ fn group_box(out: &mut String, labels: &mut String, name: &str, count: Option<St
         "<text class=\"group-name\" x=\"{:.1}\" y=\"{:.1}\">{}</text>",
         x + 14.0,
         y + 20.0,
-        escaped(&fitted(name, NAME_SIZE, width - 60.0))
+        escaped(&truncate_to_width(name, NAME_SIZE, width - 60.0))
     );
     if let Some(count) = count {
         count_badge(labels, &count, x + width - 8.0, y + 8.0);
     }
 }
 
-/// A number of instances, its upper right corner at (`right`, `top`).
+/// Draws an instance count badge with its top-right corner at (`right`, `top`).
 fn count_badge(out: &mut String, count: &str, right: f64, top: f64) {
     let width = text_width(count, TYPE_SIZE) + 10.0;
     let _ = write!(
@@ -310,16 +314,16 @@ fn count_badge(out: &mut String, count: &str, right: f64, top: f64) {
     );
 }
 
-/// What the lines and boxes mean, as far as the picture has them.
+/// Draws a legend for the arrow and box styles that the diagram uses.
 fn legend(out: &mut String, plan: &Plan, tree: &Tree, height: f64) {
     let y = height - 20.0;
     let mut x = MARGIN;
-    let has = |wanted: &str| {
+    let has = |expected: &str| {
         let mut families = tree.arrows.iter().filter_map(|arrow| {
             let relationship = plan.nodes.get(arrow.source)?.relationships.get(arrow.position)?;
             Some(family(relationship))
         });
-        families.any(|family| family == wanted)
+        families.any(|family| family == expected)
     };
     for (family, label) in [
         ("connected", "connected to"),
@@ -337,7 +341,7 @@ fn legend(out: &mut String, plan: &Plan, tree: &Tree, height: f64) {
             x += 42.0 + text_width(label, 11.5) + 26.0;
         }
     }
-    let has_kind = |wanted: &str| plan.nodes.iter().any(|node| kind(node) == wanted);
+    let has_kind = |expected: &str| plan.nodes.iter().any(|node| kind(node) == expected);
     for (kind, label) in [
         ("host", "host"),
         ("network", "network"),

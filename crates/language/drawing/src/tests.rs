@@ -1,4 +1,4 @@
-//! Pictures of random topologies: whole, and with everything where it belongs.
+//! Checks that diagrams of random topologies are well-formed and correctly nested.
 
 use conclave_blueprint::Plan;
 use proptest::prelude::*;
@@ -47,16 +47,16 @@ fn plan(nodes: &[(Option<usize>, Vec<usize>)], groups: Vec<Vec<usize>>) -> Plan 
 fn topologies() -> impl Strategy<Value = Plan> {
     let node = (prop::option::of(0..12_usize), prop::collection::vec(0..12_usize, 0..4));
     let groups = prop::collection::vec(prop::collection::vec(0..12_usize, 1..4), 0..3);
-    // Containers and targets may be anything, circles included: the drawing takes what it gets.
+    // Containers and targets are arbitrary and may form cycles, because the layout must accept any plan.
     (prop::collection::vec(node, 0..12), groups).prop_map(|(nodes, groups)| plan(&nodes, groups))
 }
 
 proptest! {
     #[test]
-    fn boxes_lie_inside_of_what_they_lie_in_and_beside_their_siblings(plan in topologies()) {
+    fn boxes_fit_their_container_and_do_not_overlap_siblings(plan in topologies()) {
         let tree = tree::Tree::new(&plan);
         let layout = layout::Layout::new(&tree, &svg::labels(&plan));
-        prop_assert_eq!(tree.order.len(), tree.children.len(), "every box is in the picture");
+        prop_assert_eq!(tree.order.len(), tree.children.len(), "every box is in the diagram");
         for id in &tree.order {
             let outer = layout.boxes[*id];
             for (index, child) in tree.children[*id].iter().enumerate() {
@@ -73,7 +73,7 @@ proptest! {
     }
 
     #[test]
-    fn the_text_is_whole(plan in topologies()) {
+    fn svg_is_well_formed(plan in topologies()) {
         let text = svg(&plan);
         prop_assert!(text.starts_with("<svg ") && text.ends_with("</svg>\n"));
         prop_assert!(!text.contains("NaN") && !text.contains("inf"));
@@ -87,22 +87,22 @@ proptest! {
 }
 
 #[test]
-fn what_a_node_shows_has_its_room_above_what_lies_in_it() {
+fn node_content_gets_space_above_its_children() {
     let plan = plan(&[(None, vec![]), (Some(0), vec![])], vec![]);
-    let picture = place(
+    let diagram = lay_out(
         &plan,
         |node| if &*node.name == "n0" { (300.0, 40.0) } else { (0.0, 0.0) },
     );
-    let [outer, inner] = &picture.boxes[..] else {
-        panic!("{picture:?}")
+    let [outer, inner] = &diagram.boxes[..] else {
+        panic!("{diagram:?}")
     };
-    assert!(outer.width >= 300.0 && inner.y >= outer.y + 46.0 + 40.0, "{picture:?}");
-    assert_eq!((outer.of, inner.of), (Of::Node(0), Of::Node(1)));
-    assert!(picture.arrows.is_empty() && picture.height >= outer.height);
+    assert!(outer.width >= 300.0 && inner.y >= outer.y + 46.0 + 40.0, "{diagram:?}");
+    assert_eq!((outer.kind, inner.kind), (BoxKind::Node(0), BoxKind::Node(1)));
+    assert!(diagram.arrows.is_empty() && diagram.height >= outer.height);
 }
 
 #[test]
-fn deep_containers_and_many_nodes_are_no_obstacle() {
+fn deep_nesting_and_long_chains_are_rendered() {
     let deep: Vec<(Option<usize>, Vec<usize>)> = (0..5_000_usize).map(|index| (index.checked_sub(1), vec![])).collect();
     assert!(svg(&plan(&deep, vec![])).len() > 100_000);
     let long: Vec<(Option<usize>, Vec<usize>)> = (0..5_000_usize)

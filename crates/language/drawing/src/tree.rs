@@ -1,4 +1,4 @@
-//! Boxes in boxes: nodes and scaling groups by what they lie in.
+//! The containment tree of nodes and scaling groups.
 
 use conclave_blueprint::plan::Node;
 use conclave_blueprint::{Plan, Value};
@@ -6,7 +6,7 @@ use rustc_hash::FxHashMap as HashMap;
 
 const CONTAINED_IN: &str = "cloudify.relationships.contained_in";
 
-/// A box, by position: nodes come first, then scaling groups; the last one is the whole picture.
+/// Index of a box. Nodes come first, then scaling groups. The last box is the root, which covers the entire diagram.
 pub(crate) type BoxId = usize;
 
 /// An arrow between two nodes.
@@ -14,21 +14,21 @@ pub(crate) type BoxId = usize;
 pub(crate) struct Arrow {
     pub(crate) source: BoxId,
     pub(crate) target: BoxId,
-    /// Its position among the source's relationships.
+    /// Index among the source's relationships.
     pub(crate) position: usize,
 }
 
-/// What lies in what, and the arrows.
+/// The containment hierarchy and the arrows.
 #[derive(Debug)]
 pub(crate) struct Tree {
-    /// By box; the whole picture has none.
+    /// Parent of each box. The root has none.
     pub(crate) parents: Vec<Option<BoxId>>,
-    /// By box, in the order of the plan.
+    /// Children of each box, in plan order.
     pub(crate) children: Vec<Vec<BoxId>>,
-    /// Every box, outer ones before what lies in them; the whole picture first.
+    /// All boxes in breadth-first order, starting with the root.
     pub(crate) order: Vec<BoxId>,
     pub(crate) arrows: Vec<Arrow>,
-    /// How many boxes are nodes.
+    /// Number of boxes that are nodes.
     pub(crate) nodes: usize,
     depths: Vec<usize>,
 }
@@ -67,7 +67,7 @@ impl Tree {
             parent.get_or_insert(root);
         }
         parents.push(None);
-        break_circles(&mut parents, root);
+        break_cycles(&mut parents, root);
         for (id, parent) in parents.iter().enumerate() {
             if let Some(parent) = parent {
                 tree.children[*parent].push(id);
@@ -102,17 +102,18 @@ impl Tree {
         }
     }
 
-    /// The whole picture.
+    /// Returns the root box, which covers the entire diagram.
     pub(crate) fn root(&self) -> BoxId {
         self.children.len() - 1
     }
 
-    /// Whether the box is a scaling group.
+    /// Returns whether the box is a scaling group.
     pub(crate) fn is_group(&self, id: BoxId) -> bool {
         (self.nodes..self.root()).contains(&id)
     }
 
-    /// The box around both ends, and what lies directly in it towards each; nothing if one lies in the other.
+    /// Returns the lowest common ancestor of the arrow's ends, and its children that contain the source and the target.
+    /// Returns `None` if one end contains the other.
     pub(crate) fn siblings(&self, arrow: Arrow) -> Option<(BoxId, BoxId, BoxId)> {
         let (mut source, mut target) = (arrow.source, arrow.target);
         let up = |id: BoxId| self.parents[id].unwrap_or(id);
@@ -132,7 +133,8 @@ impl Tree {
     }
 }
 
-/// A group lies where its members lie; members whose container is another one stay outside of it.
+/// Inserts each scaling group between its members and their container. Members with a different container than the
+/// first member stay outside the group.
 fn put_into_groups(plan: &Plan, names: &HashMap<&str, BoxId>, parents: &mut [Option<BoxId>]) {
     let nodes = plan.nodes.len();
     let members: Vec<Vec<BoxId>> = plan
@@ -146,7 +148,7 @@ fn put_into_groups(plan: &Plan, names: &HashMap<&str, BoxId>, parents: &mut [Opt
                 .collect()
         })
         .collect();
-    // Inner groups before outer ones: a group is done once all groups among its members are.
+    // Inner groups are processed first: a group is ready once all groups among its members are done.
     let mut done = vec![false; members.len()];
     for _ in 0..members.len() {
         let ready = |index: &usize| !done[*index] && members[*index].iter().all(|id| *id < nodes || done[*id - nodes]);
@@ -166,9 +168,9 @@ fn put_into_groups(plan: &Plan, names: &HashMap<&str, BoxId>, parents: &mut [Opt
     }
 }
 
-/// Puts what contains itself, which no parsed plan has, into the whole picture.
-fn break_circles(parents: &mut [Option<BoxId>], root: BoxId) {
-    // 0: not seen; otherwise the walk that saw it.
+/// Breaks containment cycles by attaching one box of each cycle to the root. Parsed plans never have such cycles.
+fn break_cycles(parents: &mut [Option<BoxId>], root: BoxId) {
+    // 0 means unvisited. Any other value identifies the walk that visited the box.
     let mut seen = vec![0_usize; parents.len()];
     for start in 0..parents.len() {
         let mut current = start;

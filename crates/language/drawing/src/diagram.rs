@@ -1,4 +1,4 @@
-//! The picture as data: where boxes and arrows are.
+//! The diagram as data: the coordinates of its boxes and arrows.
 
 use conclave_blueprint::Plan;
 use conclave_blueprint::plan::Node;
@@ -7,66 +7,62 @@ use super::layout::Layout;
 use super::tree::Tree;
 use super::{route, svg};
 
-/// What a box stands for.
+/// The plan element that a box represents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Of {
-    /// The node template at this position of the plan.
+pub enum BoxKind {
+    /// The node template at this index in the plan.
     Node(usize),
-    /// The scaling group at this position of the plan.
+    /// The scaling group at this index in the plan.
     Group(usize),
 }
 
-/// A box. Its name belongs on its first 20 units, its type on the next 15.
+/// A positioned box. The top 20 units are reserved for its name, and the next 15 for its type.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Placed {
-    /// What it stands for.
-    pub of: Of,
-    /// How many nodes are around it.
+pub struct PlacedBox {
+    pub kind: BoxKind,
+    /// Number of nodes that contain this box.
     pub depth: usize,
-    /// The left side.
+    /// Left edge.
     pub x: f64,
-    /// The upper side.
+    /// Top edge.
     pub y: f64,
-    /// To the right side.
     pub width: f64,
-    /// To the lower side.
     pub height: f64,
 }
 
-/// An arrow from what needs something to what it needs.
+/// An arrow from a relationship's source to its target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Arrow {
-    /// The position of its node template.
+    /// Index of the source node template.
     pub source: usize,
-    /// The position of its node template.
+    /// Index of the target node template.
     pub target: usize,
     /// `connected`, `depends` or `other`.
     pub family: &'static str,
-    /// The `d` of an SVG path.
+    /// The `d` attribute of an SVG path.
     pub path: String,
 }
 
-/// A topology with its places.
+/// A topology with computed coordinates.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Picture {
-    /// Of everything.
+pub struct Diagram {
     pub width: f64,
-    /// Of everything.
     pub height: f64,
-    /// Outer ones before what lies in them.
-    pub boxes: Vec<Placed>,
-    /// Above the boxes.
+    /// Boxes in drawing order: containers come before their children.
+    pub boxes: Vec<PlacedBox>,
+    /// Arrows, which are drawn on top of the boxes.
     pub arrows: Vec<Arrow>,
 }
 
-/// Places everything. `room` is what a node shows below its name and type: how wide and high it is.
-pub fn place(plan: &Plan, room: impl Fn(&Node) -> (f64, f64)) -> Picture {
+/// Lays out a plan. `content_size` returns the width and height of the content that a node shows below its name and
+/// type.
+pub fn lay_out(plan: &Plan, content_size: impl Fn(&Node) -> (f64, f64)) -> Diagram {
     let tree = Tree::new(plan);
     let mut labels = svg::labels(plan);
     for (label, node) in labels.iter_mut().zip(&plan.nodes) {
-        let (width, height) = room(node);
+        let (width, height) = content_size(node);
         label.width = label.width.max(width);
-        label.room = height;
+        label.extra_height = height;
     }
     let layout = Layout::new(&tree, &labels);
     let mut depths = vec![0; tree.parents.len()];
@@ -75,14 +71,14 @@ pub fn place(plan: &Plan, room: impl Fn(&Node) -> (f64, f64)) -> Picture {
             depths[*id] = depths[parent] + usize::from(parent < tree.nodes);
         }
     }
-    let whole = layout.boxes[tree.root()];
+    let bounds = layout.boxes[tree.root()];
     let placed = |id: usize| {
         let rect = layout.boxes[id];
-        Placed {
-            of: if tree.is_group(id) {
-                Of::Group(id - tree.nodes)
+        PlacedBox {
+            kind: if tree.is_group(id) {
+                BoxKind::Group(id - tree.nodes)
             } else {
-                Of::Node(id)
+                BoxKind::Node(id)
             },
             depth: depths[id],
             x: rect.x,
@@ -101,9 +97,9 @@ pub fn place(plan: &Plan, room: impl Fn(&Node) -> (f64, f64)) -> Picture {
             path,
         })
     };
-    Picture {
-        width: whole.width,
-        height: whole.height,
+    Diagram {
+        width: bounds.width,
+        height: bounds.height,
         boxes: tree
             .order
             .iter()
