@@ -1,11 +1,11 @@
-//! The command line. It has the commands of `cfy-agent`.
+//! The agent's command line. It provides the same commands as `cfy-agent`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::record::{Record, json_files, storage};
+use crate::daemon_config::{DaemonConfig, json_files, storage_dir};
 use crate::setup::SetupOptions;
 use crate::{AgentError, daemon, setup, worker};
 
@@ -23,7 +23,7 @@ enum Command {
     Setup(SetupOptions),
     /// Manage the agents on this host.
     #[command(subcommand)]
-    Daemons(Daemons),
+    Daemons(DaemonsCommand),
     /// Run the agent in the foreground.
     Run {
         /// The agent's settings file.
@@ -44,21 +44,21 @@ enum Command {
 }
 
 #[derive(Subcommand)]
-enum Daemons {
+enum DaemonsCommand {
     /// Enable the agent at boot.
-    Create(Which),
+    Create(AgentSelector),
     /// Start the agent.
-    Start(Which),
+    Start(AgentSelector),
     /// Stop the agent. Running operations get 5 s to exit, and are retried later.
-    Stop(Which),
+    Stop(AgentSelector),
     /// Restart the agent.
-    Restart(Which),
+    Restart(AgentSelector),
     /// Stop the agent, and delete its service and files.
-    Delete(Which),
+    Delete(AgentSelector),
     /// Show whether the agent is running. Exits with 3 if it is not.
-    Status(Which),
+    Status(AgentSelector),
     /// Show the agent's settings, without secrets.
-    Inspect(Which),
+    Inspect(AgentSelector),
     /// List the agents.
     List {
         /// The account whose agents to list [default: the current one].
@@ -68,7 +68,7 @@ enum Daemons {
 }
 
 #[derive(Args)]
-struct Which {
+struct AgentSelector {
     /// The agent's name.
     #[arg(long, env = "AGENT_NAME")]
     name: String,
@@ -77,13 +77,13 @@ struct Which {
     user: Option<String>,
 }
 
-impl Which {
-    fn record(&self) -> Result<Record, AgentError> {
-        Record::load(&storage(self.user.as_deref())?.join(format!("{}.json", self.name)))
+impl AgentSelector {
+    fn load_config(&self) -> Result<DaemonConfig, AgentError> {
+        DaemonConfig::load(&storage_dir(self.user.as_deref())?.join(format!("{}.json", self.name)))
     }
 }
 
-/// The whole program, which is also `ctx`.
+/// The program's entry point. The same executable also acts as the `ctx` command.
 #[must_use]
 pub fn main() -> ExitCode {
     if let Some(code) = conclave_operations::run_as_command() {
@@ -95,12 +95,12 @@ pub fn main() -> ExitCode {
     })
 }
 
-/// Runs a command.
+/// Runs a parsed command.
 ///
 /// # Errors
-/// What was not done, and why.
+/// Returns an error that names the failed action and its cause.
 pub fn run(arguments: AgentCommand) -> Result<ExitCode, AgentError> {
-    conclave_runtime::process::keep_files();
+    conclave_runtime::process::set_inherited_fds_cloexec();
     conclave_net::install_crypto_provider();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
@@ -109,45 +109,45 @@ pub fn run(arguments: AgentCommand) -> Result<ExitCode, AgentError> {
     runtime.map_err(AgentError::invalid)?.block_on(async {
         match arguments.command {
             Command::Setup(options) => setup::run(options).await?,
-            Command::Daemons(command) => return daemons(command).await,
-            Command::Run { record } => worker::run(Record::load(&record)?).await?,
-            Command::Detach { record } => daemon::detach(&Record::load(&record)?)?,
+            Command::Daemons(command) => return run_daemons_command(command).await,
+            Command::Run { record } => worker::run(DaemonConfig::load(&record)?).await?,
+            Command::Detach { record } => daemon::detach(&DaemonConfig::load(&record)?)?,
             Command::Configure { .. } => {}
         }
         Ok(ExitCode::SUCCESS)
     })
 }
 
-async fn daemons(command: Daemons) -> Result<ExitCode, AgentError> {
+async fn run_daemons_command(command: DaemonsCommand) -> Result<ExitCode, AgentError> {
     match command {
-        Daemons::Create(which) => daemon::create(&which.record()?).await?,
-        Daemons::Start(which) => daemon::start(&which.record()?).await?,
-        Daemons::Stop(which) => daemon::stop(&which.record()?).await?,
-        Daemons::Restart(which) => {
-            daemon::stop(&which.record()?).await?;
-            daemon::start(&which.record()?).await?;
+        DaemonsCommand::Create(selector) => daemon::create(&selector.load_config()?).await?,
+        DaemonsCommand::Start(selector) => daemon::start(&selector.load_config()?).await?,
+        DaemonsCommand::Stop(selector) => daemon::stop(&selector.load_config()?).await?,
+        DaemonsCommand::Restart(selector) => {
+            daemon::stop(&selector.load_config()?).await?;
+            daemon::start(&selector.load_config()?).await?;
         }
-        Daemons::Delete(which) => {
-            daemon::stop(&which.record()?).await?;
-            daemon::remove(&which.record()?).await?;
+        DaemonsCommand::Delete(selector) => {
+            daemon::stop(&selector.load_config()?).await?;
+            daemon::remove(&selector.load_config()?).await?;
         }
-        Daemons::Status(which) => {
-            let Some(process) = daemon::running(&which.record()?, daemon::WORKER) else {
-                println!("{} is not running", which.name);
+        DaemonsCommand::Status(selector) => {
+            let Some(process) = daemon::find_process(&selector.load_config()?, daemon::WORKER) else {
+                println!("{} is not running", selector.name);
                 return Ok(ExitCode::from(3));
             };
-            println!("{} is running as process {}", which.name, process.pid);
+            println!("{} is running as process {}", selector.name, process.pid);
         }
-        Daemons::Inspect(which) => {
-            let mut record = which.record()?;
-            let settings = &mut record.settings;
+        DaemonsCommand::Inspect(selector) => {
+            let mut config = selector.load_config()?;
+            let settings = &mut config.settings;
             for secret in settings.extra_env.values_mut().chain([&mut settings.broker_pass]) {
                 *secret = "********".into();
             }
-            println!("{}", serde_json::to_string_pretty(&record)?);
+            println!("{}", serde_json::to_string_pretty(&config)?);
         }
-        Daemons::List { user } => {
-            for file in json_files(&storage(user.as_deref())?)? {
+        DaemonsCommand::List { user } => {
+            for file in json_files(&storage_dir(user.as_deref())?)? {
                 println!("{}", file.file_stem().unwrap_or_default().display());
             }
         }

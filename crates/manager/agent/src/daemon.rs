@@ -1,47 +1,48 @@
-//! Keeps an agent running, across its crashes and its host's reboots.
+//! Manages the agent as a service (systemd, init.d or a detached process), so that it restarts after a crash or a
+//! reboot.
 
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
 use conclave_agent_protocol::ProcessManagement::{self, Detach, InitD, Systemd};
-use conclave_agent_protocol::quoted;
-use conclave_runtime::process::{Process, Signal, own_session};
+use conclave_agent_protocol::shell_quote;
+use conclave_runtime::process::{Process, Signal, detached_command};
 use nix::unistd::Uid;
 
 use crate::AgentError;
-use crate::record::{Record, account};
+use crate::daemon_config::{DaemonConfig, find_account};
 
-/// The process that works.
+/// Name of the agent's main process, which runs the operations.
 pub(crate) const WORKER: &str = "worker";
-/// The shell that starts it again, where no systemd does.
-const KEEPER: &str = "keeper";
-const STOP_GRACE: Duration = Duration::from_secs(15);
+/// Name of the shell process that restarts the agent on hosts where systemd does not.
+const SUPERVISOR: &str = "keeper";
+const STOP_GRACE_PERIOD: Duration = Duration::from_secs(15);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
-fn word(path: &Path) -> String {
-    quoted(&path.to_string_lossy())
+fn quote_path(path: &Path) -> String {
+    shell_quote(&path.to_string_lossy())
 }
 
-/// Runs a script by a command that takes `-c`, up to its first failure.
-pub(crate) async fn shell(by: &[&str], script: &str) -> Result<(), AgentError> {
-    let mut command = tokio::process::Command::new(by[0]);
+/// Runs a shell script and stops at its first failing command. `launcher` is a command that accepts `-c`, such as `sh`.
+pub(crate) async fn run_shell(launcher: &[&str], script: &str) -> Result<(), AgentError> {
+    let mut command = tokio::process::Command::new(launcher[0]);
     command
-        .args(&by[1..])
+        .args(&launcher[1..])
         .arg("-c")
         .arg(format!("set -e; PATH=$PATH:/usr/sbin:/sbin\n{script}"));
-    let running = command
+    let execution = command
         .stdin(Stdio::null())
         .current_dir("/")
         .kill_on_drop(true)
         .output();
     let failed = |source| AgentError::System {
-        what: format!("run `{}`", by.join(" ")),
+        action: format!("run `{}`", launcher.join(" ")),
         source,
     };
-    let output = tokio::time::timeout(COMMAND_TIMEOUT, running)
+    let output = tokio::time::timeout(COMMAND_TIMEOUT, execution)
         .await
-        .map_err(|late| failed(late.into()))?
+        .map_err(|elapsed| failed(elapsed.into()))?
         .map_err(failed)?;
     match output.status.success() {
         true => Ok(()),
@@ -51,8 +52,8 @@ pub(crate) async fn shell(by: &[&str], script: &str) -> Result<(), AgentError> {
     }
 }
 
-async fn as_root(script: &str) -> Result<(), AgentError> {
-    shell(
+async fn run_as_root(script: &str) -> Result<(), AgentError> {
+    run_shell(
         if Uid::effective().is_root() {
             &["sh"]
         } else {
@@ -63,36 +64,36 @@ async fn as_root(script: &str) -> Result<(), AgentError> {
     .await
 }
 
-async fn as_user(record: &Record, script: &str) -> Result<(), AgentError> {
-    let user = account(record.settings.user.as_deref())?;
+async fn run_as_user(config: &DaemonConfig, script: &str) -> Result<(), AgentError> {
+    let user = find_account(config.settings.user.as_deref())?;
     match user.uid == Uid::effective() {
-        true => shell(&["sh"], script).await,
-        false => shell(&["su", "-s", "/bin/sh", &user.name], script).await,
+        true => run_shell(&["sh"], script).await,
+        false => run_shell(&["su", "-s", "/bin/sh", &user.name], script).await,
     }
 }
 
-/// The best that this host allows.
-pub(crate) async fn detect() -> ProcessManagement {
-    let has = |folder| Path::new(folder).is_dir();
-    match as_root(":").await {
-        Ok(()) if has("/run/systemd/system") => Systemd,
-        Ok(()) if has("/etc/init.d") => InitD,
+/// Returns the best process management that this host and account support.
+pub(crate) async fn detect_process_management() -> ProcessManagement {
+    let is_dir = |dir| Path::new(dir).is_dir();
+    match run_as_root(":").await {
+        Ok(()) if is_dir("/run/systemd/system") => Systemd,
+        Ok(()) if is_dir("/etc/init.d") => InitD,
         _ => Detach,
     }
 }
 
-fn kind(record: &Record) -> ProcessManagement {
-    record.settings.process_management.unwrap_or(Detach)
+fn process_management(config: &DaemonConfig) -> ProcessManagement {
+    config.settings.process_management.unwrap_or(Detach)
 }
 
-fn detach_command(record: &Record) -> String {
-    format!("{} detach {}", word(&record.program()), word(&record.file))
+fn detach_command(config: &DaemonConfig) -> String {
+    format!("{} detach {}", quote_path(&config.program()), quote_path(&config.file))
 }
 
-fn unit(record: &Record) -> String {
+fn systemd_unit(config: &DaemonConfig) -> String {
     let path = |path: &Path| path.to_string_lossy().replace('%', "%%");
-    let (program, file) = (path(&record.program()), path(&record.file));
-    let (name, user) = (&record.settings.name, record.settings.user.as_deref().unwrap_or("root"));
+    let (program, file) = (path(&config.program()), path(&config.file));
+    let (name, user) = (&config.settings.name, config.settings.user.as_deref().unwrap_or("root"));
     format!(
         "[Unit]\nDescription=Conclave agent {name}\nAfter=network.target\nConditionPathExists={file}\nStartLimitIntervalSec=0\n\n\
          [Service]\nUser={user}\nExecStart={program:?} run {file:?}\nRestart=on-failure\nRestartSec=2\n\
@@ -101,17 +102,18 @@ fn unit(record: &Record) -> String {
     )
 }
 
-/// Root runs it, and must not run what the agent's account can change.
-fn init_script(record: &Record) -> String {
-    let settings = &record.settings;
-    let command = quoted(&format!(
+/// Returns the init.d script. Root runs this script, so it switches to the agent's account before it runs any file that
+/// this account can modify.
+fn init_script(config: &DaemonConfig) -> String {
+    let settings = &config.settings;
+    let command = shell_quote(&format!(
         "{} daemons \"$0\" --name {}",
-        word(&record.program()),
-        quoted(&settings.name)
+        quote_path(&config.program()),
+        shell_quote(&settings.name)
     ));
     let (service, user) = (
         &settings.service_name,
-        quoted(settings.user.as_deref().unwrap_or("root")),
+        shell_quote(settings.user.as_deref().unwrap_or("root")),
     );
     format!(
         "#!/bin/sh\n# chkconfig: 2345 90 10\n# description: Conclave agent\n### BEGIN INIT INFO\n# Provides: {service}\n\
@@ -120,115 +122,131 @@ fn init_script(record: &Record) -> String {
     )
 }
 
-/// Replaces the agent's line in its account's crontab, where there is a `cron`.
-fn crontab(record: &Record, line: &str) -> String {
-    let (own, line) = (word(&record.file), quoted(line));
+/// Returns a script that replaces the agent's line in its account's crontab. It does nothing if `cron` is not
+/// installed.
+fn crontab_script(config: &DaemonConfig, line: &str) -> String {
+    let (config_file, line) = (quote_path(&config.file), shell_quote(line));
     format!(
         "command -v crontab >/dev/null || exit 0
-        lines=$(crontab -l 2>/dev/null | grep -vF {own} || true; printf %s {line})
+        lines=$(crontab -l 2>/dev/null | grep -vF {config_file} || true; printf %s {line})
         if [ -n \"$lines\" ]; then printf '%s\\n' \"$lines\" | crontab -; else crontab -r 2>/dev/null || true; fi"
     )
 }
 
-pub(crate) async fn create(record: &Record) -> Result<(), AgentError> {
-    let service = quoted(&record.settings.service_name);
-    match kind(record) {
-        Systemd => as_root(&format!(
+pub(crate) async fn create(config: &DaemonConfig) -> Result<(), AgentError> {
+    let service = shell_quote(&config.settings.service_name);
+    match process_management(config) {
+        Systemd => run_as_root(&format!(
             "printf %s {} > /etc/systemd/system/{service}.service; systemctl daemon-reload; systemctl enable {service}",
-            quoted(&unit(record))
+            shell_quote(&systemd_unit(config))
         ))
         .await,
         InitD => {
-            as_root(&format!(
+            run_as_root(&format!(
                 "printf %s {} > /etc/init.d/{service}; chmod 755 /etc/init.d/{service}
             if command -v update-rc.d; then update-rc.d {service} defaults
             elif command -v chkconfig; then chkconfig --add {service}
             elif command -v rc-update; then rc-update add {service} default; fi",
-                quoted(&init_script(record))
+                shell_quote(&init_script(config))
             ))
             .await
         }
-        Detach => as_user(record, &crontab(record, &format!("@reboot {}", detach_command(record)))).await,
+        Detach => {
+            run_as_user(
+                config,
+                &crontab_script(config, &format!("@reboot {}", detach_command(config))),
+            )
+            .await
+        }
     }
 }
 
-/// One of the agent's processes, if it runs.
-pub(crate) fn running(record: &Record, which: &str) -> Option<Process> {
-    Process::recall(&record.process_file(which)).filter(|process| process.names(&record.file))
+/// Returns the agent's process with the given role ([`WORKER`] or `SUPERVISOR`), if it is running.
+pub(crate) fn find_process(config: &DaemonConfig, role: &str) -> Option<Process> {
+    Process::read_pid_file(&config.process_file(role)).filter(|process| process.command_line_contains(&config.file))
 }
 
-pub(crate) async fn start(record: &Record) -> Result<(), AgentError> {
-    match kind(record) {
-        Systemd => as_root(&format!("systemctl start {}", quoted(&record.settings.service_name))).await,
-        InitD | Detach => as_user(record, &detach_command(record)).await,
+pub(crate) async fn start(config: &DaemonConfig) -> Result<(), AgentError> {
+    match process_management(config) {
+        Systemd => {
+            run_as_root(&format!(
+                "systemctl start {}",
+                shell_quote(&config.settings.service_name)
+            ))
+            .await
+        }
+        InitD | Detach => run_as_user(config, &detach_command(config)).await,
     }
 }
 
-/// Starts the keeper, unless it runs.
-pub(crate) fn detach(record: &Record) -> Result<(), AgentError> {
-    if running(record, KEEPER).is_some() {
+/// Starts the supervisor shell, unless it is already running.
+pub(crate) fn detach(config: &DaemonConfig) -> Result<(), AgentError> {
+    if find_process(config, SUPERVISOR).is_some() {
         return Ok(());
     }
-    let mut keeper = own_session("sh");
-    keeper.args([
+    let mut supervisor = detached_command("sh");
+    supervisor.args([
         "-c",
         r#"while [ -e "$1" ] && ! "$0" run "$1" >> "$2" 2>&1; do sleep 2; done"#,
     ]);
-    keeper
-        .arg(record.program())
-        .arg(&record.file)
-        .arg(record.agent_dir.join("agent.log"));
-    keeper
+    supervisor
+        .arg(config.program())
+        .arg(&config.file)
+        .arg(config.agent_dir.join("agent.log"));
+    supervisor
         .current_dir("/")
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null());
-    let started = keeper
+    let started = supervisor
         .spawn()
-        .and_then(|child| Process::of(&child)?.remember(&record.process_file(KEEPER)));
-    started.map_err(AgentError::file("start", &record.program()))
+        .and_then(|child| Process::from_child(&child)?.write_pid_file(&config.process_file(SUPERVISOR)));
+    started.map_err(AgentError::file("start", &config.program()))
 }
 
-pub(crate) async fn stop(record: &Record) -> Result<(), AgentError> {
-    if kind(record) == Systemd {
-        let service = quoted(&record.settings.service_name);
-        as_root(&format!(
+pub(crate) async fn stop(config: &DaemonConfig) -> Result<(), AgentError> {
+    if process_management(config) == Systemd {
+        let service = shell_quote(&config.settings.service_name);
+        run_as_root(&format!(
             "[ ! -e /etc/systemd/system/{service}.service ] || systemctl stop {service}"
         ))
         .await?;
     }
-    for process in [KEEPER, WORKER].into_iter().filter_map(|which| running(record, which)) {
+    for process in [SUPERVISOR, WORKER]
+        .into_iter()
+        .filter_map(|role| find_process(config, role))
+    {
         process
-            .end(Signal::SIGTERM, STOP_GRACE)
+            .terminate(Signal::SIGTERM, STOP_GRACE_PERIOD)
             .await
             .map_err(AgentError::invalid)?;
     }
     Ok(())
 }
 
-/// Removes the service and all files. The files go also where the service cannot: it does not start without them.
-pub(crate) async fn remove(record: &Record) -> Result<(), AgentError> {
-    let service = quoted(&record.settings.service_name);
-    let unregistered = match kind(record) {
+/// Removes the service and all of the agent's files. The files are deleted even if the service cannot be unregistered,
+/// because the service does not start without them.
+pub(crate) async fn remove(config: &DaemonConfig) -> Result<(), AgentError> {
+    let service = shell_quote(&config.settings.service_name);
+    let unregistered = match process_management(config) {
         Systemd => {
-            as_root(&format!(
+            run_as_root(&format!(
                 "[ -e /etc/systemd/system/{service}.service ] || exit 0
             systemctl disable {service}; rm /etc/systemd/system/{service}.service; systemctl daemon-reload"
             ))
             .await
         }
         InitD => {
-            as_root(&format!(
+            run_as_root(&format!(
                 "rm -f /etc/init.d/{service} /etc/rc?.d/[SK]??{service} /etc/runlevels/*/{service}"
             ))
             .await
         }
-        Detach => as_user(record, &crontab(record, "")).await,
+        Detach => run_as_user(config, &crontab_script(config, "")).await,
     };
-    let [file, work, folder] = [&record.file, &record.work(), &record.agent_dir].map(|path| word(path));
-    // Plugins' environments are read-only.
-    let script =
-        format!("chmod -R u+w {folder} || true; rm -rf {file} {work} {folder}; rmdir \"$(dirname {file})\" || true");
-    as_user(record, &script).await?;
+    let [file, work, dir] = [&config.file, &config.work_dir(), &config.agent_dir].map(|path| quote_path(path));
+    // Plugin environments are read-only, so they must be made writable before they can be deleted.
+    let script = format!("chmod -R u+w {dir} || true; rm -rf {file} {work} {dir}; rmdir \"$(dirname {file})\" || true");
+    run_as_user(config, &script).await?;
     unregistered
 }

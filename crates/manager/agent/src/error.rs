@@ -1,44 +1,35 @@
-//! What keeps an agent from its work.
+//! The agent's error type.
 
 use std::path::Path;
 
-/// Why something was not done.
+/// An error of the agent or of one of its commands.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    /// The host refuses.
-    #[error("{what}: {source}")]
+    /// A file operation or a command failed on the host.
+    #[error("{action}: {source}")]
     System {
-        /// What was tried.
-        what: String,
-        /// The system's answer.
+        /// The action that failed.
+        action: String,
         source: std::io::Error,
     },
-    /// No manager answers.
-    #[error("no manager is responding: {0}")]
-    Unreachable(String),
-    /// A manager refuses.
-    #[error("the manager rejected the request ({status}): {message}")]
-    Refused {
-        /// HTTP status.
-        status: u16,
-        /// What it says.
-        message: String,
-    },
-    /// What it was given or told makes no sense.
+    /// A request to the managers failed.
+    #[error(transparent)]
+    Manager(#[from] conclave_worker::ManagerError),
+    /// An argument, setting or message is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// JSON has another form than the protocol says.
+    /// A JSON message does not match the protocol.
     #[error("failed to parse a message: {0}; run `cfy agents install` to upgrade this agent to the managers' version")]
     Json(#[from] serde_json::Error),
-    /// Certificates are unusable.
+    /// The certificates are unusable.
     #[error(transparent)]
     Net(#[from] conclave_net::NetError),
 }
 
 impl AgentError {
     pub(crate) fn file(verb: &str, path: &Path) -> impl FnOnce(std::io::Error) -> Self + use<> {
-        let what = format!("{verb} {}", path.display());
-        move |source| Self::System { what, source }
+        let action = format!("{verb} {}", path.display());
+        move |source| Self::System { action, source }
     }
 
     pub(crate) fn invalid(error: impl std::fmt::Display) -> Self {

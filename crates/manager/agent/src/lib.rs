@@ -1,21 +1,20 @@
-//! The agent: what runs operations on a host, and measures it (docs/agents.md).
+//! The host agent, which runs operations on a host and collects the host's metrics (docs/agents.md).
 //!
-//! A broker's message only wakes it. It takes the task from any manager, which lets one life of one agent run it, and holds the outcome on
-//! disk until a manager has stored it.
+//! A broker message only announces a task. The agent then claims the task from any manager, which grants it to exactly
+//! one incarnation of one agent. The agent keeps the outcome on disk until a manager has stored it.
 //!
-//! Must not know: the record, Raft, workflows.
+//! This crate must not depend on the database, Raft or workflows.
 
 mod cli;
 mod daemon;
+mod daemon_config;
 mod error;
 mod log_file;
-mod managers;
 mod monitoring;
-mod record;
+mod package_source;
 mod service_tasks;
 mod services;
 mod setup;
-mod supplies;
 mod task;
 mod worker;
 

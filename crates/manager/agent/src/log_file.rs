@@ -1,19 +1,20 @@
-//! Log files of bounded size.
+//! Log files with size-based rotation.
 
 use std::io::{self, Write};
 use std::path::Path;
 
-/// Appends to a file. One of `bytes` or more becomes `<name>.1` first; `history` of those are kept.
-pub(crate) fn append(path: &Path, text: &str, bytes: u64, history: u16) -> io::Result<()> {
+/// Appends to a log file. A file of `max_bytes` or more is first rotated to `<name>.1`, and at most `max_history`
+/// rotated files are kept.
+pub(crate) fn append(path: &Path, text: &str, max_bytes: u64, max_history: u16) -> io::Result<()> {
     match std::fs::metadata(path) {
-        Ok(facts) if facts.len() < bytes => {}
-        Ok(_) if history == 0 => std::fs::remove_file(path)?,
+        Ok(metadata) if metadata.len() < max_bytes => {}
+        Ok(_) if max_history == 0 => std::fs::remove_file(path)?,
         Ok(_) => {
-            let older = |number: u16| path.with_added_extension(number.to_string());
-            for number in (1..history).rev().filter(|number| older(*number).exists()) {
-                std::fs::rename(older(number), older(number + 1))?;
+            let rotated_path = |number: u16| path.with_added_extension(number.to_string());
+            for number in (1..max_history).rev().filter(|number| rotated_path(*number).exists()) {
+                std::fs::rename(rotated_path(number), rotated_path(number + 1))?;
             }
-            std::fs::rename(path, older(1))?;
+            std::fs::rename(path, rotated_path(1))?;
         }
         Err(_missing) => path.parent().map_or(Ok(()), std::fs::create_dir_all)?,
     }
@@ -27,12 +28,12 @@ pub(crate) fn append(path: &Path, text: &str, bytes: u64, history: u16) -> io::R
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_oldest_lines_go() {
-        let folder = tempfile::tempdir().unwrap();
+    fn rotation_drops_the_oldest_lines() {
+        let dir = tempfile::tempdir().unwrap();
         for text in ["a", "b", "c", "d", "e", "f", "g"] {
-            super::append(&folder.path().join("logs/d.log"), text, 2, 2).unwrap();
+            super::append(&dir.path().join("logs/d.log"), text, 2, 2).unwrap();
         }
-        let read = |name| std::fs::read_to_string(folder.path().join("logs").join(name)).unwrap_or_default();
+        let read = |name| std::fs::read_to_string(dir.path().join("logs").join(name)).unwrap_or_default();
         assert_eq!(
             ["d.log", "d.log.1", "d.log.2", "d.log.3"].map(read),
             ["g", "ef", "cd", ""]

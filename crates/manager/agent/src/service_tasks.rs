@@ -1,23 +1,25 @@
-//! What managers ask of the agent itself (docs/reference/messages.md#agents).
+//! Service tasks: requests that managers send to the agent itself, such as ping and upgrade
+//! (docs/reference/messages.md#agents).
 
 use std::time::Duration;
 
-use conclave_agent_protocol::quoted;
+use conclave_agent_protocol::shell_quote;
 use conclave_messaging::{Delivery, Message};
-use conclave_net::Authorities;
+use conclave_net::CaBundle;
 use conclave_operations::ApiAccess;
 use conclave_runtime::clock;
 use conclave_types::Wagon;
+use conclave_worker::{ManagerClient, ManagerRequest};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::managers::{Managers, Request};
-use crate::record::{Record, put};
-use crate::worker::{Agent, Exit, lock};
+use crate::daemon_config::{DaemonConfig, write_file};
+use crate::worker::{Agent, ExitReason, lock};
 use crate::{AgentError, daemon};
 
-/// Nobody waits longer for a reply.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// TTL of a reply, because no caller waits longer for one. It is also the retry timeout for downloading the agent's
+/// program.
+const SERVICE_TASK_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Deserialize)]
 struct Envelope {
@@ -49,33 +51,34 @@ enum ServiceTask {
 }
 
 impl Agent {
-    pub(crate) async fn serve(&self, delivery: &Delivery) -> Result<(), AgentError> {
+    pub(crate) async fn handle_service_task(&self, delivery: &Delivery) -> Result<(), AgentError> {
         let task = serde_json::from_slice::<Envelope>(&delivery.body).map(|envelope| envelope.service_task);
-        let restarts = matches!(task, Ok(ServiceTask::Upgrade {}));
-        let done = async { self.carry_out(task?).await }.await;
-        let reply = done
+        let needs_restart = matches!(task, Ok(ServiceTask::Upgrade {}));
+        let result = async { self.run_service_task(task?).await }.await;
+        let reply = result
             .as_ref()
             .map_or_else(|error| json!({"ok": false, "error": error.to_string()}), Value::clone);
         delivery.ack().await;
         if let Some(key) = &delivery.reply_to {
             let message = Message {
+                sender: None,
                 exchange: delivery.exchange.clone(),
                 routing_key: key.clone(),
                 id: delivery.correlation_id.clone().unwrap_or_default(),
                 reply_to: None,
-                lifetime: Some(PATIENCE),
+                ttl: Some(SERVICE_TASK_TIMEOUT),
                 body: serde_json::to_vec(&reply)?,
             };
             self.publish(&message).await;
         }
-        done?;
-        if restarts {
-            self.exit.send_replace(Some(Exit::Restart));
+        result?;
+        if needs_restart {
+            self.exit.send_replace(Some(ExitReason::Restart));
         }
         Ok(())
     }
 
-    async fn carry_out(&self, task: ServiceTask) -> Result<Value, AgentError> {
+    async fn run_service_task(&self, task: ServiceTask) -> Result<Value, AgentError> {
         match task {
             ServiceTask::Ping {} => return Ok(json!({"time": clock::now().as_duration().as_secs_f64()})),
             ServiceTask::CancelOperation { execution_id } => {
@@ -85,10 +88,11 @@ impl Agent {
                     .filter(|task| task.execution.as_ref() == Some(&execution_id))
                     .for_each(|task| task.cancel.fire());
             }
-            // It goes to no cluster that does not know it.
+            // The heartbeat fails if the new cluster does not know this agent, so the agent never moves to such a
+            // cluster.
             ServiceTask::ClusterUpdate { managers, manager_ca } => {
-                let access = ApiAccess::new(managers, self.managers.access.port, Authorities::new(&manager_ca)?);
-                self.beat(&Managers::new(access)?).await?;
+                let access = ApiAccess::new(managers, self.managers.access.port, CaBundle::new(&manager_ca)?);
+                self.send_heartbeat(&ManagerClient::new(access)?).await?;
             }
             ServiceTask::ReplaceCaCerts {
                 new_manager_ca,
@@ -96,13 +100,13 @@ impl Agent {
             } => {
                 let mut cluster = self.cluster.lock().await;
                 let trusted = &self.managers.access.authorities;
-                for more in [new_manager_ca, new_broker_ca].iter().flatten() {
-                    trusted.replace(&trusted.behind(more)?);
+                for new_ca in [new_manager_ca, new_broker_ca].iter().flatten() {
+                    trusted.replace(&trusted.with_prepended(new_ca)?);
                 }
                 cluster.authorities = trusted.pem().to_string();
-                Record {
+                DaemonConfig {
                     cluster: cluster.clone(),
-                    ..self.record.clone()
+                    ..self.config.clone()
                 }
                 .save()?;
             }
@@ -120,20 +124,26 @@ impl Agent {
         Ok(Value::Null)
     }
 
-    /// The managers' program takes this one's place, once it has shown that it runs here.
+    /// Downloads the agent's program from the managers, checks that it runs on this host, and replaces the current
+    /// executable with it.
     async fn replace_program(&self) -> Result<(), AgentError> {
         let content = self
             .managers
-            .ask(
-                &Request::get(format!("/agent/program/{}", std::env::consts::ARCH)),
-                PATIENCE,
+            .send(
+                &ManagerRequest::get(format!("/agent/program/{}", std::env::consts::ARCH)),
+                SERVICE_TASK_TIMEOUT,
             )
             .await?;
-        let folder = tempfile::tempdir_in(&self.record.agent_dir)
-            .map_err(AgentError::file("write in", &self.record.agent_dir))?;
-        let new = folder.path().join(conclave_agent_protocol::PROGRAM);
-        put(&new, &content, 0o755)?;
-        daemon::shell(&["sh"], &format!("{} --version", quoted(&new.to_string_lossy()))).await?;
-        std::fs::rename(&new, self.record.program()).map_err(AgentError::file("replace", &self.record.program()))
+        let dir = tempfile::tempdir_in(&self.config.agent_dir)
+            .map_err(AgentError::file("write in", &self.config.agent_dir))?;
+        let new_program = dir.path().join(conclave_agent_protocol::PROGRAM);
+        write_file(&new_program, &content, 0o755)?;
+        daemon::run_shell(
+            &["sh"],
+            &format!("{} --version", shell_quote(&new_program.to_string_lossy())),
+        )
+        .await?;
+        std::fs::rename(&new_program, self.config.program())
+            .map_err(AgentError::file("replace", &self.config.program()))
     }
 }

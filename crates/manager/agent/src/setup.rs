@@ -1,19 +1,19 @@
-//! Makes a host an agent's: gets its settings, and stores them with the program.
+//! The `setup` command: downloads the agent's settings from a manager, and installs them and the program on this host.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use conclave_agent_protocol::{ProcessManagement, SETUP_TOKEN, Setup, quoted};
-use conclave_net::Authorities;
+use conclave_agent_protocol::{ProcessManagement, SETUP_TOKEN_PREFIX, SetupResponse, shell_quote};
+use conclave_net::CaBundle;
 use conclave_operations::ApiAccess;
+use conclave_worker::{ManagerClient, ManagerRequest};
 use serde_json::Value;
 
-use crate::managers::{Managers, Request};
-use crate::record::{Record, account, put, storage};
+use crate::daemon_config::{DaemonConfig, find_account, storage_dir, write_file};
 use crate::{AgentError, daemon};
 
-/// A failover is over by then.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long the request for the settings is retried. It is longer than a failover.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(clap::Args)]
 pub(crate) struct SetupOptions {
@@ -51,71 +51,71 @@ pub(crate) struct SetupOptions {
 
 pub(crate) async fn run(options: SetupOptions) -> Result<(), AgentError> {
     let agent_dir = std::path::absolute(&options.agent_dir).map_err(AgentError::file("find", &options.agent_dir))?;
-    let is_foreign = std::fs::read_dir(&agent_dir).is_ok_and(|mut entries| entries.next().is_some())
+    let has_unrelated_files = std::fs::read_dir(&agent_dir).is_ok_and(|mut entries| entries.next().is_some())
         && !agent_dir.join("cloudify/ssl").exists();
-    if is_foreign {
+    if has_unrelated_files {
         return Err(AgentError::Invalid(format!(
             "--agent-dir: {} contains other files, which would be deleted with the agent",
             agent_dir.display()
         )));
     }
-    let Setup { mut settings, cluster } = fetch(&options).await?;
-    let user = account(settings.user.as_deref())?;
+    let SetupResponse { mut settings, cluster } = fetch_setup(&options).await?;
+    let user = find_account(settings.user.as_deref())?;
     settings.user = Some(user.name.clone());
     settings.process_management = match options.process_management.or(settings.process_management) {
-        None => Some(daemon::detect().await),
+        None => Some(daemon::detect_process_management().await),
         chosen => chosen,
     };
-    let storage = storage(Some(&user.name))?;
+    let storage = storage_dir(Some(&user.name))?;
     let file = storage.join(format!("{}.json", settings.name));
-    let record = Record {
+    let config = DaemonConfig {
         settings,
         cluster,
         agent_dir,
         file,
     };
-    record.save()?;
-    let own = Path::new("/proc/self/exe");
-    if !record.program().exists() {
-        put(
-            &record.program(),
-            &std::fs::read(own).map_err(AgentError::file("read", own))?,
+    config.save()?;
+    let current_exe = Path::new("/proc/self/exe");
+    if !config.program().exists() {
+        write_file(
+            &config.program(),
+            &std::fs::read(current_exe).map_err(AgentError::file("read", current_exe))?,
             0o755,
         )?;
     }
-    let [folder, work, storage] =
-        [&record.agent_dir, &record.work(), &storage].map(|path| quoted(&path.to_string_lossy()));
-    let mut script = format!("ln -sf {} {folder}/cfy-agent", conclave_agent_protocol::PROGRAM);
+    let [dir, work, storage] =
+        [&config.agent_dir, &config.work_dir(), &storage].map(|path| shell_quote(&path.to_string_lossy()));
+    let mut script = format!("ln -sf {} {dir}/cfy-agent", conclave_agent_protocol::PROGRAM);
     if user.uid != nix::unistd::Uid::effective() {
-        script += &format!("\nchown -hR {}:{} {folder} {work} {storage}", user.uid, user.gid);
+        script += &format!("\nchown -hR {}:{} {dir} {work} {storage}", user.uid, user.gid);
     }
-    daemon::shell(&["sh"], &script).await?;
+    daemon::run_shell(&["sh"], &script).await?;
     println!(
         "Agent {} is set up in {}",
-        record.settings.name,
-        record.agent_dir.display()
+        config.settings.name,
+        config.agent_dir.display()
     );
     Ok(())
 }
 
-async fn fetch(options: &SetupOptions) -> Result<Setup, AgentError> {
+async fn fetch_setup(options: &SetupOptions) -> Result<SetupResponse, AgentError> {
     let path = &options.rest_ca_path;
-    let authorities = Authorities::new(&std::fs::read_to_string(path).map_err(AgentError::file("read", path))?)?;
-    let managers = Managers::new(ApiAccess::new(
+    let authorities = CaBundle::new(&std::fs::read_to_string(path).map_err(AgentError::file("read", path))?)?;
+    let managers = ManagerClient::new(ApiAccess::new(
         options.rest_hosts.clone(),
         options.rest_port,
         authorities,
     ))?;
-    let path = match options.rest_token.starts_with(SETUP_TOKEN) {
+    let path = match options.rest_token.starts_with(SETUP_TOKEN_PREFIX) {
         true => "/agent/setup".to_owned(),
         false => format!("/api/v3.1/agents/{}", options.name),
     };
-    let request = Request::get(path)
-        .with("authentication-token", &options.rest_token)
-        .with("tenant", &options.tenant_name)
-        .with("x-bypass-maintenance", &options.bypass_maintenance.to_string());
-    let mut answer: Value = serde_json::from_slice(&managers.ask(&request, PATIENCE).await?)?;
-    match answer.get_mut("setup") {
+    let request = ManagerRequest::get(path)
+        .with_header("authentication-token", &options.rest_token)
+        .with_header("tenant", &options.tenant_name)
+        .with_header("x-bypass-maintenance", &options.bypass_maintenance.to_string());
+    let mut response: Value = serde_json::from_slice(&managers.send(&request, SETUP_TIMEOUT).await?)?;
+    match response.get_mut("setup") {
         Some(setup) => Ok(serde_json::from_value(setup.take())?),
         None => Err(AgentError::invalid(
             "--rest-token: this user is not permitted to set up agents",

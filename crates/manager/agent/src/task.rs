@@ -1,51 +1,58 @@
-//! One task, from its message to its reply.
+//! Runs one task, from the broker message that announces it to the delivery of its result.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use conclave_agent_protocol::{Ask, STOP};
+use conclave_agent_protocol::{STOP_OPERATION, TaskRequest};
 use conclave_messaging::Delivery;
-use conclave_operations::{Environments, OperationCall, OperationError, OperationServices, Outcome, PluginNeed};
+use conclave_operations::{Environments, OperationCall, OperationError, OperationServices, Outcome, PluginSpec};
 use conclave_runtime::{Shutdown, ShutdownTrigger};
+use conclave_worker::ManagerError;
 use serde_json::Value;
 use uuid::Uuid;
 
 use crate::AgentError;
-use crate::record::{json_files, put};
-use crate::services::HostServices;
-use crate::worker::{Agent, Exit, lock};
+use crate::daemon_config::{json_files, write_file};
+use crate::services::{HostChannel, HostServices};
+use crate::worker::{Agent, ExitReason, lock};
 
-const RESTART: &str = "cloudify_agent.operations.restart";
-const INSTALL: &str = "cloudify_agent.operations.install_plugins";
-const UNINSTALL: &str = "cloudify_agent.operations.uninstall_plugins";
+const RESTART_OPERATION: &str = "cloudify_agent.operations.restart";
+const INSTALL_PLUGINS_OPERATION: &str = "cloudify_agent.operations.install_plugins";
+const UNINSTALL_PLUGINS_OPERATION: &str = "cloudify_agent.operations.uninstall_plugins";
 
-/// A task that this life has taken.
+/// A task that this incarnation of the agent has claimed.
 #[derive(Clone)]
-pub(crate) struct Running {
+pub(crate) struct RunningTask {
     pub(crate) execution: Option<String>,
     pub(crate) cancel: Arc<ShutdownTrigger>,
 }
 
 impl Agent {
-    pub(crate) async fn operate(&self, delivery: &Delivery) -> Result<(), AgentError> {
+    pub(crate) async fn handle_operation(&self, delivery: &Delivery) -> Result<(), AgentError> {
         let message: Value = serde_json::from_slice(&delivery.body)?;
         let id: Uuid = serde_json::from_value(message["id"].clone())?;
         let token: String = serde_json::from_value(
             message["cloudify_task"]["kwargs"]["__cloudify_context"]["execution_token"].clone(),
         )?;
         let shutdown = self.tasks.shutdown();
-        let Some(Ok(_worker)) = shutdown.run_until(self.workers.acquire()).await else {
-            // The message comes again once the connection is closed.
+        let Some(Ok(_permit)) = shutdown.run_until(self.worker_permits.acquire()).await else {
+            // The broker redelivers the message after the connection is closed.
             shutdown.requested().await;
             return Ok(());
         };
-        // A broker delivers again what it has not heard the acknowledgement of.
-        let Some(_once) = self.supplies.hold(&token) else {
+        // Ignore duplicates: a broker redelivers a message if it did not receive the acknowledgement.
+        let Some(_token_guard) = self.package_source.acquire_token(&token) else {
             return Ok(());
         };
-        let call = match self.managers.for_task(&token, &Ask::Take(self.life.clone())).await {
-            Err(AgentError::Refused { status: 401, .. }) => Ok(None),
-            answer => answer.and_then(|answer| Ok(serde_json::from_slice::<Option<OperationCall>>(&answer)?)),
+        let call = match self
+            .managers
+            .send_for_task(&token, &TaskRequest::Take(self.incarnation.clone()))
+            .await
+        {
+            Err(ManagerError::Rejected { status: 401, .. }) => Ok(None),
+            response => response
+                .map_err(AgentError::from)
+                .and_then(|response| Ok(serde_json::from_slice::<Option<OperationCall>>(&response)?)),
         };
         delivery.ack().await;
         let call = match call {
@@ -62,33 +69,34 @@ impl Agent {
             }
         };
         let exit = match call.context.task_name.as_str() {
-            STOP if call
-                .context
-                .fields
-                .get("workflow_id")
-                .is_some_and(|name| name == "execute_operation") =>
+            STOP_OPERATION
+                if call
+                    .context
+                    .fields
+                    .get("workflow_id")
+                    .is_some_and(|name| name == "execute_operation") =>
             {
-                Some(Exit::Stop)
+                Some(ExitReason::Stop)
             }
-            STOP => Some(Exit::Leave),
-            RESTART => Some(Exit::Restart),
+            STOP_OPERATION => Some(ExitReason::Uninstall),
+            RESTART_OPERATION => Some(ExitReason::Restart),
             _ => None,
         };
-        self.supplies.serves(&call);
+        self.package_source.register_task(&call);
         let cancel = Arc::new(shutdown.child());
         let stop = cancel.signal();
         lock(&self.running).insert(
             id,
-            Running {
+            RunningTask {
                 execution: call.context.execution_id.clone(),
                 cancel,
             },
         );
-        let (services, lines) = HostServices::new(self, &call);
+        let (services, lines) = HostChannel::open(self, &call);
         let (outcome, ()) = tokio::join!(
             async {
                 let outcome = self.run(call, services.clone(), stop).await;
-                services.end().await;
+                services.0.close().await;
                 outcome
             },
             lines
@@ -102,43 +110,44 @@ impl Agent {
     }
 
     async fn run(&self, call: OperationCall, services: Arc<HostServices>, stop: Shutdown) -> Outcome {
-        let done = match call.context.task_name.as_str() {
-            STOP | RESTART => Ok(()),
-            name @ (INSTALL | UNINSTALL) => {
+        let result = match call.context.task_name.as_str() {
+            STOP_OPERATION | RESTART_OPERATION => Ok(()),
+            name @ (INSTALL_PLUGINS_OPERATION | UNINSTALL_PLUGINS_OPERATION) => {
                 let plugins = call
                     .inputs
                     .get("plugins")
                     .and_then(Value::as_array)
                     .map(Vec::as_slice)
                     .unwrap_or_default();
-                self.change_plugins(plugins, &call.plugin, name == INSTALL, &*services)
+                self.change_plugins(plugins, &call.plugin, name == INSTALL_PLUGINS_OPERATION, &*services)
                     .await
             }
             name => match name.strip_prefix("diamond_agent.tasks.") {
-                Some(function) => self.monitoring.operate(function, &call, &*services).await,
+                Some(function) => self.monitoring.run_operation(function, &call, &*services).await,
                 None => return self.dispatcher.run(call, services, stop).await,
             },
         };
-        done.map_or_else(Outcome::Failed, |()| Outcome::Succeeded(Value::Null))
+        result.map_or_else(Outcome::Failed, |()| Outcome::Succeeded(Value::Null))
     }
 
-    /// Installs or removes plugins as plans describe them; `beside` says whose they are.
+    /// Installs or removes plugins, given in the format of a blueprint plan. `base` provides their tenant and
+    /// deployment.
     pub(crate) async fn change_plugins(
         &self,
         plugins: &[Value],
-        beside: &PluginNeed,
+        base: &PluginSpec,
         install: bool,
         services: &dyn OperationServices,
     ) -> Result<(), OperationError> {
         for plugin in plugins {
             let field = |name: &str| plugin[name].as_str().map(str::to_owned);
-            let need = PluginNeed {
+            let need = PluginSpec {
                 name: field("name").unwrap_or_default(),
                 package_name: field("package_name"),
                 package_version: field("package_version"),
                 source: field("source"),
                 install_arguments: field("install_arguments"),
-                ..beside.clone()
+                ..base.clone()
             };
             match install {
                 true => drop(self.environments.provide(&need, services).await?),
@@ -148,14 +157,15 @@ impl Agent {
         Ok(())
     }
 
-    fn replies(&self) -> PathBuf {
-        self.record.agent_dir.join("replies")
+    fn replies_dir(&self) -> PathBuf {
+        self.config.agent_dir.join("replies")
     }
 
-    /// The outcome is on disk until a manager has it: a restart meanwhile does not make the operation run again.
+    /// Delivers a task's outcome. The outcome stays on disk until a manager has stored it, so that an agent restart
+    /// does not make the operation run again.
     async fn reply(&self, id: Uuid, token: &str, outcome: Outcome) -> Result<(), AgentError> {
-        let file = self.replies().join(format!("{id}.json"));
-        if let Err(error) = put(&file, &serde_json::to_vec(&(token, &outcome))?, 0o600) {
+        let file = self.replies_dir().join(format!("{id}.json"));
+        if let Err(error) = write_file(&file, &serde_json::to_vec(&(token, &outcome))?, 0o600) {
             tracing::warn!(%error, "failed to save an operation's result; keeping it in memory");
         }
         self.deliver(&file, token, outcome).await;
@@ -163,29 +173,14 @@ impl Agent {
     }
 
     async fn deliver(&self, file: &Path, token: &str, outcome: Outcome) {
-        let mut delivered = self.managers.for_task(token, &Ask::Reply(outcome)).await;
-        if let Err(
-            error @ AgentError::Refused {
-                status: 400 | 402.., ..
-            },
-        ) = &delivered
-        {
-            let failure = OperationError::non_recoverable(format!("failed to store the operation's result: {error}"));
-            delivered = self
-                .managers
-                .for_task(token, &Ask::Reply(Outcome::Failed(failure)))
-                .await;
-        }
-        if let Err(error) = delivered {
-            tracing::info!(%error, "no manager is waiting for this result any more");
-        }
+        self.managers.reply(token, outcome).await;
         if let Err(error) = std::fs::remove_file(file) {
             tracing::warn!(%error, "failed to remove {}", file.display());
         }
     }
 
-    pub(crate) async fn deliver_left_replies(&self) -> Result<(), AgentError> {
-        for file in json_files(&self.replies())? {
+    pub(crate) async fn deliver_saved_replies(&self) -> Result<(), AgentError> {
+        for file in json_files(&self.replies_dir())? {
             let text = std::fs::read(&file).map_err(AgentError::file("read", &file))?;
             match serde_json::from_slice::<(String, Outcome)>(&text) {
                 Ok((token, outcome)) => self.deliver(&file, &token, outcome).await,

@@ -1,82 +1,87 @@
-//! A running agent: its heartbeat, and its connection to one of the brokers.
+//! The agent's main loop: sends heartbeats and maintains a connection to one of the brokers.
 
 use std::collections::HashMap;
 use std::os::unix::process::CommandExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use conclave_agent_protocol::{Cluster, Heartbeat, Pulse};
-use conclave_messaging::{Access, AgentLink, BrokerAddress, Message, topology};
-use conclave_net::Authorities;
-use conclave_operations::{ApiAccess, Dispatcher, Limits, PythonOptions, Worker, WorkplaceOptions};
+use conclave_agent_protocol::{ClusterEndpoints, Heartbeat, HeartbeatResponse};
+use conclave_messaging::{AgentLink, BrokerAddress, BrokerCredentials, Message, topology};
+use conclave_net::CaBundle;
+use conclave_operations::{
+    ApiAccess, Dispatcher, ExecutionEnvironmentOptions, PythonOptions, SandboxOptions, Sandboxes, TenantAccounts,
+    Worker,
+};
 use conclave_plugins::{EnvironmentsOptions, PluginEnvironments};
 use conclave_runtime::account::Account;
 use conclave_runtime::process::Process;
 use conclave_runtime::{Backoff, Tasks};
+use conclave_worker::{ManagerClient, ManagerRequest};
 use futures::StreamExt;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, Semaphore, watch};
 use uuid::Uuid;
 
-use crate::managers::{Managers, Request};
+use crate::daemon_config::{DaemonConfig, find_account};
 use crate::monitoring::Monitoring;
-use crate::record::{Record, account};
-use crate::supplies::HostSupplies;
-use crate::task::Running;
+use crate::package_source::HostPackageSource;
+use crate::task::RunningTask;
 use crate::{AgentError, daemon};
 
-/// Operations get 5 s, and some more to say what came of them.
-const STOP_DEADLINE: Duration = Duration::from_secs(10);
+/// Shutdown timeout. Operations get 5 s to exit, and some more time to report their results.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why an agent's process ends.
+/// The reason why the agent's process exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Exit {
+pub(crate) enum ExitReason {
     Stop,
-    /// Once its operations have ended, with the program and the record that are there then.
+    /// Restart after all operations have finished, with the program and configuration that are on disk at that time.
     Restart,
-    /// It takes all of itself off the host.
-    Leave,
+    /// Remove the agent's service and files from the host.
+    Uninstall,
 }
 
-/// What the parts of an agent share.
+/// State that is shared by all components of the agent.
 pub(crate) struct Agent {
-    /// As it was at the start.
-    pub(crate) record: Record,
-    pub(crate) life: String,
-    pub(crate) managers: Managers,
+    /// The configuration that was loaded at startup.
+    pub(crate) config: DaemonConfig,
+    pub(crate) incarnation: String,
+    pub(crate) managers: ManagerClient,
     pub(crate) dispatcher: Dispatcher,
     pub(crate) environments: PluginEnvironments,
-    pub(crate) supplies: Arc<HostSupplies>,
+    pub(crate) package_source: Arc<HostPackageSource>,
     pub(crate) monitoring: Monitoring,
-    pub(crate) workers: Semaphore,
-    pub(crate) running: Mutex<HashMap<Uuid, Running>>,
-    pub(crate) exit: watch::Sender<Option<Exit>>,
+    pub(crate) worker_permits: Semaphore,
+    pub(crate) running: Mutex<HashMap<Uuid, RunningTask>>,
+    pub(crate) exit: watch::Sender<Option<ExitReason>>,
     pub(crate) tasks: Tasks,
-    /// Held while a manager is asked for the next: an answer of the former cluster must not undo a move.
-    pub(crate) cluster: tokio::sync::Mutex<Cluster>,
+    /// The current cluster. The lock is held during a heartbeat, so that a late response from the previous cluster
+    /// cannot undo a move to a new one.
+    pub(crate) cluster: tokio::sync::Mutex<ClusterEndpoints>,
     brokers: watch::Sender<Vec<BrokerAddress>>,
     link: Mutex<Option<Arc<AgentLink>>>,
-    beat_now: Notify,
+    heartbeat_trigger: Notify,
 }
 
-pub(crate) fn lock<T>(what: &Mutex<T>) -> MutexGuard<'_, T> {
-    what.lock().unwrap_or_else(PoisonError::into_inner)
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Works until it is told to end.
-pub(crate) async fn run(record: Record) -> Result<(), AgentError> {
+/// Runs the agent until it receives SIGTERM or a task stops, restarts or removes it.
+pub(crate) async fn run(config: DaemonConfig) -> Result<(), AgentError> {
     conclave_telemetry::init("info,lapin=off", conclave_telemetry::Format::Text).map_err(AgentError::invalid)?;
-    let folder = std::fs::File::open(&record.agent_dir).map_err(AgentError::file("open", &record.agent_dir))?;
-    folder
-        .try_lock()
-        .map_err(|_| AgentError::Invalid(format!("agent {} is already running", record.settings.name)))?;
+    let dir = std::fs::File::open(&config.agent_dir).map_err(AgentError::file("open", &config.agent_dir))?;
+    dir.try_lock()
+        .map_err(|_| AgentError::Invalid(format!("agent {} is already running", config.settings.name)))?;
     let mut terminate = signal(SignalKind::terminate()).map_err(AgentError::invalid)?;
-    let file = record.process_file(daemon::WORKER);
-    let own =
+    let file = config.process_file(daemon::WORKER);
+    let process =
         Process::running(nix::unistd::getpid().as_raw()).ok_or_else(|| AgentError::invalid("/proc is not mounted"))?;
-    own.remember(&file).map_err(AgentError::file("write", &file))?;
-    let agent = Arc::new(Agent::new(record)?);
-    let told = async {
+    process
+        .write_pid_file(&file)
+        .map_err(AgentError::file("write", &file))?;
+    let agent = Arc::new(Agent::new(config)?);
+    let exit_requested = async {
         let exit = agent
             .exit
             .subscribe()
@@ -84,47 +89,48 @@ pub(crate) async fn run(record: Record) -> Result<(), AgentError> {
             .await
             .ok()
             .and_then(|exit| *exit);
-        if exit == Some(Exit::Restart) {
-            let _all = agent
-                .workers
-                .acquire_many(agent.record.settings.max_workers.into())
+        if exit == Some(ExitReason::Restart) {
+            let _all_permits = agent
+                .worker_permits
+                .acquire_many(agent.config.settings.max_workers.into())
                 .await;
-            agent.workers.close();
+            agent.worker_permits.close();
         }
         exit
     };
     let exit = tokio::select! {
         _ = terminate.recv() => None,
-        exit = told => exit,
-        failed = agent.work() => return failed,
+        exit = exit_requested => exit,
+        result = agent.main_loop() => return result,
     };
     let link = lock(&agent.link).take();
     if let Some(link) = link {
         link.close().await;
     }
-    agent.tasks.stop(STOP_DEADLINE).await;
-    let (record, program) = (&agent.record, agent.record.program());
-    match exit.unwrap_or(Exit::Stop) {
-        Exit::Stop => Ok(()),
-        Exit::Leave => daemon::remove(record).await,
-        Exit::Restart => {
-            folder.unlock().map_err(AgentError::file("unlock", &record.agent_dir))?;
+    agent.tasks.stop(STOP_TIMEOUT).await;
+    let (config, program) = (&agent.config, agent.config.program());
+    match exit.unwrap_or(ExitReason::Stop) {
+        ExitReason::Stop => Ok(()),
+        ExitReason::Uninstall => daemon::remove(config).await,
+        ExitReason::Restart => {
+            dir.unlock().map_err(AgentError::file("unlock", &config.agent_dir))?;
             Err(AgentError::file("start", &program)(
-                std::process::Command::new(&program).arg("run").arg(&record.file).exec(),
+                std::process::Command::new(&program).arg("run").arg(&config.file).exec(),
             ))
         }
     }
 }
 
-/// In an order of this agent's own, so that agents are spread over the nodes.
-fn hosts(record: &Record, cluster: &Cluster) -> Vec<String> {
-    let mut hosts = cluster.rest_host.clone();
-    hosts.sort_by_cached_key(|host| conclave_net::sha256_hex(format!("{}{host}", record.settings.queue).as_bytes()));
-    hosts
+/// Returns the managers' addresses in an order that is specific to this agent, which spreads agents across the nodes.
+fn ordered_hosts(config: &DaemonConfig, cluster: &ClusterEndpoints) -> Vec<String> {
+    let mut ordered_hosts = cluster.rest_host.clone();
+    ordered_hosts
+        .sort_by_cached_key(|host| conclave_net::sha256_hex(format!("{}{host}", config.settings.queue).as_bytes()));
+    ordered_hosts
 }
 
-/// The host's operating system, such as `debian 12`.
-fn system() -> String {
+/// Returns the host's operating system, such as `debian 12`.
+fn os_name() -> String {
     let release = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
     let field = |name| {
         release
@@ -142,27 +148,34 @@ fn system() -> String {
 }
 
 impl Agent {
-    fn new(record: Record) -> Result<Self, AgentError> {
-        let (settings, cluster, tasks) = (&record.settings, &record.cluster, Tasks::new("agent"));
+    fn new(config: DaemonConfig) -> Result<Self, AgentError> {
+        let (settings, cluster, tasks) = (&config.settings, &config.cluster, Tasks::new("agent"));
         let api = ApiAccess::new(
-            hosts(&record, cluster),
+            ordered_hosts(&config, cluster),
             cluster.rest_port,
-            Authorities::new(&cluster.authorities)?,
+            CaBundle::new(&cluster.authorities)?,
         );
-        let managers = Managers::new(api.clone())?;
-        let user = account(None)?;
+        let managers = ManagerClient::new(api.clone())?;
+        let user = find_account(None)?;
         let account = Account::for_children(&user.name).map_err(AgentError::invalid)?;
-        let root = record.agent_dir.join("environments");
+        let sandboxes = Arc::new(Sandboxes::detect(SandboxOptions {
+            launcher: "/proc/self/exe".into(),
+            accounts: Arc::new(TenantAccounts::single(account)),
+            hidden_dir: None,
+            limits: None,
+            fixed_paths: None,
+        }));
+        let root = config.agent_dir.join("environments");
         let options = EnvironmentsOptions {
             root: root.clone(),
-            account: account.clone(),
+            sandboxes: Arc::clone(&sandboxes),
             python: settings.python.clone(),
             interpreters: settings.system_python.iter().cloned().collect(),
-            me: settings.name.clone(),
+            node_name: settings.name.clone(),
         };
-        let supplies = Arc::new(HostSupplies::new(managers.clone(), settings));
-        let environments =
-            PluginEnvironments::start(options, supplies.clone(), &tasks).map_err(AgentError::file("prepare", &root))?;
+        let package_source = Arc::new(HostPackageSource::new(managers.clone(), settings));
+        let environments = PluginEnvironments::start(options, package_source.clone(), &tasks)
+            .map_err(AgentError::file("prepare", &root))?;
         let mut environment = settings.extra_env.clone();
         for (name, value) in [
             ("HOME", user.dir.to_string_lossy()),
@@ -172,100 +185,100 @@ impl Agent {
         ] {
             environment.entry(name.into()).or_insert_with(|| value.into_owned());
         }
-        let workplace = WorkplaceOptions {
-            work_dir: record.work(),
-            program: record.program(),
-            account,
+        let environment_options = ExecutionEnvironmentOptions {
+            work_dir: config.work_dir(),
+            program: config.program(),
+            sandboxes,
             environment,
-            closed: None,
-            limits: Limits::NONE,
-            fixed_paths: false,
+            is_in_use: false,
         };
         let python = PythonOptions {
             environments: Arc::new(environments.clone()),
             api,
             worker: Worker::Agent,
-            files: record.agent_dir.join("python"),
+            files: config.agent_dir.join("python"),
             tasks: tasks.clone(),
         };
         Ok(Self {
-            life: Uuid::new_v4().to_string(),
+            incarnation: Uuid::new_v4().to_string(),
             managers,
-            dispatcher: Dispatcher::new(workplace, python).map_err(AgentError::invalid)?,
+            dispatcher: Dispatcher::new(environment_options, python).map_err(AgentError::invalid)?,
             environments,
-            supplies,
-            monitoring: Monitoring::load(record.agent_dir.join("monitoring.json"))?,
-            workers: Semaphore::new(settings.max_workers.into()),
+            package_source,
+            monitoring: Monitoring::load(config.agent_dir.join("monitoring.json"))?,
+            worker_permits: Semaphore::new(settings.max_workers.into()),
             running: Mutex::default(),
             exit: watch::Sender::default(),
             tasks,
             cluster: tokio::sync::Mutex::new(cluster.clone()),
             brokers: watch::Sender::default(),
             link: Mutex::default(),
-            beat_now: Notify::new(),
-            record,
+            heartbeat_trigger: Notify::new(),
+            config,
         })
     }
 
-    async fn work(self: &Arc<Self>) -> Result<(), AgentError> {
-        // The first heartbeat declares all else lost.
-        self.deliver_left_replies().await?;
+    async fn main_loop(self: &Arc<Self>) -> Result<(), AgentError> {
+        // Saved results go first, because after the first heartbeat the managers treat all other tasks of earlier
+        // incarnations as lost.
+        self.deliver_saved_replies().await?;
         tokio::join!(
-            self.keep_beating(),
-            self.keep_connected(),
-            self.monitoring.measure(self)
+            self.heartbeat_loop(),
+            self.connection_loop(),
+            self.monitoring.collect_loop(self)
         );
         Ok(())
     }
 
-    async fn keep_beating(&self) {
-        let period = Duration::from_secs(self.record.settings.heartbeat.into());
+    async fn heartbeat_loop(&self) {
+        let period = Duration::from_secs(self.config.settings.heartbeat.into());
         let mut backoff = Backoff::new(Duration::from_millis(200), period);
-        let mut is_heard = true;
+        let mut is_acknowledged = true;
         loop {
-            let beaten = self.beat(&self.managers).await;
-            if let (Err(error), true) = (&beaten, is_heard) {
+            let result = self.send_heartbeat(&self.managers).await;
+            if let (Err(error), true) = (&result, is_acknowledged) {
                 tracing::warn!(%error, "the managers are not acknowledging heartbeats");
             }
-            is_heard = beaten.is_ok();
-            if is_heard {
+            is_acknowledged = result.is_ok();
+            if is_acknowledged {
                 backoff.reset();
             }
-            let pause = if is_heard { period } else { backoff.next_delay() };
-            let _either = tokio::time::timeout(pause, self.beat_now.notified()).await;
+            let pause = if is_acknowledged { period } else { backoff.next_delay() };
+            let _woken_or_elapsed = tokio::time::timeout(pause, self.heartbeat_trigger.notified()).await;
         }
     }
 
-    /// Tells these managers that it is there, and follows their cluster from then on.
-    pub(crate) async fn beat(&self, managers: &Managers) -> Result<(), AgentError> {
+    /// Sends a heartbeat to `managers`, and switches to the cluster that the response describes. Cancels the running
+    /// tasks that the response does not list.
+    pub(crate) async fn send_heartbeat(&self, managers: &ManagerClient) -> Result<(), AgentError> {
         let mut cluster = self.cluster.lock().await;
         let heartbeat = Heartbeat {
-            queue: self.record.settings.queue.clone(),
-            password: self.record.settings.broker_pass.clone(),
-            life: self.life.clone(),
+            queue: self.config.settings.queue.clone(),
+            password: self.config.settings.broker_pass.clone(),
+            incarnation: self.incarnation.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
-            system: system(),
+            system: os_name(),
         };
-        let before = lock(&self.running).clone();
-        let answer = managers
-            .ask(&Request::post("/agent/heartbeat", &heartbeat)?, Duration::ZERO)
+        let running_tasks = lock(&self.running).clone();
+        let body = managers
+            .send(&ManagerRequest::post("/agent/heartbeat", &heartbeat)?, Duration::ZERO)
             .await?;
-        let pulse: Pulse = serde_json::from_slice(&answer)?;
-        before
+        let response: HeartbeatResponse = serde_json::from_slice(&body)?;
+        running_tasks
             .iter()
-            .filter(|(id, _)| !pulse.wanted.contains(id))
+            .filter(|(id, _)| !response.wanted.contains(id))
             .for_each(|(_, task)| task.cancel.fire());
-        let hosts = hosts(&self.record, &pulse.cluster);
-        if *cluster != pulse.cluster {
-            let authorities = Authorities::new(&pulse.cluster.authorities)?;
-            Record {
-                cluster: pulse.cluster.clone(),
-                ..self.record.clone()
+        let hosts = ordered_hosts(&self.config, &response.cluster);
+        if *cluster != response.cluster {
+            let authorities = CaBundle::new(&response.cluster.authorities)?;
+            DaemonConfig {
+                cluster: response.cluster.clone(),
+                ..self.config.clone()
             }
             .save()?;
             self.managers.access.authorities.replace(&authorities);
             self.managers.access.replace_hosts(hosts.clone());
-            *cluster = pulse.cluster;
+            *cluster = response.cluster;
             tracing::info!(?hosts, "the cluster's nodes or certificates have changed");
         }
         let broker = |host: String| BrokerAddress {
@@ -277,10 +290,10 @@ impl Agent {
         Ok(())
     }
 
-    async fn keep_connected(self: &Arc<Self>) {
-        let settings = &self.record.settings;
+    async fn connection_loop(self: &Arc<Self>) {
+        let settings = &self.config.settings;
         let password = settings.broker_pass.clone();
-        let access = Access {
+        let access = BrokerCredentials {
             username: settings.queue.clone(),
             passwords: Arc::new(move || vec![password.clone()]),
             authorities: self.managers.access.authorities.clone(),
@@ -290,8 +303,12 @@ impl Agent {
             Duration::from_secs(settings.heartbeat.min(30).into()),
         );
         let (mut brokers, mut failures) = (self.brokers.subscribe(), 0_u64);
-        while let Ok(all) = brokers.wait_for(|all| !all.is_empty()).await.map(|all| all.clone()) {
-            for broker in all {
+        while let Ok(addresses) = brokers
+            .wait_for(|addresses| !addresses.is_empty())
+            .await
+            .map(|addresses| addresses.clone())
+        {
+            for broker in addresses {
                 match AgentLink::open(&broker, &access, settings.max_workers).await {
                     Ok((link, deliveries)) => {
                         tracing::info!(broker = broker.host, "connected");
@@ -300,17 +317,18 @@ impl Agent {
                         let link = Arc::new(link);
                         *lock(&self.link) = Some(Arc::clone(&link));
                         let removed = async {
-                            drop(brokers.wait_for(|all| !all.contains(&broker)).await);
-                            // Who has told it to move gets his reply first.
+                            drop(brokers.wait_for(|addresses| !addresses.contains(&broker)).await);
+                            // Wait before disconnecting, so that the manager that requested the move receives the
+                            // reply.
                             tokio::time::sleep(Duration::from_secs(1)).await;
                         };
                         deliveries
                             .take_until(removed)
-                            .for_each(async |delivery| self.receive(delivery))
+                            .for_each(async |delivery| self.spawn_handler(delivery))
                             .await;
                         *lock(&self.link) = None;
                         link.close().await;
-                        self.beat_now.notify_one();
+                        self.heartbeat_trigger.notify_one();
                     }
                     Err(error) => {
                         failures += 1;
@@ -324,13 +342,14 @@ impl Agent {
         }
     }
 
-    /// The prefetch bounds these tasks: a message is acknowledged when it has had its turn.
-    fn receive(self: &Arc<Self>, delivery: conclave_messaging::Delivery) {
+    /// Spawns a task that handles a message. The prefetch limit bounds the number of waiting tasks, because an
+    /// operation's message is acknowledged only after it has a worker permit.
+    fn spawn_handler(self: &Arc<Self>, delivery: conclave_messaging::Delivery) {
         let agent = Arc::clone(self);
         self.tasks.spawn("message", async move {
             let handled = match delivery.routing_key.as_str() {
-                topology::SERVICE => agent.serve(&delivery).await,
-                _ => Box::pin(agent.operate(&delivery)).await,
+                topology::SERVICE => agent.handle_service_task(&delivery).await,
+                _ => Box::pin(agent.handle_operation(&delivery)).await,
             };
             if let Err(error) = handled {
                 tracing::warn!(%error, "failed to handle a message");
@@ -339,7 +358,7 @@ impl Agent {
         });
     }
 
-    /// Publishes what need not arrive.
+    /// Publishes a message on a best-effort basis.
     pub(crate) async fn publish(&self, message: &Message) {
         let link = lock(&self.link).clone();
         if let Some(link) = link

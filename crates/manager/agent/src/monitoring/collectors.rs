@@ -1,4 +1,4 @@
-//! What the kernel says of the host, by Diamond's names.
+//! Collectors that read host statistics from the kernel and report them under Diamond's metric names.
 
 use std::collections::HashMap;
 use std::fs::read_to_string;
@@ -7,10 +7,11 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-type Collect = fn(&Value) -> Result<Vec<Reading>>;
+type CollectFn = fn(&Value) -> Result<Vec<Reading>>;
 
-/// What blueprints call each, what its metrics begin with, and how it reads them by its configuration.
-pub(super) const COLLECTORS: [(&str, &str, Collect); 8] = [
+/// The supported collectors. Each entry has the name that blueprints use, the metric prefix, and the function that
+/// takes readings for a given configuration.
+pub(super) const COLLECTORS: [(&str, &str, CollectFn); 8] = [
     ("CPUCollector", "cpu", |_| Ok(cpu(&read_to_string("/proc/stat")?))),
     ("MemoryCollector", "memory", |_| {
         Ok(memory(&read_to_string("/proc/meminfo")?))
@@ -30,54 +31,57 @@ pub(super) const COLLECTORS: [(&str, &str, Collect); 8] = [
     ("ProcessResourcesCollector", "process", super::processes::collect),
     // Blueprints use it as a heartbeat.
     ("ExampleCollector", "example", |_| {
-        Ok(vec![Reading::Level("my.example.metric".into(), 42.0)])
+        Ok(vec![Reading::Gauge("my.example.metric".into(), 42.0)])
     }),
 ];
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Reading {
-    /// Published as it is.
-    Level(String, f64),
-    /// Published as its growth in a second.
+    /// A value that is published unchanged.
+    Gauge(String, f64),
+    /// A counter that is published as its increase per second.
     Counter(String, f64),
-    /// Published as its growth since the reading before.
-    Sum(String, f64),
+    /// A counter that is published as its increase since the previous reading.
+    Delta(String, f64),
 }
 
-/// What counters were at the reading before.
+/// The previous reading of each counter, from which rates and deltas are computed.
 #[derive(Default)]
 pub(super) struct Rates(HashMap<String, (f64, Instant)>);
 
 impl Rates {
     pub(super) fn values(&mut self, readings: Vec<Reading>, now: Instant) -> Vec<(String, f64)> {
         let before = std::mem::take(&mut self.0);
-        let mut grown = |name: String, value: f64, is_rate: bool| {
+        let mut increase = |name: String, value: f64, is_rate: bool| {
             self.0.insert(name.clone(), (value, now));
-            // One that has begun anew says nothing.
-            let (was, at) = before.get(&name).filter(|(was, at)| *was <= value && *at < now)?;
+            // A counter that has been reset yields no value.
+            let (previous, at) = before
+                .get(&name)
+                .filter(|(previous, at)| *previous <= value && *at < now)?;
             Some((
                 name,
-                (value - was) / if is_rate { (now - *at).as_secs_f64() } else { 1.0 },
+                (value - previous) / if is_rate { (now - *at).as_secs_f64() } else { 1.0 },
             ))
         };
         let value = |reading| match reading {
-            Reading::Level(name, value) => Some((name, value)),
-            Reading::Counter(name, value) => grown(name, value, true),
-            Reading::Sum(name, value) => grown(name, value, false),
+            Reading::Gauge(name, value) => Some((name, value)),
+            Reading::Counter(name, value) => increase(name, value, true),
+            Reading::Delta(name, value) => increase(name, value, false),
         };
         readings.into_iter().filter_map(value).collect()
     }
 }
 
-/// The numbers of a line under these names, which are separated by spaces.
-fn named<'a>(names: &'a str, numbers: &'a str) -> impl Iterator<Item = (&'a str, f64)> {
+/// Pairs the numbers in a line with column names. Both are separated by spaces.
+fn parse_columns<'a>(names: &'a str, numbers: &'a str) -> impl Iterator<Item = (&'a str, f64)> {
     names
         .split(' ')
         .zip(numbers.split_whitespace())
         .filter_map(|(name, number)| Some((name, number.parse().ok()?)))
 }
 
-/// The kernel counts hundredths of a second, so that growth is percent of one core.
+/// Parses `/proc/stat`. The kernel counts hundredths of a second, so the increase per second is a percentage of one
+/// core.
 fn cpu(stat: &str) -> Vec<Reading> {
     let cpus = stat
         .lines()
@@ -85,7 +89,7 @@ fn cpu(stat: &str) -> Vec<Reading> {
         .filter_map(|line| line.split_once(' '));
     cpus.flat_map(|(cpu, numbers)| {
         let cpu = if cpu == "cpu" { "total" } else { cpu };
-        let times = named(
+        let times = parse_columns(
             "user nice system idle iowait irq softirq steal guest guest_nice",
             numbers,
         );
@@ -95,22 +99,22 @@ fn cpu(stat: &str) -> Vec<Reading> {
 }
 
 fn memory(info: &str) -> Vec<Reading> {
-    const SHOWN: &str = "MemTotal MemFree MemAvailable Buffers Cached Active Dirty Inactive Shmem SwapTotal SwapFree SwapCached \
+    const REPORTED_FIELDS: &str = "MemTotal MemFree MemAvailable Buffers Cached Active Dirty Inactive Shmem SwapTotal SwapFree SwapCached \
         VmallocTotal VmallocUsed VmallocChunk Committed_AS";
     let lines = info
         .lines()
         .filter_map(|line| line.split_once(':'))
-        .filter(|(name, _)| SHOWN.split(' ').any(|shown| shown == *name));
+        .filter(|(name, _)| REPORTED_FIELDS.split(' ').any(|field| field == *name));
     lines
-        .flat_map(|(name, number)| named(name, number))
-        .map(|(name, kib)| Reading::Level(name.into(), kib * 1024.0))
+        .flat_map(|(name, number)| parse_columns(name, number))
+        .map(|(name, kib)| Reading::Gauge(name.into(), kib * 1024.0))
         .collect()
 }
 
 fn load(line: &str) -> Vec<Reading> {
     let numbers = line.replace('/', " ");
-    named("01 05 15 processes_running processes_total", &numbers)
-        .map(|(name, value)| Reading::Level(name.into(), value))
+    parse_columns("01 05 15 processes_running processes_total", &numbers)
+        .map(|(name, value)| Reading::Gauge(name.into(), value))
         .collect()
 }
 
@@ -123,11 +127,11 @@ fn network(table: &str) -> Vec<Reading> {
         .filter_map(|line| line.trim().split_once(':'))
         .filter(|(device, _)| *device != "lo")
     {
-        for (name, value) in named(COLUMNS, numbers) {
+        for (name, value) in parse_columns(COLUMNS, numbers) {
             readings.push(Reading::Counter(format!("{device}.{name}"), value));
             readings.extend(
                 name.strip_suffix("byte")
-                    .map(|way| Reading::Counter(format!("{device}.{way}bit"), value * 8.0)),
+                    .map(|direction| Reading::Counter(format!("{device}.{direction}bit"), value * 8.0)),
             );
         }
     }
@@ -145,13 +149,13 @@ fn disk_usage(table: &str, config: &Value) -> Result<Vec<Reading>> {
             continue;
         };
         let mut requests = 0.0;
-        for (name, value) in named(COLUMNS, line.split_once(device).unwrap_or_default().1) {
-            // Sectors have 512 bytes here, whatever the disk's have.
+        for (name, value) in parse_columns(COLUMNS, line.split_once(device).unwrap_or_default().1) {
+            // The kernel counts 512-byte sectors here, regardless of the disk's sector size.
             let value = if name.ends_with("_byte") { value * 512.0 } else { value };
             let kind = if name == "io_in_progress" {
-                Reading::Level
+                Reading::Gauge
             } else {
-                Reading::Sum
+                Reading::Delta
             };
             readings.push(kind(format!("{device}.{name}"), value));
             let (rate, value) = match name {
@@ -171,34 +175,34 @@ fn disk_usage(table: &str, config: &Value) -> Result<Vec<Reading>> {
     Ok(readings)
 }
 
-/// Of the host's own disks: one on the network may not answer.
+/// Reports the usage of local disks only, because a network file system may hang.
 fn disk_space(mounts: &str) -> Vec<Reading> {
-    let places = mounts.lines().filter_map(|line| {
+    let mount_points = mounts.lines().filter_map(|line| {
         line.split(' ')
             .nth(1)
-            .filter(|place| line.starts_with("/dev/") || *place == "/")
+            .filter(|mount_point| line.starts_with("/dev/") || *mount_point == "/")
     });
     let mut readings = Vec::new();
-    for place in places.collect::<std::collections::BTreeSet<_>>() {
-        let Ok(disk) = nix::sys::statvfs::statvfs(place) else {
+    for mount_point in mount_points.collect::<std::collections::BTreeSet<_>>() {
+        let Ok(disk) = nix::sys::statvfs::statvfs(mount_point) else {
             continue;
         };
-        let name = if place == "/" {
+        let name = if mount_point == "/" {
             "root".to_owned()
         } else {
-            place.replace(['/', '.'], "_")
+            mount_point.replace(['/', '.'], "_")
         };
         let bytes = [disk.blocks(), disk.blocks_free(), disk.blocks_available()]
             .map(|blocks| blocks as f64 * disk.fragment_size() as f64);
         let inodes = [disk.files(), disk.files_free(), disk.files_available()].map(|files| files as f64);
-        for (unit, [all, free, available]) in [("byte", bytes), ("inodes", inodes)] {
+        for (unit, [total, free, available]) in [("byte", bytes), ("inodes", inodes)] {
             let values = [
-                ("percentfree", 100.0 * free / all.max(1.0)),
-                ("used", all - free),
+                ("percentfree", 100.0 * free / total.max(1.0)),
+                ("used", total - free),
                 ("free", free),
                 ("avail", available),
             ];
-            readings.extend(values.map(|(what, value)| Reading::Level(format!("{name}.{unit}_{what}"), value)));
+            readings.extend(values.map(|(metric, value)| Reading::Gauge(format!("{name}.{unit}_{metric}"), value)));
         }
     }
     readings
@@ -210,17 +214,17 @@ mod tests {
 
     use super::*;
 
-    fn after(before: Vec<Reading>, later: Vec<Reading>) -> HashMap<String, f64> {
+    fn values_after_ten_seconds(before: Vec<Reading>, later: Vec<Reading>) -> HashMap<String, f64> {
         let (mut rates, now) = (Rates::default(), Instant::now());
         rates.values(before, now);
         rates.values(later, now + Duration::from_secs(10)).into_iter().collect()
     }
 
     #[test]
-    fn counters_become_rates_by_diamonds_names() {
-        let busy = after(cpu("cpu  100 0 50 900\nintr 1"), cpu("cpu  600 0 40 1400\nintr 2"));
+    fn counters_become_rates_with_diamond_names() {
+        let busy = values_after_ten_seconds(cpu("cpu  100 0 50 900\nintr 1"), cpu("cpu  600 0 40 1400\nintr 2"));
         assert_eq!((busy["total.user"], busy.get("total.system")), (50.0, None));
-        let traffic = after(
+        let traffic = values_after_ten_seconds(
             network("a|b\n eth0: 0 0\n lo: 0"),
             network("a|b\n eth0:1000 20\n lo: 5"),
         );
@@ -229,7 +233,7 @@ mod tests {
             (800.0, 2.0, 3)
         );
         let disks = |numbers| disk_usage(&format!("7 0 loop0 {numbers}\n 8 0 sda {numbers}"), &Value::Null).unwrap();
-        let disk = after(disks("0 0 0 0 0 0 0 0 0 0 0"), disks("10 0 20 0 30 0 0 0 2 5000 0"));
+        let disk = values_after_ten_seconds(disks("0 0 0 0 0 0 0 0 0 0 0"), disks("10 0 20 0 30 0 0 0 2 5000 0"));
         let names = [
             "sda.iops",
             "sda.reads",
@@ -240,11 +244,11 @@ mod tests {
         assert_eq!(names.map(|name| disk[name]), [4.0, 10.0, 1024.0, 50.0, 2.0]);
         assert_eq!(
             memory("MemFree:  2 kB\nSlab: 1 kB"),
-            [Reading::Level("MemFree".into(), 2048.0)]
+            [Reading::Gauge("MemFree".into(), 2048.0)]
         );
         assert_eq!(
             load("0.5 0.2 0.1 3/200 77")[3],
-            Reading::Level("processes_running".into(), 3.0)
+            Reading::Gauge("processes_running".into(), 3.0)
         );
     }
 }

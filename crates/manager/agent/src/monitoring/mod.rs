@@ -1,4 +1,5 @@
-//! Measures the host: the operations of the Diamond plugin, without Diamond (docs/metrics.md#collecting-host-metrics).
+//! Collects host metrics. It implements the operations of the Diamond plugin without running Diamond
+//! (docs/metrics.md#collecting-host-metrics).
 
 mod collectors;
 mod processes;
@@ -16,26 +17,26 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::AgentError;
-use crate::record::put;
+use crate::daemon_config::write_file;
 use crate::worker::Agent;
 use collectors::{COLLECTORS, Rates, Reading};
 
-const INTERVAL: f64 = 10.0;
-/// How long points wait for a node that is away.
-const LIFETIME: Duration = Duration::from_secs(3600);
+const DEFAULT_INTERVAL_SECONDS: f64 = 10.0;
+/// TTL of metric messages in the queue of a node that is down.
+const MESSAGE_TTL: Duration = Duration::from_secs(3600);
 
-/// What operations have asked for. It is kept on disk.
+/// The monitoring configuration that operations have set. It is stored on disk.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Plan {
+struct MonitoringPlan {
     is_started: bool,
-    /// Seconds.
+    /// The default collection interval, in seconds.
     interval: Option<f64>,
-    /// By instance and collector.
-    collected: BTreeMap<String, Collected>,
+    /// The enabled collectors, keyed by node instance ID and collector name.
+    collected: BTreeMap<String, EnabledCollector>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-struct Collected {
+struct EnabledCollector {
     collector: String,
     config: Value,
     host: Option<String>,
@@ -45,20 +46,20 @@ struct Collected {
 
 pub(crate) struct Monitoring {
     file: PathBuf,
-    plan: watch::Sender<Plan>,
+    plan: watch::Sender<MonitoringPlan>,
 }
 
-fn seconds(value: &Value) -> Option<f64> {
-    let given = value.as_f64().or_else(|| value.as_str()?.parse().ok());
-    given
-        .filter(|seconds| seconds.is_finite())
-        .map(|seconds| seconds.clamp(0.1, 86_400.0))
+fn parse_interval(value: &Value) -> Option<f64> {
+    let parsed = value.as_f64().or_else(|| value.as_str()?.parse().ok());
+    parsed
+        .filter(|interval| interval.is_finite())
+        .map(|interval| interval.clamp(0.1, 86_400.0))
 }
 
 impl Monitoring {
     pub(crate) fn load(file: PathBuf) -> Result<Self, AgentError> {
         let plan = match std::fs::read(&file) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Plan::default(),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => MonitoringPlan::default(),
             text => serde_json::from_slice(&text.map_err(AgentError::file("read", &file))?)?,
         };
         Ok(Self {
@@ -67,8 +68,8 @@ impl Monitoring {
         })
     }
 
-    /// Does what a function of `diamond_agent.tasks` means.
-    pub(crate) async fn operate(
+    /// Runs the equivalent of a function in `diamond_agent.tasks`.
+    pub(crate) async fn run_operation(
         &self,
         function: &str,
         call: &OperationCall,
@@ -80,7 +81,7 @@ impl Monitoring {
             ));
         };
         let input = |name: &str| call.inputs.get(name).cloned().unwrap_or_default();
-        let (diamond, mut named) = (input("diamond_config"), BTreeMap::new());
+        let (diamond, mut requested) = (input("diamond_config"), BTreeMap::new());
         if diamond["handlers"]
             .as_object()
             .is_some_and(|handlers| !handlers.is_empty())
@@ -90,7 +91,7 @@ impl Monitoring {
                  query them",
             ));
         }
-        for (name, given) in input("collectors_config").as_object().into_iter().flatten() {
+        for (name, entry) in input("collectors_config").as_object().into_iter().flatten() {
             if !COLLECTORS.iter().any(|(known, ..)| known == name) {
                 let known = COLLECTORS.map(|(name, ..)| name).join(", ");
                 services
@@ -101,41 +102,41 @@ impl Monitoring {
                     .await;
                 continue;
             }
-            processes::check(&given["config"])
-                .map_err(|why| OperationError::non_recoverable(format!("{name}: {why}")))?;
-            let collected = Collected {
+            processes::validate_config(&entry["config"])
+                .map_err(|reason| OperationError::non_recoverable(format!("{name}: {reason}")))?;
+            let collected = EnabledCollector {
                 collector: name.clone(),
-                config: given["config"].clone(),
+                config: entry["config"].clone(),
                 host: end.instance.host_id.clone(),
                 node: end.node.id.clone(),
                 instance: end.instance.id.clone(),
             };
-            named.insert(format!("{} {name}", end.instance.id), collected);
+            requested.insert(format!("{} {name}", end.instance.id), collected);
         }
-        let mut done = Ok(());
+        let mut result = Ok(());
         self.plan.send_modify(|plan| {
             match function {
-                "install" => plan.interval = seconds(&diamond["interval"]),
+                "install" => plan.interval = parse_interval(&diamond["interval"]),
                 "start" => plan.is_started = true,
                 "stop" => plan.is_started = false,
-                "uninstall" => *plan = Plan::default(),
-                "add_collectors" => plan.collected.extend(named),
-                "del_collectors" => plan.collected.retain(|key, _| !named.contains_key(key)),
+                "uninstall" => *plan = MonitoringPlan::default(),
+                "add_collectors" => plan.collected.extend(requested),
+                "del_collectors" => plan.collected.retain(|key, _| !requested.contains_key(key)),
                 _ => {
-                    return done = Err(OperationError::non_recoverable(format!(
+                    return result = Err(OperationError::non_recoverable(format!(
                         "diamond_agent.tasks has no function {function}"
                     )));
                 }
             }
-            done = put(&self.file, json!(plan).to_string().as_bytes(), 0o600)
+            result = write_file(&self.file, json!(plan).to_string().as_bytes(), 0o600)
                 .map_err(|error| OperationError::recoverable(error.to_string()));
         });
-        done
+        result
     }
 
-    /// Publishes what is due, for ever.
-    pub(crate) async fn measure(&self, agent: &Agent) {
-        let (mut plans, deployment) = (self.plan.subscribe(), &agent.record.settings.deployment_id);
+    /// Runs each collector at its interval and publishes the metrics. It never returns.
+    pub(crate) async fn collect_loop(&self, agent: &Agent) {
+        let (mut plans, deployment) = (self.plan.subscribe(), &agent.config.settings.deployment_id);
         let mut states: HashMap<String, (Instant, Rates)> = HashMap::new();
         loop {
             let plan = plans.borrow_and_update().clone();
@@ -146,31 +147,32 @@ impl Monitoring {
                 if *due <= now {
                     *due = now
                         + Duration::from_secs_f64(
-                            seconds(&collected.config["interval"])
+                            parse_interval(&collected.config["interval"])
                                 .or(plan.interval)
-                                .unwrap_or(INTERVAL),
+                                .unwrap_or(DEFAULT_INTERVAL_SECONDS),
                         );
-                    points.extend(collected.points(deployment, rates).await);
+                    points.extend(collected.collect_points(deployment, rates).await);
                 }
             }
             if !points.is_empty() {
                 let message = Message {
                     exchange: topology::MONITORING.into(),
                     routing_key: deployment.clone(),
-                    lifetime: Some(LIFETIME),
+                    sender: Some(agent.config.settings.queue.clone()),
+                    ttl: Some(MESSAGE_TTL),
                     body: Value::from(points).to_string().into(),
                     ..Message::default()
                 };
                 agent.publish(&message).await;
             }
-            let next = states.values().map(|(due, _)| *due).min().unwrap_or(now + LIFETIME);
-            let _either = tokio::time::timeout_at(next, plans.changed()).await;
+            let next = states.values().map(|(due, _)| *due).min().unwrap_or(now + MESSAGE_TTL);
+            let _changed_or_elapsed = tokio::time::timeout_at(next, plans.changed()).await;
         }
     }
 }
 
-impl Collected {
-    async fn points(&self, deployment: &str, rates: &mut Rates) -> Vec<Value> {
+impl EnabledCollector {
+    async fn collect_points(&self, deployment: &str, rates: &mut Rates) -> Vec<Value> {
         let Some((_, name, collect)) = COLLECTORS.into_iter().find(|(name, ..)| *name == self.collector) else {
             return Vec::new();
         };
