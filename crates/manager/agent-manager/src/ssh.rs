@@ -1,4 +1,4 @@
-//! Runs a script on a host. Keys and passwords stay in memory.
+//! Runs a script on a host over SSH. Keys and passwords are never written to disk.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -6,59 +6,61 @@ use std::time::Duration;
 use russh::keys::{HashAlg, PrivateKeyWithHashAlg, PublicKey, PublicKeyOrCertificate, decode_secret_key};
 use russh::{ChannelMsg, client};
 
-use crate::FleetError;
+use crate::AgentManagerError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(600);
-/// Of the end of what a script writes.
-const OUTPUT_BYTES: usize = 2000;
+/// How many bytes are kept from the end of a script's output.
+const MAX_OUTPUT_BYTES: usize = 2000;
 
-/// Where to, and as whom.
-pub(crate) struct Login<'a> {
+/// The address and credentials for an SSH connection.
+pub(crate) struct SshLogin<'a> {
     pub(crate) host: &'a str,
     pub(crate) port: u16,
     pub(crate) user: &'a str,
     pub(crate) key: Option<String>,
     pub(crate) password: Option<&'a str>,
-    /// What the host has to show, as a fingerprint or a public key; any when absent.
+    /// The expected host key, as a fingerprint or a public key. If absent, any key is accepted.
     pub(crate) host_key: Option<&'a str>,
 }
 
-/// Notes the host's key. It is judged before anything is sent.
-struct Shown(Arc<OnceLock<String>>);
+/// An SSH client handler that records the host key's fingerprint. The caller verifies it before it sends any
+/// credentials.
+struct HostKeyRecorder(Arc<OnceLock<String>>);
 
 fn fingerprint(key: &PublicKey) -> String {
     key.fingerprint(HashAlg::Sha256).to_string()
 }
 
-impl client::Handler for Shown {
+impl client::Handler for HostKeyRecorder {
     type Error = russh::Error;
 
     async fn check_server_key(&mut self, key: &PublicKeyOrCertificate) -> Result<bool, russh::Error> {
-        let shown = fingerprint(&key.public_key());
-        Ok(*self.0.get_or_init(|| shown.clone()) == shown)
+        let presented = fingerprint(&key.public_key());
+        Ok(*self.0.get_or_init(|| presented.clone()) == presented)
     }
 }
 
-pub(crate) struct Session {
-    handle: client::Handle<Shown>,
-    place: String,
+pub(crate) struct SshSession {
+    handle: client::Handle<HostKeyRecorder>,
+    target: String,
     /// The fingerprint of the host's key.
     pub(crate) host_key: String,
 }
 
-impl Login<'_> {
-    pub(crate) async fn open(&self) -> Result<Session, FleetError> {
-        let place = format!("{}@{} port {}", self.user, self.host, self.port);
-        let lost = |why: &dyn std::fmt::Display| FleetError::Unreachable(format!("SSH to {place}: {why}"));
+impl SshLogin<'_> {
+    pub(crate) async fn connect(&self) -> Result<SshSession, AgentManagerError> {
+        let target = format!("{}@{} port {}", self.user, self.host, self.port);
+        let connection_error =
+            |reason: &dyn std::fmt::Display| AgentManagerError::Unreachable(format!("SSH to {target}: {reason}"));
         let key = self
             .key
             .as_ref()
             .map(|text| decode_secret_key(text.trim(), None))
             .transpose();
-        let key = key.map_err(|why| {
-            FleetError::Refused(format!(
-                "agent_config.key must be a private key without a passphrase: {why}"
+        let key = key.map_err(|reason| {
+            AgentManagerError::NonRecoverable(format!(
+                "agent_config.key must be a private key without a passphrase: {reason}"
             ))
         })?;
         let public = self.host_key.and_then(|text| PublicKey::from_openssh(text.trim()).ok());
@@ -71,72 +73,78 @@ impl Login<'_> {
             nodelay: true,
             ..client::Config::default()
         };
-        if let Some(wanted) = public.map(|key| key.algorithm()) {
+        if let Some(algorithm) = public.map(|key| key.algorithm()) {
             config
                 .preferred
                 .key
                 .to_mut()
-                .sort_by_key(|kind| !(*kind == wanted || kind.clone().is_rsa() && wanted.clone().is_rsa()));
+                .sort_by_key(|kind| !(*kind == algorithm || kind.clone().is_rsa() && algorithm.clone().is_rsa()));
         }
         let opening = async {
-            let shown = Arc::new(OnceLock::new());
-            let connecting = client::connect(Arc::new(config), (self.host, self.port), Shown(Arc::clone(&shown)));
-            let mut handle = connecting.await.map_err(|why| lost(&why))?;
-            let host_key = shown.get().cloned().unwrap_or_default();
+            let presented = Arc::new(OnceLock::new());
+            let connecting = client::connect(
+                Arc::new(config),
+                (self.host, self.port),
+                HostKeyRecorder(Arc::clone(&presented)),
+            );
+            let mut handle = connecting.await.map_err(|reason| connection_error(&reason))?;
+            let host_key = presented.get().cloned().unwrap_or_default();
             if let Some(expected) = expected.filter(|expected| *expected != host_key) {
-                return Err(FleetError::Refused(format!(
-                    "SSH to {place}: the host key is {host_key}, but {expected} was expected. If the host was \
+                return Err(AgentManagerError::NonRecoverable(format!(
+                    "SSH to {target}: the host key is {host_key}, but {expected} was expected. If the host was \
                      reinstalled, set its new key in agent_config.extra.host_key"
                 )));
             }
-            let mut is_in = false;
+            let mut is_authenticated = false;
             if let Some(key) = key {
                 let hash = handle
                     .best_supported_rsa_hash()
                     .await
-                    .map_err(|why| lost(&why))?
+                    .map_err(|reason| connection_error(&reason))?
                     .flatten();
                 let key = PrivateKeyWithHashAlg::new(Arc::new(key), hash.or(Some(HashAlg::Sha256)));
-                is_in = handle
+                is_authenticated = handle
                     .authenticate_publickey(self.user, key)
                     .await
-                    .map_err(|why| lost(&why))?
+                    .map_err(|reason| connection_error(&reason))?
                     .success();
             }
-            if let Some(password) = self.password.filter(|_| !is_in) {
-                is_in = handle
+            if let Some(password) = self.password.filter(|_| !is_authenticated) {
+                is_authenticated = handle
                     .authenticate_password(self.user, password)
                     .await
-                    .map_err(|why| lost(&why))?
+                    .map_err(|reason| connection_error(&reason))?
                     .success();
             }
-            // A host that boots gets its accounts after its server.
-            let refused = || {
-                FleetError::Failed(format!(
-                    "SSH to {place}: authentication failed; check user, key and password in agent_config"
+            // This error is recoverable, because a booting host may start its SSH server before it creates its
+            // accounts.
+            let auth_error = || {
+                AgentManagerError::Failed(format!(
+                    "SSH to {target}: authentication failed; check user, key and password in agent_config"
                 ))
             };
-            is_in
-                .then(|| Session {
+            is_authenticated
+                .then(|| SshSession {
                     handle,
-                    place: place.clone(),
+                    target: target.clone(),
                     host_key,
                 })
-                .ok_or_else(refused)
+                .ok_or_else(auth_error)
         };
         tokio::time::timeout(CONNECT_TIMEOUT, opening)
             .await
-            .map_err(|_| lost(&format!("timed out connecting after {CONNECT_TIMEOUT:?}")))?
+            .map_err(|_| connection_error(&format!("timed out connecting after {CONNECT_TIMEOUT:?}")))?
     }
 }
 
-impl Session {
-    /// The script goes to the shell's input: on a command line all on the host could read it.
-    pub(crate) async fn run(&self, script: &str) -> Result<(), FleetError> {
+impl SshSession {
+    /// Runs a script. It is sent on the shell's standard input, because every account on the host can read a command
+    /// line.
+    pub(crate) async fn run(&self, script: &str) -> Result<(), AgentManagerError> {
         let running = async {
             let mut channel = self.handle.channel_open_session().await?;
             channel.exec(true, "sh").await?;
-            // Half a script does nothing.
+            // The braces keep the shell from running a truncated script.
             channel
                 .data(format!("{{\n{script}\n}} </dev/null\n").as_bytes())
                 .await?;
@@ -150,17 +158,17 @@ impl Session {
                     ChannelMsg::ExitStatus { exit_status } => code = Some(exit_status),
                     _ => {}
                 }
-                output.drain(..output.len().saturating_sub(OUTPUT_BYTES));
+                output.drain(..output.len().saturating_sub(MAX_OUTPUT_BYTES));
             }
             Ok::<_, russh::Error>((code, output))
         };
-        let why = match tokio::time::timeout(SCRIPT_TIMEOUT, running).await {
+        let reason = match tokio::time::timeout(SCRIPT_TIMEOUT, running).await {
             Ok(Ok((Some(0), _))) => return Ok(()),
             Ok(Ok((Some(_), output))) => String::from_utf8_lossy(&output).trim().replace('\0', ""),
             Ok(Ok((None, _))) => "the connection was lost".to_owned(),
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("the script timed out after {SCRIPT_TIMEOUT:?}"),
         };
-        Err(FleetError::Failed(format!("on {}: {why}", self.place)))
+        Err(AgentManagerError::Failed(format!("on {}: {reason}", self.target)))
     }
 }

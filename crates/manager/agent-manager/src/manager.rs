@@ -1,0 +1,147 @@
+//! The `AgentManager` type: its shared state, background tasks and routing of messages to agents.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use conclave_agent_protocol::ClusterEndpoints;
+use conclave_messaging::{AgentRoute, Broker, BrokerAddress, BrokerCredentials, Publisher};
+use conclave_runtime::Tasks;
+use conclave_secrets::Secrets;
+use conclave_store::{AgentRow, Store};
+use serde_json::{Value, json};
+use tokio::sync::{Notify, mpsc, watch};
+use uuid::Uuid;
+
+use crate::AgentManagerError;
+use crate::plugins::{MAX_PENDING_JOBS, PluginJob};
+
+/// The settings and dependencies of an [`AgentManager`].
+pub struct AgentManagerOptions {
+    pub store: Store,
+    /// Encrypts the settings of agents.
+    pub secrets: Secrets,
+    /// This node's broker.
+    pub broker: Broker,
+    /// The brokers of all nodes.
+    pub brokers: watch::Receiver<Vec<BrokerAddress>>,
+    /// The managers' broker credentials.
+    pub access: BrokerCredentials,
+    /// The nodes' internal REST port.
+    pub rest_port: u16,
+    /// The agent's executable, for hosts with the same architecture as this machine.
+    pub program: PathBuf,
+    /// Whether SSH connections require the blueprint to specify the host key.
+    pub require_host_keys: bool,
+}
+
+/// Installs and removes the cluster's agents, and sends messages to them.
+pub struct AgentManager {
+    pub(crate) options: AgentManagerOptions,
+    pub(crate) changed: Notify,
+    pub(crate) plugin_jobs: mpsc::Sender<PluginJob>,
+    publisher: Publisher,
+    /// A cache of the route on which each agent was last found, keyed by queue name.
+    routes: Mutex<HashMap<String, AgentRoute>>,
+}
+
+impl AgentManager {
+    /// Starts the background tasks that synchronize this node's broker accounts, consume replies from all brokers, and
+    /// install plugins on agents.
+    pub fn start(options: AgentManagerOptions, tasks: &Tasks) -> Arc<Self> {
+        let publisher = Publisher::start(options.access.clone(), options.brokers.clone(), tasks);
+        let (plugin_jobs, job_receiver) = mpsc::channel(MAX_PENDING_JOBS);
+        let manager = Arc::new(Self {
+            plugin_jobs,
+            options,
+            changed: Notify::new(),
+            publisher,
+            routes: Mutex::default(),
+        });
+        let (this, reply_tasks) = (Arc::clone(&manager), tasks.clone());
+        tasks.spawn("agents", async move {
+            let loops = async {
+                tokio::join!(
+                    this.run_plugin_jobs(job_receiver),
+                    this.sync_accounts_loop(),
+                    this.consume_replies(&reply_tasks)
+                )
+            };
+            reply_tasks.shutdown().run_until(loops).await;
+        });
+        manager
+    }
+
+    /// Triggers a synchronization of the broker accounts, because agents may have been added or removed.
+    pub fn notify_agents_changed(&self) {
+        self.changed.notify_one();
+    }
+
+    /// Returns the agent's executable, for hosts with the same architecture as this machine.
+    pub fn program(&self) -> &std::path::Path {
+        &self.options.program
+    }
+
+    /// Returns the addresses and CA certificates that agents use to reach the cluster.
+    pub fn cluster(&self) -> ClusterEndpoints {
+        ClusterEndpoints {
+            rest_host: self
+                .options
+                .brokers
+                .borrow()
+                .iter()
+                .map(|broker| broker.host.clone())
+                .collect(),
+            rest_port: self.options.rest_port,
+            broker_port: self.options.broker.address().port,
+            authorities: self.options.access.authorities.pem().to_string(),
+        }
+    }
+
+    pub(crate) fn routes(&self) -> MutexGuard<'_, HashMap<String, AgentRoute>> {
+        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the route to the agent with this queue, if it is connected to a broker.
+    pub async fn route(&self, queue: &str) -> Option<AgentRoute> {
+        let cached = self.routes().get(queue).cloned();
+        if let Some(cached) = cached
+            && cached.is_alive().await
+        {
+            return Some(cached);
+        }
+        self.routes().remove(queue);
+        let found = self.publisher.route(queue).await?;
+        self.routes().insert(queue.to_owned(), found.clone());
+        Some(found)
+    }
+
+    /// Sends a service task to an agent and waits for the reply (docs/reference/messages.md#agents).
+    ///
+    /// # Errors
+    /// [`AgentManagerError::Unreachable`] if the agent does not reply within `timeout`, or
+    /// [`AgentManagerError::Failed`] with the error that the agent reports.
+    pub async fn run_service_task(
+        &self,
+        agent: &AgentRow,
+        task: &str,
+        kwargs: Value,
+        timeout: Duration,
+    ) -> Result<(), AgentManagerError> {
+        let name = &agent.name;
+        let route = self.route(&agent.queue).await;
+        let route = route
+            .ok_or_else(|| AgentManagerError::Unreachable(format!("agent {name} is not connected to any broker")))?;
+        let body = json!({"service_task": {"task_name": task, "kwargs": kwargs}});
+        let reply = route
+            .request(&Uuid::new_v4().to_string(), body.to_string().into(), timeout)
+            .await;
+        let reply = reply.map_err(|error| AgentManagerError::Unreachable(format!("agent {name}: {error}")))?;
+        let reply: Value = serde_json::from_slice(&reply)
+            .map_err(|error| AgentManagerError::Failed(format!("agent {name}'s reply: {error}")))?;
+        reply["error"].as_str().map_or(Ok(()), |reason| {
+            Err(AgentManagerError::Failed(format!("agent {name}: {reason}")))
+        })
+    }
+}

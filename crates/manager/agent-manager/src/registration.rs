@@ -1,0 +1,151 @@
+//! Agent registration, setup tokens, authentication and heartbeats.
+
+use conclave_agent_protocol::{AgentSettings, Heartbeat, HeartbeatResponse, SETUP_TOKEN_PREFIX, SetupResponse};
+use conclave_auth::{new_secret, secret_hash};
+use conclave_messaging::{AgentAccount, topology};
+use conclave_store::{AgentChange, AgentRow, EncryptedValueKind, EncryptedValueLocation, retry_on_unavailable};
+use uuid::Uuid;
+
+use crate::{AgentConfig, AgentManager, AgentManagerError};
+
+fn associated_data(tenant: &str, name: &str) -> EncryptedValueLocation {
+    EncryptedValueLocation {
+        kind: EncryptedValueKind::AgentSettings,
+        tenant: tenant.into(),
+        name: name.into(),
+    }
+}
+
+/// Returns the token that authorizes an agent's setup. It appears in user data, which every account on the host can
+/// read. It therefore does not reveal the password, and expires when the agent is first seen.
+pub(crate) fn setup_token(settings: &AgentSettings) -> String {
+    format!(
+        "{SETUP_TOKEN_PREFIX}{}.{}",
+        settings.queue,
+        secret_hash(&format!("{SETUP_TOKEN_PREFIX}{}", settings.broker_pass))
+    )
+}
+
+impl AgentManager {
+    /// Registers an agent for a host. If the host's previous agent has been seen, its credentials are revoked.
+    /// Otherwise they are reused, so that an existing install script stays valid.
+    ///
+    /// # Errors
+    /// [`AgentManagerError::NonRecoverable`] if the configuration is invalid or unsupported.
+    pub async fn register(
+        &self,
+        tenant: &str,
+        deployment: &str,
+        config: &AgentConfig,
+    ) -> Result<(AgentRow, AgentSettings), AgentManagerError> {
+        let store = &self.options.store;
+        let previous = retry_on_unavailable(|| store.agent_get(tenant, &config.host))
+            .await?
+            .filter(|agent| agent.host == config.host);
+        let (queue, password) = match previous.as_ref().filter(|agent| agent.since_last_seen.is_none()) {
+            Some(expected) => (expected.queue.clone(), self.setup(expected).await?.settings.broker_pass),
+            None => (
+                format!("{}{}", topology::AGENT_PREFIX, Uuid::new_v4().simple()),
+                new_secret(32),
+            ),
+        };
+        let settings = config.settings(deployment, queue, password)?;
+        let encrypted = self
+            .options
+            .secrets
+            .encrypt(
+                &associated_data(tenant, &settings.name),
+                &serde_json::json!(settings).to_string(),
+            )
+            .await?;
+        let agent = AgentRow {
+            tenant: tenant.to_owned(),
+            name: settings.name.clone(),
+            host: config.host.clone(),
+            queue: settings.queue.clone(),
+            password_hash: AgentAccount::hash(&settings.broker_pass),
+            settings: encrypted,
+            state: "creating".into(),
+            install_method: config.install_method()?.to_owned(),
+            heartbeat: settings.heartbeat.into(),
+            host_key: previous.and_then(|agent| agent.host_key),
+            ..AgentRow::default()
+        };
+        retry_on_unavailable(|| store.agent_put(&agent)).await?;
+        Ok((agent, settings))
+    }
+
+    /// Returns the data that an agent receives during setup, including its password.
+    ///
+    /// # Errors
+    /// Returns an error if the settings cannot be decrypted because another cluster encrypted them.
+    pub async fn setup(&self, agent: &AgentRow) -> Result<SetupResponse, AgentManagerError> {
+        let text = self
+            .options
+            .secrets
+            .decrypt(&associated_data(&agent.tenant, &agent.name), &agent.settings)
+            .await?;
+        let settings = serde_json::from_str(&text).map_err(|_| {
+            AgentManagerError::NonRecoverable(format!("the settings of agent {} are damaged", agent.name))
+        })?;
+        Ok(SetupResponse {
+            settings,
+            cluster: self.cluster(),
+        })
+    }
+
+    /// Like [`Self::setup`], for a caller that presents the token of an install script.
+    ///
+    /// # Errors
+    /// [`AgentManagerError::InvalidCredentials`] if the token is invalid or has expired.
+    pub async fn setup_by_token(&self, token: &str) -> Result<SetupResponse, AgentManagerError> {
+        let queue = token.split('.').nth(1).ok_or(AgentManagerError::InvalidCredentials)?;
+        let agent = self
+            .options
+            .store
+            .agent_find(queue)
+            .await?
+            .filter(|agent| agent.since_last_seen.is_none());
+        let setup = self.setup(&agent.ok_or(AgentManagerError::InvalidCredentials)?).await?;
+        // Compare hashes, so that the timing of the comparison reveals nothing about the token.
+        (secret_hash(&setup_token(&setup.settings)) == secret_hash(token))
+            .then_some(setup)
+            .ok_or(AgentManagerError::InvalidCredentials)
+    }
+
+    /// Records an agent's heartbeat, and returns the current cluster and the tasks that may continue.
+    ///
+    /// # Errors
+    /// [`AgentManagerError::InvalidCredentials`] if the account or password is wrong.
+    pub async fn heartbeat(&self, heartbeat: &Heartbeat) -> Result<HeartbeatResponse, AgentManagerError> {
+        let store = &self.options.store;
+        self.authenticate(&heartbeat.queue, &heartbeat.password).await?;
+        let change = AgentChange {
+            incarnation: Some(&heartbeat.incarnation),
+            version: Some(&heartbeat.version),
+            system: Some(&heartbeat.system),
+            is_seen: true,
+            ..AgentChange::default()
+        };
+        store.agent_update(&heartbeat.queue, change).await?;
+        let tasks = store.remote_tasks_open(&heartbeat.queue).await?.into_iter();
+        Ok(HeartbeatResponse {
+            cluster: self.cluster(),
+            wanted: tasks
+                .filter(|task| task.should_run)
+                .map(|task| task.offer.id.0)
+                .collect(),
+        })
+    }
+
+    /// Returns the agent that has these credentials.
+    ///
+    /// # Errors
+    /// [`AgentManagerError::InvalidCredentials`] if no agent has them.
+    pub async fn authenticate(&self, queue: &str, password: &str) -> Result<AgentRow, AgentManagerError> {
+        let agent = self.options.store.agent_find(queue).await?;
+        agent
+            .filter(|agent| agent.password_hash == AgentAccount::hash(password))
+            .ok_or(AgentManagerError::InvalidCredentials)
+    }
+}

@@ -1,0 +1,76 @@
+//! Generates the shell scripts that install and control agents on hosts.
+
+use conclave_agent_protocol::{AgentSettings, shell_quote};
+
+use crate::AgentManager;
+use crate::registration::setup_token;
+
+fn shell_variables(pairs: &[(&str, &str)]) -> String {
+    pairs
+        .iter()
+        .map(|(name, value)| format!("{name}={}\n", shell_quote(value)))
+        .collect()
+}
+
+/// Returns the start of a script, which locates the agent's directory. The account name has been validated, so `eval`
+/// is safe.
+fn preamble(settings: &AgentSettings) -> String {
+    let assignments = shell_variables(&[
+        ("name", &settings.name),
+        ("user", settings.user.as_deref().unwrap_or_default()),
+        ("base", settings.basedir.as_deref().unwrap_or_default()),
+    ]);
+    format!(
+        "#!/bin/sh\nset -eu\n{assignments}user=${{user:-$(id -un)}}\nid \"$user\" >/dev/null\n\
+         folder=${{base:-$(eval echo \"~$user\")}}/$name\nagent=$folder/conclave-agent\n"
+    )
+}
+
+/// Returns a script that runs one of the agent's `daemons` commands. `stop` and `delete` succeed if the agent is not
+/// installed.
+pub(crate) fn daemons_script(settings: &AgentSettings, command: &str) -> String {
+    let skip_if_missing = if ["stop", "delete"].contains(&command) {
+        "[ -x \"$agent\" ] || exit 0\n"
+    } else {
+        ""
+    };
+    format!(
+        "{}{skip_if_missing}\"$agent\" daemons {command} --name \"$name\" --user \"$user\"\n",
+        preamble(settings)
+    )
+}
+
+fn base_url(host: &str, port: u16) -> String {
+    if host.contains(':') {
+        format!("https://[{host}]:{port}")
+    } else {
+        format!("https://{host}:{port}")
+    }
+}
+
+impl AgentManager {
+    /// Returns the script that installs and starts an agent. It works in any POSIX shell, and as user data for
+    /// `cloud-init`.
+    pub fn install_script(&self, settings: &AgentSettings) -> String {
+        let cluster = self.cluster();
+        let managers: Vec<String> = cluster
+            .rest_host
+            .iter()
+            .map(|host| base_url(host, cluster.rest_port))
+            .collect();
+        let assignments = shell_variables(&[
+            ("managers", &managers.join(" ")),
+            ("hosts", &cluster.rest_host.join(",")),
+            ("port", &cluster.rest_port.to_string()),
+            ("token", &setup_token(settings)),
+            ("authorities", &cluster.authorities),
+        ]);
+        preamble(settings) + &assignments + include_str!("install.sh")
+    }
+
+    /// Returns the URL of the install script. It needs no login, and is valid until the agent is first seen.
+    pub fn install_link(&self, settings: &AgentSettings) -> String {
+        let base = base_url(&self.options.broker.address().host, self.options.rest_port);
+        format!("{base}/agent/script?token={}", setup_token(settings))
+    }
+}
