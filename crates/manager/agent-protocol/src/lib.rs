@@ -1,56 +1,63 @@
-//! The HTTPS protocol between agents and managers (docs/reference/messages.md#agents).
+//! The HTTPS protocol that host agents and management workers use to reach the managers (docs/reference/messages.md#agents).
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use conclave_operations::{Origin, Outcome};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
-/// The name of the agent's program.
+/// The file name of the agent's executable.
 pub const PROGRAM: &str = "conclave-agent";
-/// What tokens for an agent's set-up begin with.
-pub const SETUP_TOKEN: &str = "setup.";
-/// The function of the operation that ends an agent.
-pub const STOP: &str = "cloudify_agent.operations.stop";
+/// The prefix of the tokens that authorize an agent's setup.
+pub const SETUP_TOKEN_PREFIX: &str = "setup.";
+/// The task name of the operation that stops an agent.
+pub const STOP_OPERATION: &str = "cloudify_agent.operations.stop";
+/// The request header with the management worker's secret. Responses of the worker's routes have it too.
+pub const WORKER_HEADER: &str = "conclave-worker";
+/// A management worker suspends an operation whose lease it has not renewed for this long.
+pub const LEASE_DURATION: Duration = Duration::from_secs(6);
+/// The owner of an execution repeats an operation whose lease has not been renewed for this long.
+pub const LEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What an agent is told at its set-up.
+/// The settings that an agent receives during setup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Settings {
-    /// Unique in its tenant.
+pub struct AgentSettings {
+    /// The agent's name, which is unique within its tenant.
     pub name: String,
-    /// Its host's deployment.
+    /// The deployment that the agent's host belongs to.
     pub deployment_id: String,
-    /// Its account, and its exchange.
+    /// The name of the agent's broker account and exchange.
     pub queue: String,
-    /// For brokers and managers.
+    /// The password for both brokers and managers.
     pub broker_pass: String,
-    /// The account of the host that it runs under; who sets it up when absent.
+    /// The host account that runs the agent. Defaults to the account that runs the setup.
     pub user: Option<String>,
-    /// What its folder lies in; that account's home when absent.
+    /// The parent of the agent's directory. Defaults to the account's home directory.
     pub basedir: Option<String>,
-    /// What the host's init system calls it.
+    /// The service name in the host's init system.
     pub service_name: String,
-    /// How it is kept running; as the host allows when absent.
+    /// How the agent is kept running. Defaults to the best method that the host supports.
     pub process_management: Option<ProcessManagement>,
-    /// Operations at once.
+    /// The maximum number of concurrent operations.
     pub max_workers: u16,
-    /// Seconds between two heartbeats.
+    /// The heartbeat interval, in seconds.
     pub heartbeat: u16,
-    /// Variables of its operations.
+    /// Additional environment variables for operations.
     pub extra_env: BTreeMap<String, String>,
-    /// The interpreter of an environment with Cloudify's library; made with pip when absent.
+    /// The interpreter of an environment that has Cloudify's library. If absent, the agent creates one with pip.
     pub python: Option<PathBuf>,
-    /// An interpreter that is not on `PATH`.
+    /// A Python interpreter that is not on `PATH`.
     pub system_python: Option<PathBuf>,
-    /// Where scripts lie, if its own folder allows no execution.
+    /// The directory for scripts, for hosts that do not allow execution in the agent's own directory.
     pub executable_temp_path: Option<PathBuf>,
-    /// Of Python operations.
+    /// The log level of Python operations.
     pub log_level: String,
-    /// Of one log file.
+    /// The size at which a log file is rotated.
     pub log_max_bytes: u64,
-    /// Full ones that are kept.
+    /// The number of rotated log files to keep.
     pub log_max_history: u16,
 }
 
@@ -68,85 +75,103 @@ pub enum ProcessManagement {
     Detach,
 }
 
-/// Whom an agent works for.
+/// The addresses and CA certificates with which an agent or worker reaches the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cluster {
+pub struct ClusterEndpoints {
     /// The nodes' addresses.
     pub rest_host: Vec<String>,
-    /// Their internal port.
+    /// The nodes' internal REST port.
     pub rest_port: u16,
-    /// Their brokers' port.
+    /// The brokers' port.
     pub broker_port: u16,
-    /// What they are verified by, PEM.
+    /// The CA certificates that verify the nodes, in PEM format.
     pub authorities: String,
 }
 
-/// The answer to a set-up.
+/// The response to a setup request.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Setup {
-    /// Who it is.
-    pub settings: Settings,
-    /// Whom it works for.
-    pub cluster: Cluster,
+pub struct SetupResponse {
+    pub settings: AgentSettings,
+    pub cluster: ClusterEndpoints,
 }
 
-/// That an agent is there.
+/// A periodic request that shows that an agent is alive.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Heartbeat {
-    /// Its account.
+    /// The agent's account name.
     pub queue: String,
-    /// Its password.
     pub password: String,
-    /// Another one with each start. What a former life has taken is lost.
-    pub life: String,
-    /// Of its program.
+    /// An ID that changes each time the agent starts. Tasks that an earlier incarnation claimed are treated as lost.
+    #[serde(rename = "life")]
+    pub incarnation: String,
+    /// The version of the agent's program.
     pub version: String,
-    /// Its host's operating system.
+    /// The host's operating system.
     pub system: String,
 }
 
-/// The answer to a heartbeat.
+/// The response to a [`Heartbeat`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Pulse {
-    /// As it is now.
-    pub cluster: Cluster,
-    /// The tasks that may go on.
+pub struct HeartbeatResponse {
+    /// The current nodes and CA certificates.
+    pub cluster: ClusterEndpoints,
+    /// The tasks that may continue. The agent cancels the others.
     pub wanted: Vec<Uuid>,
 }
 
-/// What is asked on behalf of a task, with its token. Each may be repeated.
+/// A management worker's request to continue its operations.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct LeaseRequest {
+    /// The tokens of the operations.
+    pub tokens: Vec<String>,
+}
+
+/// The response to a [`LeaseRequest`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct LeaseResponse {
+    /// The tokens of the operations that may continue. The worker cancels the others.
+    pub renewed: Vec<String>,
+    /// The current nodes and CA certificates.
+    pub cluster: ClusterEndpoints,
+}
+
+/// A request on behalf of a task, authenticated by the task's token. Every request is safe to retry.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Ask {
-    /// May this life of the agent run it? The answer is the call, or null.
+pub enum TaskRequest {
+    /// Claims the task for this incarnation of the agent. The response is the operation call, or null if the claim is
+    /// denied.
     Take(String),
-    /// Record these.
-    Lines(Vec<Line>),
-    /// The bytes of a file.
+    /// Stores log lines and events.
+    Lines(Vec<TaskLogLine>),
+    /// Downloads a resource file.
     Resource(String, Origin),
-    /// These node instances.
+    /// Reads the node instances with these IDs.
     Instances(Vec<String>),
-    /// Replace the runtime properties of an instance that has this version. The answer is the next.
+    /// Replaces the runtime properties of a node instance if it has this version. The response is the new version.
     Update(String, i32, Map<String, Value>),
-    /// The uploads of a plugin's package.
+    /// Lists the uploaded wagons of a plugin package.
     Wagons(String),
-    /// So it has ended.
+    /// Reports the task's outcome.
     Reply(Outcome),
 }
 
-/// A log line, or an event.
+/// A log line or an event of a task.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Line {
-    /// By which a repetition is told.
+pub struct TaskLogLine {
+    /// The ID that is used for deduplication.
     pub id: Uuid,
-    /// None for an event.
+    /// The log level, or `None` for an event.
     pub level: Option<String>,
-    /// What it says.
     pub text: String,
+    /// The time at which a management worker received the line. Host agents leave it to the manager, because their
+    /// clocks may be wrong.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<jiff::Timestamp>,
 }
 
 /// Quotes a string as one shell word. Both sides use it to write the agent's installation and service scripts.
 #[must_use]
-pub fn quoted(text: &str) -> String {
+pub fn shell_quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
