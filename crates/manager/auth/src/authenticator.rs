@@ -1,74 +1,80 @@
-//! Checks credentials against the record.
+//! Verifies credentials against the database.
 
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use conclave_runtime::Tasks;
-use conclave_store::{Store, StoreError, Together, TokenRow, UserRow};
+use conclave_store::{Coalescer, Store, StoreError, TokenRow, UserRow};
 use conclave_types::ExecutionId;
 use http::HeaderMap;
+use moka::policy::EvictionPolicy;
+use moka::sync::Cache;
 use tokio::sync::Semaphore;
 
+use crate::client_address::client_address;
 use crate::credentials::Credentials;
 use crate::keyed_lock::KeyedLock;
 use crate::password::{hash_password, new_secret, secret_hash, verify_password};
-use crate::recent::Recent;
-use crate::source::source;
 use crate::{AuthError, Ldap, LdapError, Principal};
 
-/// The client sends its password with every request; a check takes tens of milliseconds, so a good one is remembered.
-const REMEMBERED_FOR: Duration = Duration::from_secs(120);
-/// How exact the record of a token's last use is: noting each use would make every request a write.
-const USE_NOTED_EVERY: Duration = Duration::from_secs(60);
-/// Each check takes 19 MiB.
-const CHECKS_AT_ONCE: usize = 4;
-/// How many wrong passwords for a user may come from one place, and for how many minutes none counts after that.
-const GUESSES_MAX: i32 = 4;
-const LOCK_MINUTES: i32 = 30;
-/// The password of nobody.
-static NOBODY: LazyLock<String> = LazyLock::new(|| hash_password(&new_secret(32)));
+/// TTL of the cache of verified passwords. Clients send their password with every request, and verifying it takes tens
+/// of milliseconds.
+const PASSWORD_CACHE_TTL: Duration = Duration::from_secs(120);
+/// Minimum interval between updates of a token's last-used time. Recording every use would turn every request into a
+/// write.
+const TOKEN_USE_UPDATE_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum number of concurrent password verifications. Each one uses 19 MiB.
+const MAX_CONCURRENT_CHECKS: usize = 4;
+/// Number of failed logins for one user from one address that triggers a lockout. The lockout lasts `LOCKOUT_MINUTES`.
+const MAX_FAILED_LOGINS: i32 = 4;
+const LOCKOUT_MINUTES: i32 = 30;
+const MAX_CACHE_ENTRIES: u64 = 1000;
+/// The hash of a random password, which is used when there is no real hash to verify against.
+static DUMMY_HASH: LazyLock<String> = LazyLock::new(|| hash_password(&new_secret(32)));
 
-/// Finds out who a request comes from. Cheap to clone.
+/// Authenticates requests. It is cheap to clone.
 #[derive(Clone)]
 pub struct Authenticator {
     store: Store,
     ldap: Option<Ldap>,
-    checks: Arc<Semaphore>,
-    passwords: Arc<Recent>,
-    tokens_used: Arc<Recent>,
-    users: Arc<Together<Option<UserRow>>>,
-    tokens: Arc<Together<Option<TokenRow>>>,
-    executions: Arc<Together<Option<(UserRow, ExecutionId, String)>>>,
-    guesses: Arc<Together<Verdict>>,
-    /// Keyed by lower-case user name and client address.
-    logins: Arc<KeyedLock<(String, IpAddr)>>,
-    proxies: Arc<[IpAddr]>,
+    check_permits: Arc<Semaphore>,
+    /// Cache of successful password checks, which are too slow to repeat for every request.
+    password_cache: Cache<String, ()>,
+    /// Tokens whose last use was stored recently. This limits the rate of those updates.
+    recently_used_tokens: Cache<String, ()>,
+    user_lookups: Arc<Coalescer<Option<UserRow>>>,
+    token_lookups: Arc<Coalescer<Option<TokenRow>>>,
+    execution_lookups: Arc<Coalescer<Option<(UserRow, ExecutionId, String)>>>,
+    login_attempts: Arc<Coalescer<LoginResult>>,
+    /// Serializes logins, keyed by lower-case user name and client address.
+    login_locks: Arc<KeyedLock<(String, IpAddr)>>,
+    trusted_proxies: Arc<[IpAddr]>,
     tasks: Tasks,
 }
 
 impl Authenticator {
-    /// An authenticator over this record. `tasks` own what is noted beside requests; `proxies` are believed when they say whom they
-    /// pass on.
-    pub fn new(store: Store, tasks: &Tasks, proxies: Vec<IpAddr>) -> Self {
-        let patience = store.patience();
+    /// Creates an authenticator. `tasks` owns the background work, such as recording token use. `trusted_proxies` are
+    /// the addresses whose `X-Forwarded-For` header is trusted.
+    pub fn new(store: Store, tasks: &Tasks, trusted_proxies: Vec<IpAddr>) -> Self {
+        let timeout = store.timeout();
         Self {
             ldap: None,
             store,
-            checks: Arc::new(Semaphore::new(CHECKS_AT_ONCE)),
-            passwords: Arc::new(Recent::new(REMEMBERED_FOR)),
-            tokens_used: Arc::new(Recent::new(USE_NOTED_EVERY)),
-            users: Arc::new(Together::new(patience)),
-            tokens: Arc::new(Together::new(patience)),
-            executions: Arc::new(Together::new(patience)),
-            guesses: Arc::new(Together::new(patience)),
-            logins: Arc::new(KeyedLock::new()),
-            proxies: proxies.into(),
+            check_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_CHECKS)),
+            password_cache: expiring_set(PASSWORD_CACHE_TTL),
+            recently_used_tokens: expiring_set(TOKEN_USE_UPDATE_INTERVAL),
+            user_lookups: Arc::new(Coalescer::new(timeout)),
+            token_lookups: Arc::new(Coalescer::new(timeout)),
+            execution_lookups: Arc::new(Coalescer::new(timeout)),
+            login_attempts: Arc::new(Coalescer::new(timeout)),
+            login_locks: Arc::new(KeyedLock::new()),
+            trusted_proxies: trusted_proxies.into(),
             tasks: tasks.clone(),
         }
     }
 
-    /// Has it ask LDAP about users that have no password here.
+    /// Enables LDAP authentication for users who have no local password.
     #[must_use]
     pub fn with_ldap(self, ldap: Ldap) -> Self {
         Self {
@@ -77,29 +83,30 @@ impl Authenticator {
         }
     }
 
-    /// Who shows credentials in these headers, over a connection `from` that address.
+    /// Authenticates the credentials in `headers`. `from` is the remote address of the connection.
     ///
     /// # Errors
-    /// [`AuthError::Unauthorized`] when they prove nothing; [`AuthError::Store`] when the record cannot be asked.
+    /// [`AuthError::Unauthorized`] if the credentials are missing or invalid, and [`AuthError::Store`] if the database
+    /// query fails.
     pub async fn authenticate(&self, headers: &HeaderMap, from: IpAddr) -> Result<Principal, AuthError> {
         match &Credentials::from_headers(headers) {
             Credentials::None => Err(AuthError::Unauthorized("no authentication info provided")),
             Credentials::Malformed => Err(AuthError::Unauthorized("Invalid token structure")),
             Credentials::Execution(token) => {
                 let (store, hash) = (self.store.clone(), secret_hash(token));
-                let wanted = hash.clone();
-                let find = move || async move { store.execution_token_find(&wanted).await };
-                let found = self.executions.ask(&hash, find).await?;
+                let lookup_key = hash.clone();
+                let find = move || async move { store.execution_token_find(&lookup_key).await };
+                let found = self.execution_lookups.run(&hash, find).await?;
                 let (user, id, tenant) = found.ok_or(AuthError::Unauthorized("execution token is not valid"))?;
                 Ok(Principal {
-                    user: active(user)?,
+                    user: require_active(user)?,
                     execution: Some((id, tenant)),
                 })
             }
             Credentials::Token { id, secret } => {
-                let (store, wanted) = (self.store.clone(), id.clone());
-                let find = move || async move { store.token_find(&wanted).await };
-                let found = self.tokens.ask(id, find).await?;
+                let (store, lookup_key) = (self.store.clone(), id.clone());
+                let find = move || async move { store.token_find(&lookup_key).await };
+                let found = self.token_lookups.run(id, find).await?;
                 let token = found.ok_or(AuthError::Unauthorized("token is not valid"))?;
                 if token.secret_hash != secret_hash(secret) {
                     return Err(AuthError::Unauthorized("token is not valid"));
@@ -107,119 +114,141 @@ impl Authenticator {
                 if token.expired {
                     return Err(AuthError::Unauthorized("Token is expired"));
                 }
-                let user = active(token.user)?;
-                self.note_use(id);
+                let user = require_active(token.user)?;
+                self.record_token_use(id);
                 Ok(Principal { user, execution: None })
             }
             Credentials::Basic { username, password } => {
-                let from = source(from, headers, &self.proxies);
+                let from = client_address(from, headers, &self.trusted_proxies);
                 self.check_password(username, password, from).await
             }
         }
     }
 
     async fn check_password(&self, username: &str, password: &str, from: IpAddr) -> Result<Principal, AuthError> {
-        const WRONG: AuthError =
+        const INVALID_CREDENTIALS: AuthError =
             AuthError::Unauthorized("Authentication failed for this user: wrong credentials or locked account");
-        let (store, wanted) = (self.store.clone(), username.to_owned());
-        let find = move || async move { store.user_find(&wanted).await };
-        let mut user = self.users.ask(username, find).await?;
-        let guess = Guess::new(user.as_ref(), username, password, from);
-        if !guess.is_known(&self.passwords) {
+        let (store, lookup_key) = (self.store.clone(), username.to_owned());
+        let find = move || async move { store.user_find(&lookup_key).await };
+        let mut user = self.user_lookups.run(username, find).await?;
+        let attempt = LoginAttempt::new(user.as_ref(), username, password, from);
+        if !attempt.is_cached(&self.password_cache) {
             let this = self.clone();
-            // A client that logs in several times at once makes one guess.
-            let key = format!("{from} {username} {}", guess.key);
-            let check = move || async move { this.check(guess).await };
-            match self.guesses.ask(&key, check).await? {
-                Verdict::Right => {}
-                Verdict::VouchedFor(id) => user = self.store.user_find(username).await?.filter(|user| user.id == id),
-                Verdict::Wrong => return Err(WRONG),
-                Verdict::Undecided => return Err(AuthError::Undecided),
+            // Concurrent logins with the same credentials are coalesced into one attempt.
+            let key = format!("{from} {username} {}", attempt.cache_key);
+            let verify = move || async move { this.verify_and_record(attempt).await };
+            match self.login_attempts.run(&key, verify).await? {
+                LoginResult::Valid => {}
+                LoginResult::VerifiedByLdap(id) => {
+                    user = self.store.user_find(username).await?.filter(|user| user.id == id)
+                }
+                LoginResult::Invalid => return Err(INVALID_CREDENTIALS),
+                LoginResult::LdapUnavailable => return Err(AuthError::LdapUnavailable),
             }
         }
-        let user = active(user.ok_or(WRONG)?)?;
+        let user = require_active(user.ok_or(INVALID_CREDENTIALS)?)?;
         Ok(Principal { user, execution: None })
     }
 
     /// Verifies a password and records the result.
     ///
-    /// Only a password that was found to be wrong counts towards a lockout. A client that times out, or a database failover,
-    /// must not lock out a user who sent the right one. Logins of one user from one address are verified one at a time on each
-    /// node, so that concurrent guesses cannot bypass the limit.
-    async fn check(&self, guess: Guess) -> Result<Verdict, StoreError> {
-        let serialized = self.logins.lock((guess.username.to_lowercase(), guess.from)).await;
-        if guess.is_known(&self.passwords) {
-            return Ok(Verdict::Right);
+    /// Only a password that was found to be wrong counts towards a lockout. A client timeout or a database failover
+    /// must not lock out a user who sent the correct password. Each node verifies the logins of one user from one
+    /// address sequentially, so that concurrent attempts cannot bypass the limit.
+    async fn verify_and_record(&self, attempt: LoginAttempt) -> Result<LoginResult, StoreError> {
+        let login_guard = self
+            .login_locks
+            .lock((attempt.username.to_lowercase(), attempt.from))
+            .await;
+        if attempt.is_cached(&self.password_cache) {
+            return Ok(LoginResult::Valid);
         }
-        let Some(id) = guess.user.as_ref().map(|(id, _)| *id) else {
-            let verdict = self.verify(&guess).await?;
-            self.record(&guess, None, verdict).await?;
-            return Ok(verdict);
+        let Some(id) = attempt.user.as_ref().map(|(id, _)| *id) else {
+            let result = self.verify(&attempt).await?;
+            self.record_login(&attempt, None, result).await?;
+            return Ok(result);
         };
-        if self.store.login_is_locked(id, guess.from).await? {
-            self.matches(&guess.password, None).await;
-            return Ok(Verdict::Wrong);
+        if self.store.login_is_locked(id, attempt.from).await? {
+            self.matches_hash(&attempt.password, None).await;
+            return Ok(LoginResult::Invalid);
         }
-        // The task outlives the request, so that a client cannot keep a wrong guess from being counted by disconnecting.
+        // The task outlives the request, so that a client cannot disconnect to prevent a failed attempt from being
+        // counted.
         let this = self.clone();
         let login = async move {
-            let _serialized = serialized;
-            let verdict = this.verify(&guess).await?;
-            this.record(&guess, Some(id), verdict).await?;
-            Ok(verdict)
+            let _login_guard = login_guard;
+            let result = this.verify(&attempt).await?;
+            this.record_login(&attempt, Some(id), result).await?;
+            Ok(result)
         };
-        let (shutdown, timeout) = (self.tasks.shutdown(), self.store.patience());
+        let (shutdown, timeout) = (self.tasks.shutdown(), self.store.timeout());
         let login = async move { shutdown.run_until(tokio::time::timeout(timeout, login)).await };
         match self.tasks.spawn("password check", login).join().await {
-            Ok(Some(Ok(verdict))) => verdict,
+            Ok(Some(Ok(result))) => result,
             Ok(Some(Err(_))) => Err(StoreError::Unavailable("the password check timed out".into())),
             Ok(None) => Err(StoreError::Unavailable("the manager is shutting down".into())),
             Err(error) => Err(StoreError::Internal(format!("failed to check a password: {error}"))),
         }
     }
 
-    async fn verify(&self, guess: &Guess) -> Result<Verdict, StoreError> {
-        if let Some(ldap) = self.ldap.as_ref().filter(|_| !guess.is_local) {
-            match ldap.log_in(&guess.username, &guess.password).await {
-                Ok(Some(id)) => return Ok(Verdict::VouchedFor(id)),
+    async fn verify(&self, attempt: &LoginAttempt) -> Result<LoginResult, StoreError> {
+        if let Some(ldap) = self.ldap.as_ref().filter(|_| !attempt.is_local) {
+            match ldap.log_in(&attempt.username, &attempt.password).await {
+                Ok(Some(id)) => return Ok(LoginResult::VerifiedByLdap(id)),
                 Ok(None) => {}
                 Err(LdapError::Store(error)) => return Err(error),
                 Err(error) => {
-                    tracing::warn!(%error, username = guess.username, "LDAP request failed; cannot verify login");
-                    return Ok(Verdict::Undecided);
+                    tracing::warn!(%error, username = attempt.username, "LDAP request failed; cannot verify login");
+                    return Ok(LoginResult::LdapUnavailable);
                 }
             }
         }
-        let local = guess.user.as_ref().filter(|_| guess.is_local);
-        let matches = self.matches(&guess.password, local.map(|(_, hash)| hash.clone())).await;
-        Ok(if matches { Verdict::Right } else { Verdict::Wrong })
+        let local = attempt.user.as_ref().filter(|_| attempt.is_local);
+        let matches_hash = self
+            .matches_hash(&attempt.password, local.map(|(_, hash)| hash.clone()))
+            .await;
+        Ok(if matches_hash {
+            LoginResult::Valid
+        } else {
+            LoginResult::Invalid
+        })
     }
 
     /// Compares a password with a hash. Without a hash it does the same work, so that timing does not reveal which users exist.
-    async fn matches(&self, password: &str, hash: Option<String>) -> bool {
-        let Ok(_permit) = self.checks.acquire().await else {
+    async fn matches_hash(&self, password: &str, hash: Option<String>) -> bool {
+        let Ok(_permit) = self.check_permits.acquire().await else {
             return false;
         };
         let password = password.to_owned();
-        let verify = move || verify_password(&password, hash.as_ref().unwrap_or(&NOBODY)) && hash.is_some();
+        let verify = move || verify_password(&password, hash.as_ref().unwrap_or(&DUMMY_HASH)) && hash.is_some();
         tokio::task::spawn_blocking(verify).await.unwrap_or(false)
     }
 
-    async fn record(&self, guess: &Guess, user: Option<i32>, verdict: Verdict) -> Result<(), StoreError> {
-        match (verdict, user) {
-            (Verdict::Right, Some(id)) | (Verdict::VouchedFor(id), _) => {
-                self.store.login_succeeded(id, guess.from).await?;
-                self.passwords.insert(guess.key.clone());
+    async fn record_login(
+        &self,
+        attempt: &LoginAttempt,
+        user: Option<i32>,
+        result: LoginResult,
+    ) -> Result<(), StoreError> {
+        match (result, user) {
+            (LoginResult::Valid, Some(id)) | (LoginResult::VerifiedByLdap(id), _) => {
+                self.store.login_succeeded(id, attempt.from).await?;
+                self.password_cache.insert(attempt.cache_key.clone(), ());
                 Ok(())
             }
-            (Verdict::Wrong, Some(id)) => self.store.login_failed(id, guess.from, GUESSES_MAX, LOCK_MINUTES).await,
-            (Verdict::Undecided, _) | (_, None) => Ok(()),
+            (LoginResult::Invalid, Some(id)) => {
+                self.store
+                    .login_failed(id, attempt.from, MAX_FAILED_LOGINS, LOCKOUT_MINUTES)
+                    .await
+            }
+            (LoginResult::LdapUnavailable, _) | (_, None) => Ok(()),
         }
     }
 
-    /// Beside the request, which neither waits for it nor fails with it.
-    fn note_use(&self, id: &str) {
-        if !self.tokens_used.insert(id.to_owned()) {
+    /// Records a token's use in the background. The request does not wait for the update and is not affected if it
+    /// fails.
+    fn record_token_use(&self, id: &str) {
+        if !self.recently_used_tokens.entry_by_ref(id).or_default().is_fresh() {
             return;
         }
         let (store, id, shutdown) = (self.store.clone(), id.to_owned(), self.tasks.shutdown());
@@ -232,51 +261,57 @@ impl Authenticator {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Verdict {
-    Right,
-    /// By LDAP: the user of this row id may be new, or have other groups now.
-    VouchedFor(i32),
-    Wrong,
-    Undecided,
+enum LoginResult {
+    Valid,
+    /// LDAP verified the user with this row ID. The user may have just been created, or may have different groups now.
+    VerifiedByLdap(i32),
+    Invalid,
+    LdapUnavailable,
 }
 
-/// A password that somebody shows.
-struct Guess {
-    /// Row id and stored hash of the user, if there is one.
+/// A login attempt with a user name and password.
+struct LoginAttempt {
+    /// The user's row ID and stored hash, if the user exists.
     user: Option<(i32, String)>,
-    /// Whether there is one with a password here. LDAP is never asked about those.
+    /// Whether the user exists and has a local password. Such users are never checked against LDAP.
     is_local: bool,
     username: String,
     password: String,
     from: IpAddr,
-    /// Whether wrong ones came from there lately.
-    doubted: bool,
-    /// Names the password and the stored hash: a changed password is forgotten at once.
-    key: String,
+    /// Whether this user has recent failed logins from this address.
+    has_recent_failures: bool,
+    /// The key in the password cache. It includes the stored hash, so a password change invalidates the entry
+    /// immediately.
+    cache_key: String,
 }
 
-impl Guess {
+impl LoginAttempt {
     fn new(user: Option<&UserRow>, username: &str, password: &str, from: IpAddr) -> Self {
         let stored = user.map_or("", |user| &user.password_hash);
         let id = user.map(|user| user.id);
         Self {
             user: user.map(|user| (user.id, user.password_hash.clone())),
-            is_local: user.is_some_and(|user| !Ldap::has_password_of(user)),
+            is_local: user.is_some_and(|user| !Ldap::is_ldap_user(user)),
             username: username.to_owned(),
             password: password.to_owned(),
             from,
-            doubted: user.is_some_and(|user| user.doubted_from.contains(&from)),
-            key: secret_hash(&format!("{id:?}\0{stored}\0{password}")),
+            has_recent_failures: user.is_some_and(|user| user.failed_login_addresses.contains(&from)),
+            cache_key: secret_hash(&format!("{id:?}\0{stored}\0{password}")),
         }
     }
 
-    /// Whether it was right a moment ago.
-    fn is_known(&self, passwords: &Recent) -> bool {
-        self.user.is_some() && !self.doubted && passwords.contains(&self.key)
+    /// Returns whether the password was verified recently and the cached result may be used.
+    fn is_cached(&self, password_cache: &Cache<String, ()>) -> bool {
+        self.user.is_some() && !self.has_recent_failures && password_cache.contains_key(&self.cache_key)
     }
 }
 
-fn active(user: UserRow) -> Result<UserRow, AuthError> {
+fn expiring_set(ttl: Duration) -> Cache<String, ()> {
+    let cache = Cache::builder().eviction_policy(EvictionPolicy::lru());
+    cache.max_capacity(MAX_CACHE_ENTRIES).time_to_live(ttl).build()
+}
+
+fn require_active(user: UserRow) -> Result<UserRow, AuthError> {
     if user.active {
         Ok(user)
     } else {

@@ -1,55 +1,51 @@
-//! What a request shows of itself (docs/reference/rest-api.md#authentication).
+//! Parses the credentials in a request's headers (docs/reference/rest-api.md#authentication).
 
 use base64::Engine;
 use http::HeaderMap;
 
 use crate::token::PREFIX;
 
-/// The credentials of a request: the first method that applies decides.
+/// The credentials of a request. The first authentication method that applies is used.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Credentials {
     /// The token of an execution.
     Execution(String),
     /// User name and password.
-    Basic {
-        /// As sent.
-        username: String,
-        /// As sent.
-        password: String,
-    },
+    Basic { username: String, password: String },
     /// An API token: `ctok-<id>-<secret>`.
     Token {
-        /// Its public half.
+        /// The public part.
         id: String,
-        /// Its secret half.
+        /// The secret part.
         secret: String,
     },
-    /// A token that is none.
+    /// A token with an invalid format.
     Malformed,
-    /// Nothing.
+    /// No credentials.
     None,
 }
 
 impl Credentials {
-    /// Reads them.
+    /// Parses the credentials in `headers`.
     #[must_use]
     pub(crate) fn from_headers(headers: &HeaderMap) -> Self {
-        let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-        if let Some(token) = text("execution-token") {
+        let header_value = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+        if let Some(token) = header_value("execution-token") {
             return Self::Execution(token.to_owned());
         }
-        if let Some(basic) = text("authorization").and_then(basic) {
-            return basic;
+        if let Some(credentials) = header_value("authorization").and_then(parse_basic) {
+            return credentials;
         }
-        match text("authentication-token") {
-            Some(token) => token_of(token),
+        match header_value("authentication-token") {
+            Some(token) => parse_token(token),
             None => Self::None,
         }
     }
 }
 
-/// User names begin with a letter; other names are not for this method.
-fn basic(header: &str) -> Option<Credentials> {
+/// Parses a Basic `Authorization` header. Returns `None` unless the user name starts with a letter, as all user names
+/// do.
+fn parse_basic(header: &str) -> Option<Credentials> {
     let (scheme, encoded) = header.split_once(' ')?;
     if !scheme.eq_ignore_ascii_case("basic") {
         return None;
@@ -64,14 +60,14 @@ fn basic(header: &str) -> Option<Credentials> {
     })
 }
 
-fn token_of(token: &str) -> Credentials {
+fn parse_token(token: &str) -> Credentials {
     let mut parts = token.splitn(3, '-');
     match (parts.next(), parts.next(), parts.next()) {
         (Some(PREFIX), Some(id), Some(secret)) => Credentials::Token {
             id: id.into(),
             secret: secret.into(),
         },
-        // The worker sends its execution's token under either name.
+        // Workers send their execution token in either header.
         _ if token.len() == 32 || token.len() == 36 => Credentials::Execution(token.to_owned()),
         _ => Credentials::Malformed,
     }
@@ -89,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_method_that_applies_decides() {
+    fn first_applicable_method_is_used() {
         let basic = ("authorization", "Basic YWRtaW46cGE6c3M=");
         assert!(
             matches!(read(&[basic]), Credentials::Basic { username, password } if username == "admin" && password == "pa:ss")

@@ -1,18 +1,18 @@
-//! Refusals.
+//! Authentication and authorization errors.
 
-/// Why a request is refused.
+/// The reason why a request is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthError {
-    /// 401: who it is has not been shown. The text never says whether the user exists.
+    /// 401: authentication failed. The message never reveals whether the user exists.
     #[error("User unauthorized: {0}")]
     Unauthorized(&'static str),
-    /// 403: known, and not allowed.
+    /// 403: the user is authenticated but lacks permission.
     #[error("{0}")]
     Forbidden(String),
-    /// 503: the password is neither right nor wrong. Strangers read this, so the cause is in the log.
+    /// 503: the password could not be verified. Unauthenticated clients see this message, so the cause is only logged.
     #[error("the LDAP server is unavailable, so the password cannot be verified: try again, or see the manager's log")]
-    Undecided,
-    /// The record could not be asked.
+    LdapUnavailable,
+    /// A database query failed.
     #[error(transparent)]
     Store(#[from] conclave_store::StoreError),
 }

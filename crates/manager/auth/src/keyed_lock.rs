@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
-/// Serializes work that has the same key. Keys that are no longer in use are forgotten.
+/// Serializes work that has the same key. Keys that are no longer in use are removed.
 pub(crate) struct KeyedLock<K> {
     locks: Mutex<HashMap<K, Weak<AsyncMutex<()>>>>,
 }

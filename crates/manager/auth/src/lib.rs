@@ -1,9 +1,10 @@
-//! Who a request comes from, and what it may do.
+//! Authentication and authorization of requests.
 //!
-//! The only place that hashes passwords and knows roles. It knows nothing of HTTP beyond the headers that carry
-//! credentials, and nothing of what is behind a permission.
+//! This is the only crate that hashes passwords and defines roles. It uses HTTP only for the headers that carry
+//! credentials, and does not know which actions a permission protects.
 
 mod authenticator;
+mod client_address;
 mod credentials;
 mod error;
 mod keyed_lock;
@@ -11,8 +12,6 @@ mod ldap;
 mod password;
 mod permissions;
 mod principal;
-mod recent;
-mod source;
 mod token;
 
 pub use authenticator::Authenticator;

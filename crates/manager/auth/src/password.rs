@@ -1,4 +1,4 @@
-//! Passwords and secrets.
+//! Password hashing and random secrets.
 
 use argon2::Argon2;
 use argon2::password_hash::phc::PasswordHash;
@@ -10,37 +10,39 @@ use rand::distr::Alphanumeric;
 use ring::{hmac, pbkdf2};
 use sha2::{Digest, Sha256};
 
-const IMPORTED: &str = "$cloudify$";
-/// Cloudify takes 29,000.
-const ROUNDS_MAX: u32 = 1_000_000;
+const IMPORTED_PREFIX: &str = "$cloudify$";
+/// Maximum number of PBKDF2 rounds in an imported hash. Cloudify uses 29,000.
+const MAX_PBKDF2_ROUNDS: u32 = 1_000_000;
 
-/// A password as it is stored: argon2id (RFC 9106) with a random salt, in PHC form. Takes tens of milliseconds and 19 MiB:
-/// not for an async thread.
+/// Hashes a password for storage with Argon2id (RFC 9106) and a random salt, in PHC format. It takes tens of
+/// milliseconds and 19 MiB, so do not call it on an async worker thread.
 #[must_use]
 pub fn hash_password(password: &str) -> String {
     Argon2::default()
         .hash_password(password.as_bytes())
-        .expect("the default parameters are valid and the system has randomness")
+        .expect("the default parameters are valid and the random number generator works")
         .to_string()
 }
 
-/// Whether the password is the one that was hashed. Costs as much as hashing.
+/// Returns whether the password matches the hash. It is as expensive as hashing.
 pub(crate) fn verify_password(password: &str, hash: &str) -> bool {
-    if let Some(imported) = hash.strip_prefix(IMPORTED) {
+    if let Some(imported) = hash.strip_prefix(IMPORTED_PREFIX) {
         return verify_imported(password, imported).is_some();
     }
     PasswordHash::new(hash).is_ok_and(|parsed| Argon2::default().verify_password(password.as_bytes(), &parsed).is_ok())
 }
 
-/// What is stored for a hash of Cloudify's, with the `hash_salt` of its manager, until the user has another password.
+/// Returns the stored form of a password hash imported from Cloudify, which includes that manager's `hash_salt`. It is
+/// used until the user changes their password.
 #[must_use]
 pub fn imported_password(salt: &str, hash: &str) -> String {
-    format!("{IMPORTED}{}{hash}", STANDARD_NO_PAD.encode(salt))
+    format!("{IMPORTED_PREFIX}{}{hash}", STANDARD_NO_PAD.encode(salt))
 }
 
-/// Flask-Security signs a password with the manager's salt, and gives that to passlib.
+/// Verifies an imported hash. Flask-Security computes an HMAC of the password with the manager's salt, and passes the
+/// result to passlib.
 fn verify_imported(password: &str, hash: &str) -> Option<()> {
-    let [key, "pbkdf2-sha256", rounds, salt, sum] = hash.split('$').collect::<Vec<_>>()[..] else {
+    let [key, "pbkdf2-sha256", rounds, salt, checksum] = hash.split('$').collect::<Vec<_>>()[..] else {
         return None;
     };
     let bytes = |text: &str| STANDARD_NO_PAD.decode(text.replace('.', "+")).ok();
@@ -51,24 +53,25 @@ fn verify_imported(password: &str, hash: &str) -> Option<()> {
     let rounds = rounds
         .parse()
         .ok()
-        .filter(|rounds: &std::num::NonZeroU32| rounds.get() <= ROUNDS_MAX)?;
+        .filter(|rounds: &std::num::NonZeroU32| rounds.get() <= MAX_PBKDF2_ROUNDS)?;
     pbkdf2::verify(
         pbkdf2::PBKDF2_HMAC_SHA256,
         rounds,
         &bytes(salt)?,
         signed.as_bytes(),
-        &bytes(sum)?,
+        &bytes(checksum)?,
     )
     .ok()
 }
 
-/// What is stored of a random secret: it has enough entropy for a plain SHA-256, hex.
+/// Hashes a random secret for storage, as hexadecimal SHA-256. The secret has enough entropy that it needs no salt or
+/// slow hash.
 #[must_use]
 pub fn secret_hash(secret: &str) -> String {
     hex::encode(Sha256::digest(secret.as_bytes()))
 }
 
-/// A random secret of letters and digits.
+/// Generates a random alphanumeric secret.
 #[must_use]
 pub fn new_secret(length: usize) -> String {
     rand::rng()
@@ -83,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_password_fits_its_hash() {
+    fn only_correct_password_matches_hash() {
         let hash = hash_password("correct horse");
         assert!(hash.starts_with("$argon2id$"));
         assert!(verify_password("correct horse", &hash));

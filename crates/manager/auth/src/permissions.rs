@@ -1,17 +1,16 @@
-//! Roles and permissions as data (docs/reference/rest-api.md#roles).
+//! The tables of roles and permissions (docs/reference/rest-api.md#roles).
 
-/// A role and what kind it is.
+/// A built-in role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Role {
-    /// Its name.
     pub name: &'static str,
     /// `system_role` or `tenant_role`.
     pub kind: &'static str,
-    /// For people.
+    /// A human-readable description.
     pub description: &'static str,
 }
 
-/// Every role.
+/// All roles.
 pub const ROLES: &[Role] = &[
     Role {
         name: "sys_admin",
@@ -45,15 +44,15 @@ pub const ROLES: &[Role] = &[
     },
 ];
 
-const EVERYBODY: &[&str] = &["sys_admin", "manager", "user", "operations", "viewer", "default"];
-const BUT_OPERATIONS: &[&str] = &["sys_admin", "manager", "user", "viewer", "default"];
+const ALL_ROLES: &[&str] = &["sys_admin", "manager", "user", "operations", "viewer", "default"];
+const ALL_EXCEPT_OPERATIONS: &[&str] = &["sys_admin", "manager", "user", "viewer", "default"];
 const VIEWERS: &[&str] = &["sys_admin", "manager", "user", "operations", "viewer"];
 const OPERATORS: &[&str] = &["sys_admin", "manager", "user", "operations"];
 const USERS: &[&str] = &["sys_admin", "manager", "user"];
 const MANAGERS: &[&str] = &["sys_admin", "manager"];
 const ADMINS: &[&str] = &["sys_admin"];
 
-/// Every permission and the roles that hold it, sorted by name.
+/// All permissions and the roles that have them, sorted by name.
 pub const PERMISSIONS: &[(&str, &[&str])] = &[
     ("administrators", MANAGERS),
     ("agent_create", OPERATORS),
@@ -71,7 +70,7 @@ pub const PERMISSIONS: &[(&str, &[&str])] = &[
     ("blueprint_list", VIEWERS),
     ("blueprint_upload", USERS),
     ("broker_credentials", ADMINS),
-    ("broker_get", EVERYBODY),
+    ("broker_get", ALL_ROLES),
     ("broker_manage", ADMINS),
     ("cluster_config_update", ADMINS),
     ("cluster_node_config_update", ADMINS),
@@ -83,9 +82,9 @@ pub const PERMISSIONS: &[(&str, &[&str])] = &[
     ("cluster_status_get", VIEWERS),
     ("community_contact_create", ADMINS),
     ("create_global_resource", ADMINS),
-    ("create_token", BUT_OPERATIONS),
-    ("db_nodes_get", EVERYBODY),
-    ("delete_token", BUT_OPERATIONS),
+    ("create_token", ALL_EXCEPT_OPERATIONS),
+    ("db_nodes_get", ALL_ROLES),
+    ("delete_token", ALL_EXCEPT_OPERATIONS),
     ("deployment_capabilities", VIEWERS),
     ("deployment_create", OPERATORS),
     ("deployment_delete", OPERATORS),
@@ -138,7 +137,7 @@ pub const PERMISSIONS: &[(&str, &[&str])] = &[
     ("functions_evaluate", OPERATORS),
     ("get_password_hash", ADMINS),
     ("getting_started", ADMINS),
-    ("identity_provider_get", EVERYBODY),
+    ("identity_provider_get", ALL_ROLES),
     ("inject_token", ADMINS),
     ("inter_deployment_dependency_create", OPERATORS),
     ("inter_deployment_dependency_delete", OPERATORS),
@@ -147,21 +146,21 @@ pub const PERMISSIONS: &[(&str, &[&str])] = &[
     ("inter_deployment_dependency_update", OPERATORS),
     ("labels_list", VIEWERS),
     ("ldap_set", ADMINS),
-    ("ldap_status_get", EVERYBODY),
-    ("license_list", EVERYBODY),
+    ("ldap_status_get", ALL_ROLES),
+    ("license_list", ALL_ROLES),
     ("license_remove", ADMINS),
     ("license_upload", ADMINS),
-    ("list_token", BUT_OPERATIONS),
+    ("list_token", ALL_EXCEPT_OPERATIONS),
     ("log_bundle_create", ADMINS),
     ("log_bundle_delete", ADMINS),
     ("log_bundle_download", ADMINS),
     ("log_bundle_get", ADMINS),
     ("log_bundle_list", ADMINS),
     ("log_bundle_status_update", ADMINS),
-    ("maintenance_mode_get", EVERYBODY),
+    ("maintenance_mode_get", ALL_ROLES),
     ("maintenance_mode_set", ADMINS),
     ("manage_others_tokens", ADMINS),
-    ("manager_config_get", EVERYBODY),
+    ("manager_config_get", ALL_ROLES),
     ("manager_config_put", MANAGERS),
     ("manager_get", VIEWERS),
     ("manager_manage", ADMINS),
@@ -183,8 +182,8 @@ pub const PERMISSIONS: &[(&str, &[&str])] = &[
     ("plugins_update_create", OPERATORS),
     ("plugins_update_get", VIEWERS),
     ("plugins_update_list", VIEWERS),
-    ("provider_context_create", EVERYBODY),
-    ("provider_context_get", EVERYBODY),
+    ("provider_context_create", ALL_ROLES),
+    ("provider_context_get", ALL_ROLES),
     ("resource_set_global", ADMINS),
     ("resource_set_visibility", USERS),
     ("secret_create", USERS),
@@ -226,24 +225,24 @@ pub const PERMISSIONS: &[(&str, &[&str])] = &[
     ("stage_maintenance_mode", ADMINS),
     ("stage_services_status", ADMINS),
     ("stage_template_management", ADMINS),
-    ("status_get", EVERYBODY),
+    ("status_get", ALL_ROLES),
     ("tenant_add_group", ADMINS),
     ("tenant_add_user", ADMINS),
     ("tenant_create", ADMINS),
     ("tenant_delete", ADMINS),
     ("tenant_get", OPERATORS),
-    ("tenant_list", EVERYBODY),
+    ("tenant_list", ALL_ROLES),
     ("tenant_list_get_data", ADMINS),
     ("tenant_rabbitmq_credentials", OPERATORS),
     ("tenant_remove_group", ADMINS),
     ("tenant_remove_user", ADMINS),
     ("tenant_update_group", ADMINS),
     ("tenant_update_user", ADMINS),
-    ("token_get", EVERYBODY),
+    ("token_get", ALL_ROLES),
     ("user_create", ADMINS),
     ("user_delete", ADMINS),
     ("user_get", ADMINS),
-    ("user_get_self", EVERYBODY),
+    ("user_get_self", ALL_ROLES),
     ("user_group_add_user", ADMINS),
     ("user_group_create", ADMINS),
     ("user_group_delete", ADMINS),
@@ -256,13 +255,13 @@ pub const PERMISSIONS: &[(&str, &[&str])] = &[
     ("user_token", ADMINS),
     ("user_unlock", ADMINS),
     ("user_update", ADMINS),
-    ("version_get", EVERYBODY),
+    ("version_get", ALL_ROLES),
     ("widget_custom_admin", MANAGERS),
 ];
 
-/// Whether the role holds the permission as the program comes. A permission that is not in the table is held by nobody but the
-/// first administrator.
-pub(crate) fn is_held(permission: &str, role: &str) -> bool {
+/// Returns whether the role has the permission by default. Only the bootstrap administrator has a permission that is
+/// not in the table.
+pub(crate) fn is_granted_by_default(permission: &str, role: &str) -> bool {
     let row = PERMISSIONS.binary_search_by_key(&permission, |(name, _)| name);
     row.is_ok_and(|row| PERMISSIONS[row].1.contains(&role))
 }
@@ -271,9 +270,9 @@ pub(crate) fn is_held(permission: &str, role: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// The stream of changes asks for the first alone.
+    /// The change stream only checks `event_list`, so the other list permissions must have the same roles.
     #[test]
-    fn who_lists_events_lists_what_they_are_about() {
+    fn event_list_roles_can_list_related_resources() {
         let roles = |name| PERMISSIONS.iter().find(|(known, _)| *known == name).unwrap().1;
         assert_eq!(
             ["deployment_list", "execution_list", "node_instance_list", "operations"].map(roles),
@@ -289,11 +288,11 @@ mod tests {
     }
 
     #[test]
-    fn roles_hold_what_the_table_says() {
-        assert!(is_held("blueprint_upload", "user"));
-        assert!(!is_held("blueprint_upload", "operations"));
-        assert!(is_held("blueprint_list", "viewer"));
-        assert!(!is_held("blueprint_list", "default"));
-        assert!(!is_held("no_such_permission", "sys_admin"));
+    fn default_permissions_match_the_table() {
+        assert!(is_granted_by_default("blueprint_upload", "user"));
+        assert!(!is_granted_by_default("blueprint_upload", "operations"));
+        assert!(is_granted_by_default("blueprint_list", "viewer"));
+        assert!(!is_granted_by_default("blueprint_list", "default"));
+        assert!(!is_granted_by_default("no_such_permission", "sys_admin"));
     }
 }

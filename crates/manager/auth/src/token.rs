@@ -2,19 +2,19 @@
 
 use crate::password::{new_secret, secret_hash};
 
-/// What they all begin with.
+/// The prefix of all API tokens.
 pub(crate) const PREFIX: &str = "ctok";
 const ID_LENGTH: usize = 10;
 const SECRET_LENGTH: usize = 40;
 
-/// An API token that has just been made: its user is told the value once, and the hash is what is stored.
+/// A newly generated API token. Its value is shown to the user once, and only the hash is stored.
 pub struct ApiToken {
     id: String,
     secret: String,
 }
 
 impl ApiToken {
-    /// A random one.
+    /// Generates a random token.
     #[must_use]
     pub fn random() -> Self {
         Self {
@@ -23,19 +23,19 @@ impl ApiToken {
         }
     }
 
-    /// Its public half.
+    /// Returns the public part.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// What a client shows to be let in.
+    /// Returns the complete token that a client sends to authenticate.
     #[must_use]
     pub fn value(&self) -> String {
         format!("{PREFIX}-{}-{}", self.id, self.secret)
     }
 
-    /// What is stored of its secret half.
+    /// Returns the hash of the secret part, for storage.
     #[must_use]
     pub fn secret_hash(&self) -> String {
         secret_hash(&self.secret)
@@ -50,7 +50,7 @@ mod tests {
     use crate::credentials::Credentials;
 
     #[test]
-    fn what_is_shown_is_read_as_what_was_made() {
+    fn generated_token_round_trips_through_header() {
         let token = ApiToken::random();
         let header = HeaderValue::from_str(&token.value()).unwrap();
         let headers = HeaderMap::from_iter([(http::HeaderName::from_static("authentication-token"), header)]);

@@ -1,4 +1,4 @@
-//! Users whose passwords and groups an LDAP server knows (docs/ldap.md).
+//! Authentication of users whose passwords and groups are stored in an LDAP server (docs/ldap.md).
 
 mod session;
 mod settings;
@@ -7,117 +7,124 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_secrets::{SecretError, Secrets};
-use conclave_store::{SealedKind, SealedPlace, Store, StoreError, UserRow};
+use conclave_store::{EncryptedValueKind, EncryptedValueLocation, Store, StoreError, UserRow};
 use tokio::sync::Semaphore;
 
 use session::Session;
 pub use settings::LdapSettings;
 
-/// As an identity provider.
-const NAME: &str = "ldap";
-/// For a whole login, with the wait for its turn.
-const PATIENCE: Duration = Duration::from_secs(5);
-const SESSIONS_AT_ONCE: usize = 16;
+/// The name of this identity provider.
+const PROVIDER_NAME: &str = "ldap";
+/// Timeout for an entire login, including the wait for a permit.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_CONCURRENT_SESSIONS: usize = 16;
 
-/// Why LDAP has no answer.
+/// An error from configuring or querying LDAP.
 #[derive(Debug, thiserror::Error)]
 pub enum LdapError {
-    /// The settings can't work.
+    /// The settings are invalid.
     #[error("{0}")]
     Settings(String),
-    /// The server is not reached, or refuses.
+    /// The server is unreachable or rejected the request.
     #[error("LDAP server error: {0}")]
     Server(#[from] ldap3::LdapError),
-    /// It is too slow, or has hung up.
+    /// The server timed out or closed the connection.
     #[error("the LDAP server is not responding")]
-    Silent,
-    /// The settings are not sealed or opened.
+    NoResponse,
+    /// The settings could not be encrypted or decrypted.
     #[error(transparent)]
     Secret(#[from] SecretError),
-    /// The record.
+    /// A database query failed.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// The cluster's use of LDAP. Cheap to clone.
+/// The cluster's LDAP client. It is cheap to clone.
 #[derive(Clone)]
 pub struct Ldap {
     store: Store,
     secrets: Secrets,
-    sessions: Arc<Semaphore>,
+    session_permits: Arc<Semaphore>,
 }
 
-fn place() -> SealedPlace {
-    SealedPlace {
-        kind: SealedKind::IdentityProvider,
+fn settings_location() -> EncryptedValueLocation {
+    EncryptedValueLocation {
+        kind: EncryptedValueKind::IdentityProvider,
         tenant: String::new(),
-        name: NAME.into(),
+        name: PROVIDER_NAME.into(),
     }
 }
 
 impl Ldap {
-    /// With the settings in this record, if there are any.
+    /// Creates a client that uses the LDAP settings in the database, if there are any.
     #[must_use]
     pub fn new(store: Store, secrets: Secrets) -> Self {
         Self {
             store,
             secrets,
-            sessions: Arc::new(Semaphore::new(SESSIONS_AT_ONCE)),
+            session_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_SESSIONS)),
         }
     }
 
-    /// Whether a user came by LDAP, and so has no password here.
+    /// Returns whether the user was created by an LDAP login and therefore has no local password.
     #[must_use]
-    pub fn has_password_of(user: &UserRow) -> bool {
-        user.password_hash == NAME
+    pub fn is_ldap_user(user: &UserRow) -> bool {
+        user.password_hash == PROVIDER_NAME
     }
 
-    /// Whether a server is asked.
+    /// Returns whether LDAP is configured.
     ///
     /// # Errors
-    /// When the record cannot be read.
+    /// Fails if the database query fails.
     pub async fn is_enabled(&self) -> Result<bool, StoreError> {
-        Ok(self.store.identity_provider_get(NAME).await?.is_some())
+        Ok(self.store.identity_provider_get(PROVIDER_NAME).await?.is_some())
     }
 
-    /// Has all nodes ask this server from now on.
+    /// Enables LDAP on all nodes with these settings.
     ///
     /// # Errors
-    /// When the settings are malformed, or the server does not answer by them. The former ones stay then.
+    /// Fails if the settings are invalid or a test connection with them fails. The previous settings then remain in
+    /// effect.
     pub async fn enable(&self, settings: &LdapSettings) -> Result<(), LdapError> {
-        settings.check().map_err(LdapError::Settings)?;
-        self.in_turn(Session::probe(settings)).await?;
-        let sealed = self
+        settings.validate().map_err(LdapError::Settings)?;
+        self.with_permit_and_timeout(Session::probe(settings)).await?;
+        let ciphertext = self
             .secrets
-            .seal(&place(), &serde_json::json!(settings).to_string())
+            .encrypt(&settings_location(), &serde_json::json!(settings).to_string())
             .await?;
-        Ok(self.store.identity_provider_put(NAME, Some(&sealed)).await?)
+        Ok(self
+            .store
+            .identity_provider_put(PROVIDER_NAME, Some(&ciphertext))
+            .await?)
     }
 
-    /// Has them ask none.
+    /// Disables LDAP on all nodes.
     ///
     /// # Errors
-    /// When the record cannot be written.
+    /// Fails if the database write fails.
     pub async fn disable(&self) -> Result<(), StoreError> {
-        self.store.identity_provider_put(NAME, None).await
+        self.store.identity_provider_put(PROVIDER_NAME, None).await
     }
 
-    /// The row id of the user, if the server takes the password and names a group that is known here.
+    /// Returns the user's row ID if the server accepts the password and the user belongs to a mapped group.
     pub(crate) async fn log_in(&self, username: &str, password: &str) -> Result<Option<i32>, LdapError> {
-        // Servers take a bind without a password as an anonymous one, which succeeds.
+        // Servers treat a bind with an empty password as an anonymous bind, which succeeds.
         if password.is_empty() || !settings::is_username(username) {
             return Ok(None);
         }
-        let Some(sealed) = self.store.identity_provider_get(NAME).await? else {
+        let Some(ciphertext) = self.store.identity_provider_get(PROVIDER_NAME).await? else {
             return Ok(None);
         };
-        let settings = serde_json::from_str(&self.secrets.open(&place(), &sealed).await?);
+        let settings = serde_json::from_str(&self.secrets.decrypt(&settings_location(), &ciphertext).await?);
         let settings =
             settings.map_err(|_| LdapError::Settings("failed to read the LDAP settings: set them again".into()))?;
-        let Some(groups) = self.in_turn(Session::log_in(&settings, username, password)).await? else {
+        let Some(groups) = self
+            .with_permit_and_timeout(Session::log_in(&settings, username, password))
+            .await?
+        else {
             return Ok(None);
         };
-        let id = self.store.user_vouched_for(NAME, username, &groups).await?;
+        let id = self.store.external_user_sync(PROVIDER_NAME, username, &groups).await?;
         if id.is_none() {
             tracing::info!(
                 username,
@@ -128,13 +135,16 @@ impl Ldap {
         Ok(id)
     }
 
-    async fn in_turn<T>(&self, session: impl Future<Output = Result<T, LdapError>>) -> Result<T, LdapError> {
+    async fn with_permit_and_timeout<T>(
+        &self,
+        session: impl Future<Output = Result<T, LdapError>>,
+    ) -> Result<T, LdapError> {
         let work = async {
-            let _turn = self.sessions.acquire().await;
+            let _permit = self.session_permits.acquire().await;
             session.await
         };
-        tokio::time::timeout(PATIENCE, Box::pin(work))
+        tokio::time::timeout(LOGIN_TIMEOUT, Box::pin(work))
             .await
-            .map_err(|_| LdapError::Silent)?
+            .map_err(|_| LdapError::NoResponse)?
     }
 }

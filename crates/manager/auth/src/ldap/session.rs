@@ -1,4 +1,4 @@
-//! One connection to the server, for one login.
+//! A connection to the LDAP server for a single login.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use ldap3::{LdapConnAsync, LdapConnSettings, Scope, SearchEntry};
 
 use super::{LdapError, LdapSettings};
 
-/// RFC 4511, appendix A.
+/// The `invalidCredentials` result code (RFC 4511, appendix A).
 const INVALID_CREDENTIALS: u32 = 49;
 const NO_ATTRIBUTES: &str = "1.1";
 
@@ -17,24 +17,28 @@ pub(super) struct Session<'s> {
 }
 
 impl<'s> Session<'s> {
-    /// Whether the server is there, and takes the searching account.
+    /// Checks that the server is reachable and accepts the search account.
     pub(super) async fn probe(settings: &'s LdapSettings) -> Result<(), LdapError> {
         let (connection, mut session) = Self::open(settings).await?;
         let work = async {
-            if session.bind_searcher().await? {
+            if session.bind_search_account().await? {
                 session
-                    .search(&settings.user_base(), &settings.finds_user("nobody"), &[NO_ATTRIBUTES])
+                    .search(
+                        &settings.user_base(),
+                        &settings.user_search_filter("nobody"),
+                        &[NO_ATTRIBUTES],
+                    )
                     .await?;
             } else {
-                // Also a refusal shows that it speaks LDAP.
-                let _answer = session.ldap.simple_bind("", "").await?;
+                // Even a rejection shows that the server implements LDAP.
+                let _response = session.ldap.simple_bind("", "").await?;
             }
             Ok(())
         };
-        over(connection, work).await
+        drive_connection(connection, work).await
     }
 
-    /// The distinguished names of a user's groups; `None` when name or password are wrong.
+    /// Returns the distinguished names of a user's groups, or `None` if the user name or password is wrong.
     pub(super) async fn log_in(
         settings: &'s LdapSettings,
         username: &str,
@@ -42,41 +46,45 @@ impl<'s> Session<'s> {
     ) -> Result<Option<Vec<String>>, LdapError> {
         let (connection, mut session) = Self::open(settings).await?;
         let work = async {
-            match session.user(username, password).await? {
+            match session.authenticate_user(username, password).await? {
                 Some(user) => session.groups(&user, username).await.map(Some),
                 None => Ok(None),
             }
         };
-        over(connection, work).await
+        drive_connection(connection, work).await
     }
 
     async fn open(settings: &'s LdapSettings) -> Result<(LdapConnAsync, Self), LdapError> {
-        let tls = conclave_net::outside_client(settings.ca_cert.as_ref().map(String::as_bytes));
+        let tls = conclave_net::external_client(settings.ca_cert.as_ref().map(String::as_bytes));
         let tls = tls.map_err(|error| LdapError::Settings(format!("ldap_ca_cert: {error}")))?;
         let options = LdapConnSettings::new().set_config(Arc::new(tls));
         let (connection, ldap) = LdapConnAsync::with_settings(options, &settings.server).await?;
         Ok((connection, Self { ldap, settings }))
     }
 
-    async fn user(&mut self, username: &str, password: &str) -> Result<Option<SearchEntry>, LdapError> {
+    async fn authenticate_user(&mut self, username: &str, password: &str) -> Result<Option<SearchEntry>, LdapError> {
         let settings = self.settings;
-        if !self.bind_searcher().await? && !self.bind(&settings.bind_name(username), password).await? {
+        if !self.bind_search_account().await? && !self.bind(&settings.bind_name(username), password).await? {
             return Ok(None);
         }
-        let wanted = [settings.uid(), settings.membership()];
+        let attributes = [settings.uid(), settings.membership()];
         let found = self
-            .search(&settings.user_base(), &settings.finds_user(username), &wanted)
+            .search(
+                &settings.user_base(),
+                &settings.user_search_filter(username),
+                &attributes,
+            )
             .await?;
         let Ok([user]) = <[SearchEntry; 1]>::try_from(found) else {
             return Ok(None);
         };
-        // A filter may know other names of an entry, and each would be another user here.
-        let is_named = values(&user, settings.uid()).any(|name| name.eq_ignore_ascii_case(username));
-        // The password has to be that of the very entry whose groups count.
-        if !is_named || !self.bind(&user.dn, password).await? {
+        // A filter may also match aliases of an entry, and each alias would become a separate user.
+        let has_matching_uid = values(&user, settings.uid()).any(|name| name.eq_ignore_ascii_case(username));
+        // The password must belong to the same entry whose groups are used.
+        if !has_matching_uid || !self.bind(&user.dn, password).await? {
             return Ok(None);
         }
-        self.bind_searcher().await?;
+        self.bind_search_account().await?;
         Ok(Some(user))
     }
 
@@ -96,13 +104,16 @@ impl<'s> Session<'s> {
     }
 
     async fn groups_of(&mut self, member: &str, username: &str) -> Result<Vec<String>, LdapError> {
-        let (base, filter) = (self.settings.group_base(), self.settings.finds_groups(member, username));
+        let (base, filter) = (
+            self.settings.group_base(),
+            self.settings.group_search_filter(member, username),
+        );
         let found = self.search(&base, &filter, &[NO_ATTRIBUTES]).await?;
         Ok(found.into_iter().map(|group| group.dn).collect())
     }
 
-    /// Whether there is an account for searches.
-    async fn bind_searcher(&mut self) -> Result<bool, LdapError> {
+    /// Binds as the search account. Returns `false` if none is configured.
+    async fn bind_search_account(&mut self) -> Result<bool, LdapError> {
         let (Some(name), Some(password)) = (&self.settings.username, &self.settings.password) else {
             return Ok(false);
         };
@@ -116,29 +127,32 @@ impl<'s> Session<'s> {
     }
 
     async fn bind(&mut self, name: &str, password: &str) -> Result<bool, LdapError> {
-        let answer = self.ldap.simple_bind(name, password).await?;
-        if answer.rc == INVALID_CREDENTIALS {
+        let response = self.ldap.simple_bind(name, password).await?;
+        if response.rc == INVALID_CREDENTIALS {
             return Ok(false);
         }
-        answer.success()?;
+        response.success()?;
         Ok(true)
     }
 
-    async fn search(&mut self, base: &str, filter: &str, wanted: &[&str]) -> Result<Vec<SearchEntry>, LdapError> {
+    async fn search(&mut self, base: &str, filter: &str, attributes: &[&str]) -> Result<Vec<SearchEntry>, LdapError> {
         let (entries, _) = self
             .ldap
-            .search(base, Scope::Subtree, filter, wanted)
+            .search(base, Scope::Subtree, filter, attributes)
             .await?
             .success()?;
         Ok(entries.into_iter().map(SearchEntry::construct).collect())
     }
 }
 
-/// The connection lives as long as the work, and needs no task.
-async fn over<T>(connection: LdapConnAsync, work: impl Future<Output = Result<T, LdapError>>) -> Result<T, LdapError> {
+/// Drives the connection while `work` runs, so that it needs no separate task.
+async fn drive_connection<T>(
+    connection: LdapConnAsync,
+    work: impl Future<Output = Result<T, LdapError>>,
+) -> Result<T, LdapError> {
     tokio::select! {
-        done = work => done,
-        ended = connection.drive() => Err(ended.map_or_else(LdapError::from, |()| LdapError::Silent)),
+        result = work => result,
+        closed = connection.drive() => Err(closed.map_or_else(LdapError::from, |()| LdapError::NoResponse)),
     }
 }
 

@@ -1,60 +1,61 @@
-//! What `cfy ldap set` says, and the names and filters that follow from it.
+//! The settings from `cfy ldap set`, and the distinguished names and filters derived from them.
 
 use http::Uri;
 use ldap3::{ldap_escape, parse_filter};
 use serde::{Deserialize, Serialize};
 
-const LEVELS_MAX: i32 = 10;
+const MAX_NESTED_LEVELS: i32 = 10;
 
-/// How the server is asked. What is `None` has the default of docs/ldap.md.
+/// LDAP connection and search settings. Fields that are `None` use the defaults in docs/ldap.md.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct LdapSettings {
     /// `ldap://HOST[:PORT]` or `ldaps://…`.
     pub server: String,
-    /// The authorities of its certificate, PEM.
+    /// CA certificates (PEM) for verifying the server.
     pub ca_cert: Option<String>,
-    /// The account that searches.
+    /// The account used for searches.
     pub username: Option<String>,
-    /// Its password.
+    /// The search account's password.
     pub password: Option<String>,
     /// Such as `example.org`.
     pub domain: Option<String>,
-    /// Chooses the defaults.
+    /// Selects the defaults for Active Directory.
     pub is_active_directory: bool,
-    /// Where users are searched.
+    /// The search base for users.
     pub base_dn: Option<String>,
-    /// What stands before the domain in the default of that, with `;` between its parts.
+    /// Components that precede the domain in the default `base_dn`, separated by `;`.
     pub dn_extra: Option<String>,
-    /// Where groups are searched.
+    /// The search base for groups.
     pub group_dn: Option<String>,
-    /// The name that `{username}` binds with.
+    /// Template for the name that `{username}` binds as.
     pub bind_format: Option<String>,
-    /// Finds `{username}`.
+    /// The filter that finds `{username}`.
     pub user_filter: Option<String>,
-    /// Finds the groups of `{object_dn}`.
+    /// The filter that finds the groups of `{object_dn}`.
     pub group_member_filter: Option<String>,
-    /// Holds a user's name.
+    /// The attribute that contains a user's name.
     pub attribute_uid: Option<String>,
-    /// Holds a user's groups.
+    /// The attribute that contains a user's groups.
     pub attribute_group_membership: Option<String>,
-    /// 1: the user's groups; 2: theirs as well; and so on.
+    /// Depth of nested groups: 1 means the user's direct groups, 2 adds their parent groups, and so on.
     pub nested_levels: i32,
 }
 
-/// As names of users are here. Nothing in one has a meaning in a filter or a distinguished name.
+/// Returns whether `name` is a valid local user name. Such names contain no characters that are special in a filter or
+/// distinguished name.
 pub(super) fn is_username(name: &str) -> bool {
-    let fits = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
-    name.len() <= 256 && name.starts_with(|c: char| c.is_ascii_alphabetic()) && name.chars().all(fits)
+    let is_valid_char = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+    name.len() <= 256 && name.starts_with(|c: char| c.is_ascii_alphabetic()) && name.chars().all(is_valid_char)
 }
 
 impl LdapSettings {
-    /// What is wrong, by the names of the API.
-    pub(super) fn check(&self) -> Result<(), String> {
+    /// Validates the settings. Error messages use the API's field names.
+    pub(super) fn validate(&self) -> Result<(), String> {
         let address = self.server.parse::<Uri>().unwrap_or_default();
         let is_address = matches!(address.scheme_str(), Some("ldap" | "ldaps"))
             && address.host().is_some_and(|host| !host.is_empty());
         let is_filter = |filter: String| !filter.contains('{') && parse_filter(filter).is_ok();
-        let needs = [
+        let requirements = [
             (
                 is_address,
                 "ldap_server: ldap://HOST[:PORT] or ldaps://HOST[:PORT] is expected",
@@ -76,7 +77,7 @@ impl LdapSettings {
                 "ldap_base_dn and ldap_dn_extra are mutually exclusive",
             ),
             (
-                (1..=LEVELS_MAX).contains(&self.nested_levels),
+                (1..=MAX_NESTED_LEVELS).contains(&self.nested_levels),
                 "ldap_nested_levels: 1 to 10 is expected",
             ),
             (
@@ -84,18 +85,19 @@ impl LdapSettings {
                 "ldap_bind_format: a name with {username} is expected",
             ),
             (
-                self.finds_user("a") != self.finds_user("b") && is_filter(self.finds_user("a")),
+                self.user_search_filter("a") != self.user_search_filter("b") && is_filter(self.user_search_filter("a")),
                 "ldap_user_filter: a filter with {username} is expected",
             ),
             (
-                self.finds_groups("a", "a") != self.finds_groups("b", "b") && is_filter(self.finds_groups("a", "a")),
+                self.group_search_filter("a", "a") != self.group_search_filter("b", "b")
+                    && is_filter(self.group_search_filter("a", "a")),
                 "ldap_group_member_filter: a filter with {object_dn} or {username} is expected",
             ),
         ];
-        needs
+        requirements
             .into_iter()
-            .find(|(holds, _)| !holds)
-            .map_or(Ok(()), |(_, need)| Err(need.to_owned()))
+            .find(|(is_met, _)| !is_met)
+            .map_or(Ok(()), |(_, message)| Err(message.to_owned()))
     }
 
     fn domain_dn(&self) -> String {
@@ -117,7 +119,7 @@ impl LdapSettings {
         } else {
             "{base_dn}"
         };
-        self.fill(self.group_dn.as_deref().unwrap_or(default), "")
+        self.expand_template(self.group_dn.as_deref().unwrap_or(default), "")
     }
 
     pub(super) fn uid(&self) -> &str {
@@ -133,32 +135,33 @@ impl LdapSettings {
         self.attribute_group_membership.as_deref().unwrap_or("memberOf")
     }
 
-    /// A whole name, as the searching account may have, stays as it is.
+    /// Returns the name to bind as. A fully qualified name, which the search account may have, is used unchanged.
     pub(super) fn bind_name(&self, username: &str) -> String {
         match &self.bind_format {
             _ if !is_username(username) => username.to_owned(),
-            Some(format) => self.fill(format, username),
-            None if self.is_active_directory => self.fill("{username}@{domain}", username),
+            Some(format) => self.expand_template(format, username),
+            None if self.is_active_directory => self.expand_template("{username}@{domain}", username),
             None => format!("{}={username},{}", self.uid(), self.user_base()),
         }
     }
 
-    pub(super) fn finds_user(&self, username: &str) -> String {
+    pub(super) fn user_search_filter(&self, username: &str) -> String {
         match &self.user_filter {
-            Some(filter) => self.fill(filter, username),
+            Some(filter) => self.expand_template(filter, username),
             None => format!("({}={username})", self.uid()),
         }
     }
 
-    pub(super) fn finds_groups(&self, member: &str, username: &str) -> String {
+    pub(super) fn group_search_filter(&self, member: &str, username: &str) -> String {
         let filter = self
             .group_member_filter
             .as_deref()
             .unwrap_or("(|(member={object_dn})(uniqueMember={object_dn}))");
-        self.fill(filter, username).replace("{object_dn}", &ldap_escape(member))
+        self.expand_template(filter, username)
+            .replace("{object_dn}", &ldap_escape(member))
     }
 
-    fn fill(&self, format: &str, username: &str) -> String {
+    fn expand_template(&self, format: &str, username: &str) -> String {
         format
             .replace("{base_dn}", &self.user_base())
             .replace("{domain_dn}", &self.domain_dn())
@@ -184,7 +187,7 @@ mod tests {
     #[test]
     fn defaults_follow_from_the_domain() {
         let mut settings = settings();
-        assert_eq!(settings.check(), Ok(()));
+        assert_eq!(settings.validate(), Ok(()));
         assert_eq!(
             settings.bind_name("ada"),
             "uid=ada,ou=north,ou=people,dc=example,dc=org"
@@ -192,26 +195,26 @@ mod tests {
         assert_eq!(settings.group_base(), "dc=example,dc=org");
         assert!(
             settings
-                .finds_groups("cn=a (*)", "ada")
+                .group_search_filter("cn=a (*)", "ada")
                 .starts_with(r"(|(member=cn=a \28\2a\29)")
         );
         settings.is_active_directory = true;
         assert_eq!(settings.bind_name("ada"), "ada@example.org");
-        assert_eq!(settings.finds_user("ada"), "(sAMAccountName=ada)");
+        assert_eq!(settings.user_search_filter("ada"), "(sAMAccountName=ada)");
     }
 
     #[test]
-    fn what_cannot_work_is_named() {
-        let refused = |change: fn(&mut LdapSettings), name: &str| {
+    fn validation_error_names_the_invalid_setting() {
+        let assert_rejected = |change: fn(&mut LdapSettings), name: &str| {
             let mut settings = settings();
             change(&mut settings);
-            assert!(settings.check().unwrap_err().starts_with(name), "{name}");
+            assert!(settings.validate().unwrap_err().starts_with(name), "{name}");
         };
-        refused(|it| it.server = "ldap:///".into(), "ldap_server");
-        refused(|it| it.server = "ldapi://socket".into(), "ldap_server");
-        refused(|it| it.bind_format = Some("cn=admin".into()), "ldap_bind_format");
-        refused(|it| it.user_filter = Some("(uid={username}".into()), "ldap_user_filter");
-        refused(
+        assert_rejected(|it| it.server = "ldap:///".into(), "ldap_server");
+        assert_rejected(|it| it.server = "ldapi://socket".into(), "ldap_server");
+        assert_rejected(|it| it.bind_format = Some("cn=admin".into()), "ldap_bind_format");
+        assert_rejected(|it| it.user_filter = Some("(uid={username}".into()), "ldap_user_filter");
+        assert_rejected(
             |it| it.group_member_filter = Some("(member={dn})".into()),
             "ldap_group_member_filter",
         );

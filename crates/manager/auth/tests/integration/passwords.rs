@@ -1,4 +1,4 @@
-//! Whom passwords let in, against a real PostgreSQL.
+//! Tests of password authentication against a real PostgreSQL.
 
 use std::net::IpAddr;
 
@@ -8,10 +8,10 @@ use conclave_runtime::Tasks;
 use conclave_testkit::TestDatabase;
 use http::HeaderMap;
 
-const HOME: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
-const ELSEWHERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 2));
+const USER_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
+const OTHER_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 2));
 
-fn shown(username: &str, password: &str) -> HeaderMap {
+fn basic_auth_headers(username: &str, password: &str) -> HeaderMap {
     let pair = base64::engine::general_purpose::STANDARD.encode(format!("{username}:{password}"));
     let mut headers = HeaderMap::new();
     headers.insert("authorization", format!("Basic {pair}").parse().unwrap());
@@ -19,7 +19,7 @@ fn shown(username: &str, password: &str) -> HeaderMap {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_passwords_lock_out_only_where_they_come_from() {
+async fn lockout_applies_only_to_address_of_failed_logins() {
     let server = TestDatabase::create().await;
     let store = server.store().await;
     store
@@ -28,20 +28,32 @@ async fn wrong_passwords_lock_out_only_where_they_come_from() {
         .unwrap();
     let tasks = Tasks::new("test");
     let authenticator = Authenticator::new(store.clone(), &tasks, Vec::new());
-    let let_in =
-        async |password: &str, from: IpAddr| match authenticator.authenticate(&shown("Anna", password), from).await {
-            Ok(_) => true,
-            Err(AuthError::Unauthorized(_)) => false,
-            Err(other) => panic!("{other}"),
-        };
+    let can_log_in = async |password: &str, from: IpAddr| match authenticator
+        .authenticate(&basic_auth_headers("Anna", password), from)
+        .await
+    {
+        Ok(_) => true,
+        Err(AuthError::Unauthorized(_)) => false,
+        Err(other) => panic!("{other}"),
+    };
 
-    // Of a dozen guesses at once only the first few are looked at: the right one, which comes last, is not.
+    // Only the first few of twelve concurrent attempts are verified. After that, even the correct password is rejected.
     let wrong: Vec<String> = (0..12).map(|n| format!("wrong{n}")).collect();
-    let guesses = futures::future::join_all(wrong.iter().map(|guess| let_in(guess, ELSEWHERE)));
-    assert_eq!(guesses.await, [false; 12]);
-    assert!(!let_in("right", ELSEWHERE).await);
-    assert!(let_in("right", HOME).await, "whose password it is still comes in");
-    assert!(!let_in("right", ELSEWHERE).await, "also when the password is known");
+    let attempts = futures::future::join_all(
+        wrong
+            .iter()
+            .map(|wrong_password| can_log_in(wrong_password, OTHER_ADDRESS)),
+    );
+    assert_eq!(attempts.await, [false; 12]);
+    assert!(!can_log_in("right", OTHER_ADDRESS).await);
+    assert!(
+        can_log_in("right", USER_ADDRESS).await,
+        "the user can still log in from another address"
+    );
+    assert!(
+        !can_log_in("right", OTHER_ADDRESS).await,
+        "the lockout also applies when the password is cached"
+    );
 
     let anna = store.user_find("anna").await.unwrap().unwrap();
     assert!(store.user_unlock(anna.id).await.unwrap());
@@ -49,15 +61,15 @@ async fn wrong_passwords_lock_out_only_where_they_come_from() {
         !store.user_unlock(anna.id).await.unwrap(),
         "there is nothing left to unlock"
     );
-    assert!(let_in("right", ELSEWHERE).await);
+    assert!(can_log_in("right", OTHER_ADDRESS).await);
 
-    // One who logs in many times at once makes one guess.
-    let same = futures::future::join_all((0..12).map(|_| let_in("right", ELSEWHERE)));
+    // Concurrent logins with the same password count as one attempt.
+    let same = futures::future::join_all((0..12).map(|_| can_log_in("right", OTHER_ADDRESS)));
     assert_eq!(same.await, [true; 12]);
-    // A good login forgives what was wrong before.
+    // A successful login resets the count of failed logins.
     for _ in 0..5 {
-        assert!(!let_in("wrong", HOME).await);
-        assert!(let_in("right", HOME).await);
+        assert!(!can_log_in("wrong", USER_ADDRESS).await);
+        assert!(can_log_in("right", USER_ADDRESS).await);
     }
 }
 
@@ -69,7 +81,7 @@ async fn interrupted_logins_with_the_right_password_do_not_lock_the_user() {
     store.user_create("anna", &hash, "default").await.unwrap();
     let tasks = Tasks::new("test");
     let authenticator = Authenticator::new(store, &tasks, Vec::new());
-    let headers = shown("anna", "right");
+    let headers = basic_auth_headers("anna", "right");
     let (sql, connection) = tokio_postgres::connect(&database.connection_string(), tokio_postgres::NoTls)
         .await
         .unwrap();
@@ -79,11 +91,11 @@ async fn interrupted_logins_with_the_right_password_do_not_lock_the_user() {
     let reject_logins = "ALTER TABLE users ADD CONSTRAINT outage CHECK (last_login_at IS NULL) NOT VALID";
     sql.batch_execute(reject_logins).await.unwrap();
     for _ in 0..6 {
-        let interrupted = authenticator.authenticate(&headers, HOME).await;
+        let interrupted = authenticator.authenticate(&headers, USER_ADDRESS).await;
         assert!(matches!(interrupted, Err(AuthError::Store(_))), "{interrupted:?}");
     }
     sql.batch_execute("ALTER TABLE users DROP CONSTRAINT outage")
         .await
         .unwrap();
-    authenticator.authenticate(&headers, HOME).await.unwrap();
+    authenticator.authenticate(&headers, USER_ADDRESS).await.unwrap();
 }

@@ -1,4 +1,4 @@
-//! Whom API tokens let in, against a real PostgreSQL.
+//! Tests of API token authentication against a real PostgreSQL.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -9,10 +9,10 @@ use conclave_store::{NewToken, Resource, Store, TenantScope};
 use conclave_testkit::TestDatabase;
 use http::HeaderMap;
 
-const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-const LIMIT: Duration = Duration::from_secs(30);
+const CLIENT_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn make(store: &Store, expires_at: Option<&str>) -> ApiToken {
+async fn create_token(store: &Store, expires_at: Option<&str>) -> ApiToken {
     let token = ApiToken::random();
     let new = NewToken {
         id: token.id().into(),
@@ -25,56 +25,65 @@ async fn make(store: &Store, expires_at: Option<&str>) -> ApiToken {
     token
 }
 
-fn shown(value: &str) -> HeaderMap {
+fn token_headers(value: &str) -> HeaderMap {
     let mut headers = HeaderMap::new();
     headers.insert("authentication-token", value.parse().unwrap());
     headers
 }
 
 #[tokio::test]
-async fn a_token_lets_in_until_it_is_deleted_or_over() {
+async fn token_is_valid_until_deleted_or_expired() {
     let server = TestDatabase::create().await;
     let store = server.store().await;
     let tasks = Tasks::new("test");
     let authenticator = Authenticator::new(store.clone(), &tasks, Vec::new());
-    let refused = async |value: &str, why: &str| match authenticator.authenticate(&shown(value), HERE).await {
-        Err(AuthError::Unauthorized(reason)) => assert_eq!(reason, why),
+    let assert_rejected = async |value: &str, expected_reason: &str| match authenticator
+        .authenticate(&token_headers(value), CLIENT_ADDRESS)
+        .await
+    {
+        Err(AuthError::Unauthorized(reason)) => assert_eq!(reason, expected_reason),
         other => panic!("{value}: {other:?}"),
     };
-    let token = make(&store, None).await;
-    let principal = authenticator.authenticate(&shown(&token.value()), HERE).await.unwrap();
+    let token = create_token(&store, None).await;
+    let principal = authenticator
+        .authenticate(&token_headers(&token.value()), CLIENT_ADDRESS)
+        .await
+        .unwrap();
     assert_eq!((principal.user.username.as_str(), principal.execution), ("admin", None));
 
-    let stranger = ApiToken::random();
-    refused(&stranger.value(), "token is not valid").await;
-    let secret = stranger.value().split('-').nth(2).unwrap().to_owned();
-    refused(&format!("ctok-{}-{secret}", token.id()), "token is not valid").await;
-    refused(&format!("ctok-{}", token.id()), "Invalid token structure").await;
-    let over = make(&store, Some("2001-01-01T00:00:00Z")).await;
-    refused(&over.value(), "Token is expired").await;
+    let unknown_token = ApiToken::random();
+    assert_rejected(&unknown_token.value(), "token is not valid").await;
+    let secret = unknown_token.value().split('-').nth(2).unwrap().to_owned();
+    assert_rejected(&format!("ctok-{}-{secret}", token.id()), "token is not valid").await;
+    assert_rejected(&format!("ctok-{}", token.id()), "Invalid token structure").await;
+    let expired = create_token(&store, Some("2001-01-01T00:00:00Z")).await;
+    assert_rejected(&expired.value(), "Token is expired").await;
 
     store.token_delete(token.id(), None).await.unwrap();
-    refused(&token.value(), "token is not valid").await;
-    assert_eq!(tasks.stop(LIMIT).await, StopReport::Clean);
+    assert_rejected(&token.value(), "token is not valid").await;
+    assert_eq!(tasks.stop(TIMEOUT).await, StopReport::Clean);
 }
 
 #[tokio::test]
-async fn the_use_of_a_token_is_noted_once_in_a_while() {
+async fn last_used_updates_are_rate_limited() {
     let server = TestDatabase::create().await;
     let store = server.store().await;
     let tasks = Tasks::new("test");
     let authenticator = Authenticator::new(store.clone(), &tasks, Vec::new());
-    let token = make(&store, None).await;
-    let shown_token = async || {
+    let token = create_token(&store, None).await;
+    let fetch_token = async || {
         store
-            .one(Resource::TOKENS, &TenantScope::All, token.id())
+            .resource_get(Resource::TOKENS, &TenantScope::All, token.id())
             .await
             .unwrap()
     };
-    let last_used = async || shown_token().await["last_used"].clone();
+    let last_used = async || fetch_token().await["last_used"].clone();
     assert!(last_used().await.is_null());
-    authenticator.authenticate(&shown(&token.value()), HERE).await.unwrap();
-    let noted = tokio::time::timeout(LIMIT, async {
+    authenticator
+        .authenticate(&token_headers(&token.value()), CLIENT_ADDRESS)
+        .await
+        .unwrap();
+    let recorded = tokio::time::timeout(TIMEOUT, async {
         loop {
             let at = last_used().await;
             if at.is_string() {
@@ -83,11 +92,14 @@ async fn the_use_of_a_token_is_noted_once_in_a_while() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     });
-    let noted = noted.await.unwrap();
+    let recorded = recorded.await.unwrap();
     for _ in 0..10 {
-        authenticator.authenticate(&shown(&token.value()), HERE).await.unwrap();
+        authenticator
+            .authenticate(&token_headers(&token.value()), CLIENT_ADDRESS)
+            .await
+            .unwrap();
     }
-    // Whatever was begun beside the requests has been done by then.
+    // Any background update that the requests started has finished after this delay.
     tokio::time::sleep(Duration::from_millis(500)).await;
-    assert_eq!(last_used().await, noted);
+    assert_eq!(last_used().await, recorded);
 }
