@@ -1,4 +1,4 @@
-// What TypeScript does not look for in the console's script; also for what drives the browser.
+// Lint rules that TypeScript does not cover, for the console's script and the browser test scripts.
 export default [
   {
     files: ['web/*.js', '**/*.cjs'],

@@ -1,4 +1,4 @@
-//! The style sheet and the script, below an address that changes with them: browsers may keep them for ever.
+//! Static assets. Their URLs contain a content hash, so browsers can cache them indefinitely.
 
 use std::sync::LazyLock;
 
@@ -28,24 +28,32 @@ static VERSION: LazyLock<String> = LazyLock::new(|| {
     hash.finalize().to_hex()[..16].to_owned()
 });
 
-/// The address of a file.
-pub(crate) fn address(name: &str) -> String {
+/// Returns the versioned URL of an asset.
+pub(crate) fn url(name: &str) -> String {
     format!("/console/assets/{}/{name}", *VERSION)
 }
 
 pub(crate) fn routes() -> Router<Console> {
-    Router::new().route("/console/assets/{version}/{name}", get(file))
+    Router::new().route("/console/assets/{version}/{name}", get(serve_asset))
 }
 
-/// During a rolling upgrade a page may ask a node for the files of another version: it gets this node's, and keeps them for this once.
-async fn file(Path((version, name)): Path<(String, String)>) -> Response {
-    let Some((_, kind, text)) = FILES.iter().find(|(known, _, _)| *known == name) else {
+/// Serves an asset. During a rolling upgrade, a page may request another version's asset. It then receives this node's
+/// version, with caching disabled.
+async fn serve_asset(Path((version, name)): Path<(String, String)>) -> Response {
+    let Some((_, content_type, text)) = FILES.iter().find(|(known, _, _)| *known == name) else {
         return StatusCode::NOT_FOUND.into_response();
     };
-    let keep = if version == *VERSION {
+    let cache_control = if version == *VERSION {
         "public, max-age=31536000, immutable"
     } else {
         "no-store"
     };
-    ([(header::CONTENT_TYPE, *kind), (header::CACHE_CONTROL, keep)], *text).into_response()
+    (
+        [
+            (header::CONTENT_TYPE, *content_type),
+            (header::CACHE_CONTROL, cache_control),
+        ],
+        *text,
+    )
+        .into_response()
 }

@@ -1,93 +1,94 @@
-//! The web console: pages that any node renders, made from what the REST API answers.
+//! The web console: server-rendered pages that any node builds from REST API responses.
 //!
-//! A page asks the REST API in the name of the user who looks at it. So it shows what that user may see, and offers what the API takes; nothing
-//! is decided here. An open page stays up to date: see [`live`].
+//! A page calls the REST API with the credentials of the logged-in user. It therefore shows only the data that this
+//! user may see and offers only the actions that the API accepts. The console makes no authorization decisions. Open
+//! pages receive live updates: see [`live`].
 
 mod api;
 mod assets;
-mod budget;
-mod changes;
-mod cluster;
-mod frame;
+mod change_watcher;
+mod cluster_status;
+mod failover_token;
+mod form_data;
+mod formatting;
+mod layout;
 mod live;
 mod login;
-mod marks;
 mod pages;
-mod pass;
-mod rights;
-mod sent;
+mod permissions;
+mod render_budget;
+mod status_icons;
 mod visitor;
-mod words;
 
 use axum::Router;
 use axum::response::Redirect;
 use axum::routing::get;
-use conclave_net::{NetError, SealKey};
+use conclave_net::{EncryptionKey, NetError};
 use conclave_runtime::Tasks;
 use conclave_store::Store;
 use tokio::sync::watch;
 
-use crate::budget::Budget;
-use crate::changes::Changes;
-use crate::cluster::Cluster;
-use crate::pass::Passes;
+use crate::change_watcher::ChangeWatcher;
+use crate::cluster_status::ClusterStatusCache;
+use crate::failover_token::FailoverTokens;
+use crate::render_budget::RenderBudget;
 
-/// Whether this node can write.
+/// Whether this node can currently serve writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
-    /// It can.
+pub enum WriteAvailability {
+    /// Writes are being served.
     Serving,
-    /// Writes wait: the next primary is chosen.
-    Choosing,
-    /// Writes wait: it takes over.
+    /// Writes are paused while the next primary is elected.
+    Electing,
+    /// Writes are paused while the new primary is promoted.
     Promoting,
-    /// This node is out of touch with the majority.
-    CutOff,
+    /// This node cannot reach a quorum.
+    NoQuorum,
 }
 
-/// What the console is made of.
+/// The services that the console depends on.
 pub struct ConsoleOptions {
-    /// The REST API, with `/api/v3.1`.
+    /// The REST API router, which serves `/api/v3.1`.
     pub rest: Router,
-    /// The API of the cluster's status, with `/v1/cluster/status`.
+    /// The cluster status router, which serves `/v1/cluster/status`.
     pub status: Router,
-    /// Open pages are told at once.
-    pub standing: watch::Receiver<Standing>,
-    /// Says when something has changed.
+    /// This node's write availability. Changes are sent to open pages immediately.
+    pub write_availability: watch::Receiver<WriteAvailability>,
+    /// The database, which is polled for changes.
     pub store: Store,
-    /// All nodes of the cluster have the same, and nobody else has it.
+    /// A secret that all nodes of the cluster share. The key for failover tokens is derived from it.
     pub secret: String,
 }
 
 #[derive(Clone)]
 struct Console {
     rest: Router,
-    cluster: Cluster,
-    changes: Changes,
-    passes: Passes,
-    budget: Budget,
-    standing: watch::Receiver<Standing>,
+    cluster: ClusterStatusCache,
+    changes: ChangeWatcher,
+    failover_tokens: FailoverTokens,
+    budget: RenderBudget,
+    write_availability: watch::Receiver<WriteAvailability>,
 }
 
-/// The pages below `/console`, and the addresses that lead there.
+/// Starts the console and returns the routes under `/console` and the redirects to it.
 ///
 /// # Errors
-/// When the secret gives no key.
+/// Fails if no key can be derived from the secret.
 pub fn start(options: ConsoleOptions, tasks: &Tasks) -> Result<Router, NetError> {
     let key = blake3::derive_key("conclave console pass", options.secret.as_bytes());
-    let cluster = Cluster::new(options.status);
+    let cluster = ClusterStatusCache::new(options.status);
     let console = Console {
-        changes: Changes::watch(options.store, cluster.clone(), tasks),
+        changes: ChangeWatcher::watch(options.store, cluster.clone(), tasks),
         cluster,
         rest: options.rest,
-        budget: Budget::new(),
-        standing: options.standing,
-        passes: Passes(SealKey::from_bytes(&key)?),
+        budget: RenderBudget::new(),
+        write_availability: options.write_availability,
+        failover_tokens: FailoverTokens(EncryptionKey::from_bytes(&key)?),
     };
-    let lead = || get(|| async { Redirect::to(visitor::HOME) });
+    let redirect_home = || get(|| async { Redirect::to(visitor::HOME) });
     let router = Router::new()
-        .route("/", lead())
-        .route("/stage", lead())
+        .route("/", redirect_home())
+        .route("/stage", redirect_home())
         .route("/console/ready", get(live::ready))
         .merge(assets::routes())
         .merge(login::routes())

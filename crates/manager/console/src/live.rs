@@ -1,7 +1,9 @@
-//! Pages that stay up to date.
+//! Live page updates by long polling.
 //!
-//! The script sends the mark of what it shows, and gets the page's new body once that has another one. Until then it gets white space each
-//! half second, and knows by that that the node lives and how it stands. Nothing is remembered here between two requests: any node can answer the next one.
+//! The script sends the version (a hash) of the body that it shows, and receives the new body as soon as the version
+//! changes. Until then, it receives a whitespace character every half second. This heartbeat shows that the node is
+//! alive and whether it can serve writes. The server keeps no state between requests, so any node can serve the next
+//! one.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -17,187 +19,208 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use tokio::time::Instant;
 
-use crate::api::Refused;
-use crate::frame::{self, Framed, Page, frame, nodes};
-use crate::pass::PASS;
-use crate::visitor::{Visitor, login_address};
-use crate::{Standing, assets};
+use crate::api::ApiError;
+use crate::failover_token::FAILOVER_TOKEN_HEADER;
+use crate::layout::{self, Page, RenderedPage, nodes, render_layout};
+use crate::visitor::{Visitor, login_url};
+use crate::{WriteAvailability, assets};
 
-/// The mark of the body that the script shows.
-const SHOWN: HeaderName = HeaderName::from_static("conclave-shown");
-/// The addresses of all nodes.
-pub(crate) const NODES: HeaderName = HeaderName::from_static("conclave-nodes");
-/// In place of a mark, on a page that tells what came of a request.
-const STILL: &str = "still";
-/// Ends the mark of a page that shows work.
-const AT_WORK: &str = "+";
-const BEAT_MS: u64 = 500;
-/// For what changes by itself, such as "3 min ago".
-const REFRESH: Duration = Duration::from_secs(20);
-/// One question is open that long at most. The pass that comes with its answer holds longer.
-const ROUND: Duration = Duration::from_secs(120);
-/// Scripts and styles are ours alone, no other site shows the page in its own, and HTML is made from texts in one place.
-const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; form-action 'self'; base-uri 'none'; \
+/// Request header with the version of the body that the script currently shows.
+const VERSION_HEADER: HeaderName = HeaderName::from_static("conclave-shown");
+/// Response header with the origins of all nodes.
+pub(crate) const NODES_HEADER: HeaderName = HeaderName::from_static("conclave-nodes");
+/// The version of a page that shows the result of a form submission. Such a page is never updated.
+const STATIC_VERSION: &str = "still";
+/// Suffix of the version of a page that shows work in progress.
+const ACTIVE_SUFFIX: &str = "+";
+const HEARTBEAT_INTERVAL_MS: u64 = 500;
+/// Interval for re-rendering content that changes with time alone, such as "3 min ago".
+const REFRESH_INTERVAL: Duration = Duration::from_secs(20);
+/// Maximum duration of one long poll. The failover token in its response is valid for longer.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Content Security Policy. It allows only the console's own scripts and styles, forbids framing, and permits a single
+/// Trusted Types policy.
+const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; form-action 'self'; base-uri 'none'; \
      frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types conclave; connect-src 'self'";
 
-/// Makes a page.
-pub(crate) type Render = fn(Arc<Visitor>) -> BoxFuture<'static, Result<Page, Refused>>;
+/// A function that renders a page.
+pub(crate) type Render = fn(Arc<Visitor>) -> BoxFuture<'static, Result<Page, ApiError>>;
 
-/// What stands between the tags of a body, with its mark.
+/// The content of a `body` element and its version.
 struct Content {
     html: String,
-    mark: String,
+    version: String,
 }
 
 impl Content {
-    fn new(framed: Framed) -> Self {
-        let html = framed.html.into_string();
-        let mark = if framed.is_still {
-            STILL.to_owned()
+    fn new(rendered: RenderedPage) -> Self {
+        let html = rendered.html.into_string();
+        let version = if rendered.is_static {
+            STATIC_VERSION.to_owned()
         } else {
-            blake3::hash(html.as_bytes()).to_hex()[..16].to_owned() + if framed.shows_work { AT_WORK } else { "" }
+            blake3::hash(html.as_bytes()).to_hex()[..16].to_owned()
+                + if rendered.is_active { ACTIVE_SUFFIX } else { "" }
         };
-        Self { html, mark }
+        Self { html, version }
     }
 
     fn body(&self) -> Markup {
-        html! { body data-shown=(self.mark) data-script=(assets::address("console.js")) { (PreEscaped(&self.html)) } }
+        html! { body data-shown=(self.version) data-script=(assets::url("console.js")) { (PreEscaped(&self.html)) } }
     }
 }
 
-/// Answers with a page, or with what has become of it.
-pub(crate) async fn answer(visitor: Arc<Visitor>, headers: HeaderMap, render: Render) -> Response {
-    if let Some(shown) = headers.get(SHOWN).and_then(|shown| shown.to_str().ok()) {
-        return renewed(visitor, shown.to_owned(), render).await;
+/// Serves a page, or a long poll for its next version if the request names the current one.
+pub(crate) async fn serve_page(visitor: Arc<Visitor>, headers: HeaderMap, render: Render) -> Response {
+    if let Some(current_version) = headers
+        .get(VERSION_HEADER)
+        .and_then(|current_version| current_version.to_str().ok())
+    {
+        return long_poll(visitor, current_version.to_owned(), render).await;
     }
     match render(Arc::clone(&visitor)).await {
-        Ok(page) => whole(StatusCode::OK, frame(&visitor, page).await),
-        Err(refused) => refusal(&visitor, &refused).await,
+        Ok(page) => page_response(&visitor, StatusCode::OK, page).await,
+        Err(error) => error_response(&visitor, &error).await,
     }
 }
 
-/// A page of another node tries whether it could come here. It would want to know of the cluster at once then.
+/// Handles the reachability probe of a page that another node served. Also warms the cluster status cache, which that
+/// page needs immediately after a failover.
 pub(crate) async fn ready(console: axum::extract::State<crate::Console>) -> StatusCode {
-    console.cluster.at_hand().await;
+    console.cluster.status_or_stale().await;
     StatusCode::NO_CONTENT
 }
 
-/// A page that says why there is none.
-pub(crate) async fn refusal(visitor: &Visitor, refused: &Refused) -> Response {
-    if refused.status == StatusCode::UNAUTHORIZED {
-        return Redirect::to(&login_address(&visitor.address)).into_response();
+/// Responds with an error page, or redirects to the login page if the session is invalid.
+pub(crate) async fn error_response(visitor: &Visitor, error: &ApiError) -> Response {
+    if error.status == StatusCode::UNAUTHORIZED {
+        return Redirect::to(&login_url(&visitor.url)).into_response();
     }
-    whole(refused.status, frame(visitor, frame::refusal(refused)).await)
+    page_response(visitor, error.status, layout::error_page(error)).await
 }
 
-/// What came of a request, on a page of its own.
-pub(crate) async fn told(visitor: &Visitor, status: StatusCode, page: Page) -> Response {
-    whole(status, frame(visitor, page).await)
+/// Responds with `page` inside the layout, or redirects to the login page if the session is invalid.
+pub(crate) async fn page_response(visitor: &Visitor, status: StatusCode, page: Page) -> Response {
+    let rendered = render_layout(visitor, page).await;
+    match visitor.check_session() {
+        Ok(()) => document_response(status, rendered),
+        Err(_) => Redirect::to(&login_url(&visitor.url)).into_response(),
+    }
 }
 
-/// A document with this page.
-pub(crate) fn whole(status: StatusCode, framed: Framed) -> Response {
-    let policy = format!("{POLICY} {}", framed.nodes.join(" "));
+/// Builds a response with a complete HTML document.
+pub(crate) fn document_response(status: StatusCode, rendered: RenderedPage) -> Response {
+    let policy = format!("{CSP} {}", rendered.nodes.join(" "));
     let document = html! {
         (DOCTYPE)
         html lang="en" {
             head {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width";
-                title { (framed.title) " · Conclave" }
-                link rel="icon" href=(assets::address("icon.svg"));
-                link rel="stylesheet" href=(assets::address("style.css"));
-                script src=(assets::address("console.js")) defer {}
+                title { (rendered.title) " · Conclave" }
+                link rel="icon" href=(assets::url("icon.svg"));
+                link rel="stylesheet" href=(assets::url("style.css"));
+                script src=(assets::url("console.js")) defer {}
             }
-            (Content::new(framed).body())
+            (Content::new(rendered).body())
         }
     };
     let policy = [(header::CONTENT_SECURITY_POLICY, policy)];
-    (status, policy, GUARDS, document.into_string()).into_response()
+    (status, policy, PAGE_HEADERS, document.into_string()).into_response()
 }
 
-const GUARDS: [(HeaderName, &str); 4] = [
+const PAGE_HEADERS: [(HeaderName, &str); 4] = [
     (header::CONTENT_TYPE, "text/html; charset=utf-8"),
     (header::CACHE_CONTROL, "no-store"),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (header::REFERRER_POLICY, "same-origin"),
 ];
 
-async fn renewed(visitor: Arc<Visitor>, shown: String, render: Render) -> Response {
-    // With these the script goes on when this node is gone.
-    let pass = visitor.console.passes.issue(&visitor.api.credentials.1, clock::now());
-    let nodes = nodes(&*visitor.console.cluster.at_hand().await).join(" ");
-    let ways = [(PASS, pass), (NODES, HeaderValue::try_from(nodes).ok())];
-    let ways = ways.into_iter().filter_map(|(name, value)| Some((name, value?)));
-    let ways: HeaderMap = ways.collect();
-    let (stop, standing) = (visitor.console.changes.stop.clone(), visitor.console.standing.clone());
-    let next = async move {
-        if shown == STILL {
-            tokio::time::sleep(ROUND).await;
+async fn long_poll(visitor: Arc<Visitor>, current_version: String, render: Render) -> Response {
+    // The script needs these headers to fail over when this node goes down.
+    let failover_token = visitor
+        .console
+        .failover_tokens
+        .issue(&visitor.api.credentials.1, clock::now());
+    let nodes = nodes(&*visitor.console.cluster.status_or_stale().await).join(" ");
+    let failover_headers = [
+        (FAILOVER_TOKEN_HEADER, failover_token),
+        (NODES_HEADER, HeaderValue::try_from(nodes).ok()),
+    ];
+    let failover_headers = failover_headers
+        .into_iter()
+        .filter_map(|(name, value)| Some((name, value?)));
+    let failover_headers: HeaderMap = failover_headers.collect();
+    let (stop, availability) = (
+        visitor.console.changes.stop.clone(),
+        visitor.console.write_availability.clone(),
+    );
+    let next_body = async move {
+        if current_version == STATIC_VERSION {
+            tokio::time::sleep(LONG_POLL_TIMEOUT).await;
             return String::new();
         }
-        next(visitor, shown, render).await
+        wait_for_next_body(visitor, current_version, render).await
     };
-    let next = async move { stop.run_until(next).await.unwrap_or_default() }.boxed();
-    let beats = stream::unfold(Some((next, standing)), |open| async {
-        let (mut next, mut standing) = open?;
+    let next_body = async move { stop.run_until(next_body).await.unwrap_or_default() }.boxed();
+    let heartbeats = stream::unfold(Some((next_body, availability)), |open| async {
+        let (mut next_body, mut availability) = open?;
         tokio::select! {
-            body = &mut next => return Some((Ok::<_, Infallible>(Bytes::from(body)), None)),
-            Ok(()) = standing.changed() => {}
-            () = tokio::time::sleep(until_beat()) => {}
+            body = &mut next_body => return Some((Ok::<_, Infallible>(Bytes::from(body)), None)),
+            Ok(()) = availability.changed() => {}
+            () = tokio::time::sleep(time_until_heartbeat()) => {}
         }
-        let beat = match *standing.borrow_and_update() {
-            Standing::Serving => "\n",
-            Standing::Choosing => "\t",
-            Standing::Promoting => " ",
-            Standing::CutOff => "\r",
+        let heartbeat = match *availability.borrow_and_update() {
+            WriteAvailability::Serving => "\n",
+            WriteAvailability::Electing => "\t",
+            WriteAvailability::Promoting => " ",
+            WriteAvailability::NoQuorum => "\r",
         };
-        Some((Ok(beat.into()), Some((next, standing))))
+        Some((Ok(heartbeat.into()), Some((next_body, availability))))
     });
-    (ways, GUARDS, Body::from_stream(beats)).into_response()
+    (failover_headers, PAGE_HEADERS, Body::from_stream(heartbeats)).into_response()
 }
 
-/// All pages have their beats together: to wake up costs more than to send one.
-fn until_beat() -> Duration {
-    Duration::from_millis(BEAT_MS - clock::now().as_millisecond().unsigned_abs() % BEAT_MS)
+/// Returns the time until the next heartbeat. All pages share the same ticks, because a wakeup costs more than sending
+/// a heartbeat.
+fn time_until_heartbeat() -> Duration {
+    Duration::from_millis(HEARTBEAT_INTERVAL_MS - clock::now().as_millisecond().unsigned_abs() % HEARTBEAT_INTERVAL_MS)
 }
 
-/// The body as soon as it is another one; nothing when it stays the same for long. While the database is away the page stays as it is.
-async fn next(visitor: Arc<Visitor>, shown: String, render: Render) -> String {
+/// Returns the page body as soon as its version changes, or an empty string after the long poll timeout. The page is
+/// left unchanged while the database is unavailable.
+async fn wait_for_next_body(visitor: Arc<Visitor>, current_version: String, render: Render) -> String {
     let mut changes = visitor.console.changes.subscribe();
-    let asked = Instant::now();
-    while asked.elapsed() < ROUND {
-        let making = async {
+    let started = Instant::now();
+    while started.elapsed() < LONG_POLL_TIMEOUT {
+        let rendering = async {
             changes.mark_unchanged();
             let page = match render(Arc::clone(&visitor)).await {
-                Err(refused)
-                    if [StatusCode::SERVICE_UNAVAILABLE, StatusCode::UNAUTHORIZED].contains(&refused.status) =>
-                {
-                    return Err(refused.status);
+                Err(error) if [StatusCode::SERVICE_UNAVAILABLE, StatusCode::UNAUTHORIZED].contains(&error.status) => {
+                    return Err(error.status);
                 }
-                page => page.unwrap_or_else(|refused| frame::refusal(&refused)),
+                page => page.unwrap_or_else(|error| layout::error_page(&error)),
             };
-            Ok(frame(&visitor, page).await)
+            Ok(render_layout(&visitor, page).await)
         };
         let open = visitor.console.changes.open_pages();
         let content = match visitor
             .console
             .budget
-            .spend(open, shown.ends_with(AT_WORK), making)
+            .spend(open, current_version.ends_with(ACTIVE_SUFFIX), rendering)
             .await
         {
-            // The whole page is asked for again, and leads to the login.
+            // The script reloads the page, which then redirects to the login page.
             Err(StatusCode::UNAUTHORIZED) => return "<body data-reload></body>".to_owned(),
-            made => made.ok(),
+            result => result.ok(),
         };
         if let Some(content) = content.map(Content::new)
-            && content.mark != shown
+            && content.version != current_version
         {
             return content.body().into_string();
         }
         tokio::select! {
             is_open = changes.changed() => if is_open.is_err() { return String::new() },
-            () = tokio::time::sleep(REFRESH) => {}
+            () = tokio::time::sleep(REFRESH_INTERVAL) => {}
         }
     }
     String::new()

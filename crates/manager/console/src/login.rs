@@ -1,9 +1,9 @@
-//! Logging in and out. A session is an API token of the user, so that it holds on every node and can be taken back.
+//! Login and logout. A session is an API token, so it is valid on every node and can be revoked.
 
 use std::net::SocketAddr;
 
 use axum::Router;
-use axum::extract::{Extension, RawQuery, State};
+use axum::extract::{DefaultBodyLimit, Extension, RawQuery, State};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
 use base64::Engine;
@@ -12,93 +12,109 @@ use maud::{Markup, html};
 use serde_json::json;
 
 use crate::Console;
-use crate::api::{Api, text};
-use crate::frame::Framed;
-use crate::live::whole;
-use crate::sent::Sent;
-use crate::visitor::{COOKIE, HOME, TOKEN, is_ours, session};
+use crate::api::{Api, forwarded_for, text};
+use crate::form_data::FormData;
+use crate::layout::RenderedPage;
+use crate::live::document_response;
+use crate::visitor::{COOKIE, HOME, TOKEN, is_same_origin, session};
 
-/// How long a session lasts, as the API and as cookies say it.
+/// Session lifetime, in the API's format and in seconds for the cookie.
 const LIFETIME: (&str, u32) = ("+10h", 36_000);
+/// Size limit for the login form, which unauthenticated clients can submit.
+const FORM_BYTES_MAX: usize = 16 << 10;
 
 pub(crate) fn routes() -> Router<Console> {
     Router::new()
-        .route("/console/login", get(form).post(enter))
-        .route("/console/logout", post(leave))
+        .route(
+            "/console/login",
+            get(login_page)
+                .post(log_in)
+                .layer(DefaultBodyLimit::max(FORM_BYTES_MAX)),
+        )
+        .route("/console/logout", post(log_out))
 }
 
-/// A page of ours: nobody is led elsewhere after the login.
-fn back(fields: &Sent) -> &str {
+/// Returns the URL to open after login. Only console paths are accepted, to prevent open redirects.
+fn redirect_target(fields: &FormData) -> &str {
     Some(fields.get("to"))
         .filter(|to| to.starts_with("/console"))
         .unwrap_or(HOME)
 }
 
-fn shown(username: &str, to: &str, fault: Option<&str>) -> Markup {
+fn render_login_form(username: &str, to: &str, error: Option<&str>) -> Markup {
     html! {
         main.alone {
             h1 { "Conclave" }
             form.form method="post" action="/console/login" {
                 input type="hidden" name="to" value=(to);
                 div.field {
-                    label for="username" { "Name" }
+                    label for="username" { "Username" }
                     input #username name="username" value=(username) autocomplete="username" required autofocus;
                 }
                 div.field {
                     label for="password" { "Password" }
                     input #password name="password" type="password" autocomplete="current-password" required aria-describedby="fault";
                 }
-                @if let Some(fault) = fault { p #fault .ill role="alert" { (fault) } }
+                @if let Some(error) = error { p #fault .ill role="alert" { (error) } }
                 button.main { "Log in" }
             }
         }
     }
 }
 
-fn page(html: Markup) -> Framed {
-    Framed {
+fn page(html: Markup) -> RenderedPage {
+    RenderedPage {
         title: "Log in".to_owned(),
         html,
         nodes: Vec::new(),
-        is_still: false,
-        shows_work: false,
+        is_static: false,
+        is_active: false,
     }
 }
 
-async fn form(RawQuery(query): RawQuery) -> Response {
-    let fields = Sent(serde_urlencoded::from_str(&query.unwrap_or_default()).unwrap_or_default());
-    whole(StatusCode::OK, page(shown("", back(&fields), None)))
+async fn login_page(RawQuery(query): RawQuery) -> Response {
+    let fields = FormData(serde_urlencoded::from_str(&query.unwrap_or_default()).unwrap_or_default());
+    document_response(
+        StatusCode::OK,
+        page(render_login_form("", redirect_target(&fields), None)),
+    )
 }
 
-async fn enter(
+async fn log_in(
     State(console): State<Console>,
-    Extension(from): Extension<SocketAddr>,
+    Extension(client_addr): Extension<SocketAddr>,
     headers: HeaderMap,
-    fields: Sent,
+    fields: FormData,
 ) -> Response {
     let username = fields.get("username");
     let login = format!("{username}:{}", fields.get("password"));
     let login = format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(login));
-    let refused = |status, why: &str| whole(status, page(shown(username, back(&fields), Some(why))));
-    if !is_ours(&headers) {
-        return refused(StatusCode::FORBIDDEN, "another site has asked for this: log in here");
+    let reject = |status, reason: &str| {
+        document_response(
+            status,
+            page(render_login_form(username, redirect_target(&fields), Some(reason))),
+        )
+    };
+    if !is_same_origin(&headers) {
+        return reject(StatusCode::FORBIDDEN, "Cross-site login rejected. Log in on this page.");
     }
     let Ok(credentials) = HeaderValue::try_from(login) else {
-        return refused(StatusCode::BAD_REQUEST, "this is no name or password");
+        return reject(StatusCode::BAD_REQUEST, "Invalid username or password.");
     };
     let api = Api {
         rest: console.rest,
-        from,
+        client_addr,
         credentials: (header::AUTHORIZATION, credentials),
         tenant: None,
+        forwarded_for: forwarded_for(&headers),
     };
-    let wanted = json!({"description": "console", "expiration_date": LIFETIME.0});
-    match api.send(Method::POST, "/tokens", &wanted).await {
+    let body = json!({"description": conclave_store::CONSOLE_SESSION, "expiration_date": LIFETIME.0});
+    match api.send(Method::POST, "/tokens", &body).await {
         Ok(token) => {
             let cookie = cookie(text(&token, "value"), LIFETIME.1);
-            ([(header::SET_COOKIE, cookie)], Redirect::to(back(&fields))).into_response()
+            ([(header::SET_COOKIE, cookie)], Redirect::to(redirect_target(&fields))).into_response()
         }
-        Err(error) => refused(error.status, &error.message),
+        Err(error) => reject(error.status, &error.message),
     }
 }
 
@@ -106,20 +122,25 @@ fn cookie(value: &str, seconds: u32) -> String {
     format!("{COOKIE}={value}; Path=/console; Max-Age={seconds}; HttpOnly; Secure; SameSite=Strict")
 }
 
-/// The token is deleted: the session is over on every node.
-async fn leave(State(console): State<Console>, Extension(from): Extension<SocketAddr>, headers: HeaderMap) -> Response {
+/// Deletes the session's token, which ends the session on every node.
+async fn log_out(
+    State(console): State<Console>,
+    Extension(client_addr): Extension<SocketAddr>,
+    headers: HeaderMap,
+) -> Response {
     if let Some(token) = session(&headers)
         && let Ok(credentials) = HeaderValue::from_str(token)
     {
         let id = token.split('-').nth(1).unwrap_or_default();
         let api = Api {
             rest: console.rest,
-            from,
+            client_addr,
             credentials: (TOKEN, credentials),
             tenant: None,
+            forwarded_for: forwarded_for(&headers),
         };
-        if let Err(refused) = api.send(Method::DELETE, &format!("/tokens/{id}"), &json!({})).await {
-            tracing::info!(%refused, "a session was left whose token is not deleted; it ends by itself");
+        if let Err(error) = api.send(Method::DELETE, &format!("/tokens/{id}"), &json!({})).await {
+            tracing::info!(%error, "failed to delete the session token on logout; it stays valid until it expires");
         }
     }
     ([(header::SET_COOKIE, cookie("", 0))], Redirect::to("/console/login")).into_response()

@@ -1,7 +1,8 @@
-//! Who looks, and at which tenant.
+//! The request context: the user's session and the selected tenant.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::extract::{FromRequestParts, OriginalUri, RawPathParams};
 use axum::response::{Html, IntoResponse, Redirect, Response};
@@ -11,55 +12,74 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use tokio::sync::OnceCell;
 
 use crate::Console;
-use crate::api::{Api, Refused, encode};
-use crate::pass::PASS;
-use crate::rights::Rights;
+use crate::api::{Api, ApiError, encode, forwarded_for};
+use crate::failover_token::FAILOVER_TOKEN_HEADER;
+use crate::permissions::Permissions;
 
-/// Where the console begins.
+/// The console's root path.
 pub(crate) const HOME: &str = "/console";
-/// Holds an API token of the user.
+/// Name of the session cookie, which holds an API token.
 pub(crate) const COOKIE: &str = "conclave_session";
-/// Shows a token to the API.
+/// Header that passes the token to the API.
 pub(crate) const TOKEN: HeaderName = HeaderName::from_static("authentication-token");
 
-/// Somebody with a session. Whether it holds is for the API to say.
+/// The context of a request that has a session token. The API decides whether the token is valid.
 pub(crate) struct Visitor {
     pub(crate) console: Console,
     pub(crate) api: Api,
-    /// Empty where an address names none.
+    /// The tenant in the URL, or an empty string if there is none.
     pub(crate) tenant: String,
-    /// What follows the tenant in the address.
+    /// The `id` path parameter, which follows the tenant in the URL.
     pub(crate) id: String,
-    /// Of the address.
+    /// The URL's query parameters.
     pub(crate) query: Vec<(String, String)>,
-    /// The whole address.
-    pub(crate) address: String,
-    /// Whether the page was opened on another node, which has gone.
-    pub(crate) is_away: bool,
-    /// Whether he asks for a change, and not only for a page.
-    pub(crate) has_sent: bool,
-    rights: OnceCell<Rights>,
+    /// The request's path and query.
+    pub(crate) url: String,
+    /// Whether the page was opened on another node and has failed over to this one.
+    pub(crate) is_failed_over: bool,
+    /// Whether the request changes state, as opposed to only reading a page.
+    pub(crate) is_submission: bool,
+    permissions: OnceCell<Permissions>,
+    is_rejected: AtomicBool,
 }
 
 impl Visitor {
-    /// What he may do, as it was when this was first asked for.
-    pub(crate) async fn rights(&self) -> Result<&Rights, Refused> {
-        let find = || Rights::of(&self.api, &self.tenant);
-        self.rights.get_or_try_init(find).await
+    /// Returns the user's permissions, which are cached for the duration of the request.
+    pub(crate) async fn permissions(&self) -> Result<&Permissions, ApiError> {
+        let find = || Permissions::load(&self.api, &self.tenant);
+        let permissions = self.permissions.get_or_try_init(find).await;
+        if permissions
+            .as_ref()
+            .is_err_and(|error| error.status == StatusCode::UNAUTHORIZED)
+        {
+            self.is_rejected.store(true, Ordering::Relaxed);
+        }
+        permissions
     }
 
-    /// The address of a page of this tenant.
-    pub(crate) fn at(&self, page: &str) -> String {
-        tenant_address(&self.tenant, page)
+    /// Fails if a call to [`Self::permissions`] has found the session to be invalid. A database outage does not count.
+    pub(crate) fn check_session(&self) -> Result<(), ApiError> {
+        match self.is_rejected.load(Ordering::Relaxed) {
+            true => Err(ApiError::new(
+                StatusCode::UNAUTHORIZED,
+                "the session is no longer valid",
+            )),
+            false => Ok(()),
+        }
     }
 
-    /// The address of one thing of this tenant.
-    pub(crate) fn of(&self, kind: &str, id: &str) -> String {
-        self.at(&format!("/{kind}/{}", encode(id)))
+    /// Returns the URL of a page in this tenant.
+    pub(crate) fn page_url(&self, page: &str) -> String {
+        tenant_url(&self.tenant, page)
     }
 
-    /// This page with another value of one parameter.
-    pub(crate) fn with(&self, name: &str, value: &str) -> String {
+    /// Returns the URL of a resource in this tenant.
+    pub(crate) fn resource_url(&self, kind: &str, id: &str) -> String {
+        self.page_url(&format!("/{kind}/{}", encode(id)))
+    }
+
+    /// Returns the current page's query string with one parameter replaced.
+    pub(crate) fn with_param(&self, name: &str, value: &str) -> String {
         let kept = self
             .query
             .iter()
@@ -68,23 +88,23 @@ impl Visitor {
         format!("?{}{name}={}", kept.collect::<String>(), encode(value))
     }
 
-    /// A parameter of the address; empty when it is not there.
-    pub(crate) fn asked(&self, name: &str) -> &str {
-        let found = self.query.iter().find(|(known, _)| known == name);
+    /// Returns a query parameter, or an empty string if it is missing.
+    pub(crate) fn param(&self, name: &str) -> &str {
+        let found = self.query.iter().find(|(key, _)| key == name);
         found.map_or("", |(_, value)| value)
     }
 }
 
-pub(crate) fn tenant_address(tenant: &str, page: &str) -> String {
+pub(crate) fn tenant_url(tenant: &str, page: &str) -> String {
     format!("{HOME}/tenants/{}{page}", encode(tenant))
 }
 
-/// Where one logs in, to come back to an address.
-pub(crate) fn login_address(back: &str) -> String {
-    format!("{HOME}/login?to={}", encode(back))
+/// Returns the URL of the login page, which redirects to `return_to` after login.
+pub(crate) fn login_url(return_to: &str) -> String {
+    format!("{HOME}/login?to={}", encode(return_to))
 }
 
-/// The value of the session's cookie.
+/// Returns the value of the session cookie.
 pub(crate) fn session(headers: &HeaderMap) -> Option<&str> {
     let cookies = headers.get_all(header::COOKIE).into_iter();
     let mut cookies = cookies
@@ -93,9 +113,9 @@ pub(crate) fn session(headers: &HeaderMap) -> Option<&str> {
     cookies.find_map(|cookie| cookie.trim().strip_prefix(COOKIE)?.strip_prefix('='))
 }
 
-/// Whether a request that changes something comes from a page of ours. The cookie is not sent with any other; this is for browsers that
-/// know no better.
-pub(crate) fn is_ours(headers: &HeaderMap) -> bool {
+/// Returns whether a state-changing request comes from the console's own origin. This CSRF check covers browsers that
+/// ignore the cookie's `SameSite` attribute.
+pub(crate) fn is_same_origin(headers: &HeaderMap) -> bool {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     match (text("sec-fetch-site"), text("origin")) {
         (Some(site), _) => site == "same-origin",
@@ -108,62 +128,71 @@ impl FromRequestParts<Console> for Arc<Visitor> {
     type Rejection = Response;
 
     async fn from_request_parts(parts: &mut Parts, console: &Console) -> Result<Self, Response> {
-        // The routes of a tenant see what follows it.
+        // Nested tenant routes see a stripped URI, so the original one is used.
         let OriginalUri(uri) = parts
             .extensions
             .get()
             .cloned()
             .unwrap_or(OriginalUri(parts.uri.clone()));
-        let address = uri.path_and_query().map_or(HOME, |address| address.as_str()).to_owned();
-        // Whoever has a pass was let in by a page of ours.
-        let pass = parts
+        let url = uri.path_and_query().map_or(HOME, |url| url.as_str()).to_owned();
+        // A failover token needs no CSRF check, because only a console page can have obtained it.
+        let failover_session = parts
             .headers
-            .get(PASS)
-            .and_then(|pass| console.passes.read(pass, clock::now()));
-        let is_away = pass.is_some();
-        if !parts.method.is_safe() && !is_away && !is_ours(&parts.headers) {
-            return Err((StatusCode::FORBIDDEN, "this was asked for by another site").into_response());
+            .get(FAILOVER_TOKEN_HEADER)
+            .and_then(|failover_session| console.failover_tokens.verify(failover_session, clock::now()));
+        let is_failed_over = failover_session.is_some();
+        if !parts.method.is_safe() && !is_failed_over && !is_same_origin(&parts.headers) {
+            return Err((StatusCode::FORBIDDEN, "cross-site request rejected").into_response());
         }
-        let own = || session(&parts.headers).and_then(|token| HeaderValue::from_str(token).ok());
-        let Some(token) = pass.or_else(own) else {
-            let is_linked = parts
+        let cookie_session = || session(&parts.headers).and_then(|token| HeaderValue::from_str(token).ok());
+        let Some(token) = failover_session.or_else(cookie_session) else {
+            let is_cross_site = parts
                 .headers
                 .get("sec-fetch-site")
                 .is_some_and(|site| site == "cross-site");
-            return Err(if is_linked && parts.method == Method::GET {
-                // The cookie does not come along from another site. From a page of ours it does.
+            return Err(if is_cross_site && parts.method == Method::GET {
+                // The browser omits the cookie on a cross-site link, but sends it when this page refreshes itself.
                 Html("<!doctype html><meta http-equiv=\"refresh\" content=\"0\"><title>Conclave</title>")
                     .into_response()
             } else {
-                Redirect::to(&login_address(&address)).into_response()
+                Redirect::to(&login_url(&url)).into_response()
             });
         };
-        let from = parts.extensions.get::<SocketAddr>().copied();
-        let from = from.ok_or_else(|| StatusCode::INTERNAL_SERVER_ERROR.into_response())?;
+        let client_addr = parts.extensions.get::<SocketAddr>().copied();
+        let client_addr = client_addr.ok_or_else(|| StatusCode::INTERNAL_SERVER_ERROR.into_response())?;
         let names = RawPathParams::from_request_parts(parts, console).await;
         let names = names.map_err(IntoResponse::into_response)?;
-        let named = |wanted: &str| {
-            let found = names.iter().find(|(name, _)| *name == wanted);
+        let path_param = |key: &str| {
+            let found = names.iter().find(|(name, _)| *name == key);
             found.map(|(_, value)| value.to_owned())
         };
-        let tenant = named("tenant");
+        let tenant = path_param("tenant");
         let query = parts.uri.query().unwrap_or_default();
-        Ok(Self::new(Visitor {
+        let visitor = Self::new(Visitor {
             console: console.clone(),
             tenant: tenant.clone().unwrap_or_default(),
-            id: named("id").unwrap_or_default(),
+            id: path_param("id").unwrap_or_default(),
             query: serde_urlencoded::from_str(query).unwrap_or_default(),
             api: Api {
                 rest: console.rest.clone(),
-                from,
+                client_addr,
                 credentials: (TOKEN, token),
                 tenant,
+                forwarded_for: forwarded_for(&parts.headers),
             },
-            address,
-            is_away,
-            has_sent: !parts.method.is_safe(),
-            rights: OnceCell::new(),
-        }))
+            url,
+            is_failed_over,
+            is_submission: !parts.method.is_safe(),
+            permissions: OnceCell::new(),
+            is_rejected: AtomicBool::new(false),
+        });
+        // The body of a form is read only for a valid session.
+        if visitor.is_submission
+            && let Err(error) = visitor.permissions().await
+        {
+            return Err(crate::live::error_response(&visitor, &error).await);
+        }
+        Ok(visitor)
     }
 }
 
@@ -180,8 +209,8 @@ mod tests {
     }
 
     #[test]
-    fn only_our_pages_change_anything() {
-        for (sent, is_allowed) in [
+    fn csrf_check_accepts_only_same_origin_requests() {
+        for (request_headers, is_allowed) in [
             (
                 headers(&[("sec-fetch-site", "same-origin"), ("origin", "https://a")]),
                 true,
@@ -193,12 +222,12 @@ mod tests {
             (headers(&[("origin", "null"), ("host", "a")]), false),
             (headers(&[]), true),
         ] {
-            assert_eq!(is_ours(&sent), is_allowed, "{sent:?}");
+            assert_eq!(is_same_origin(&request_headers), is_allowed, "{request_headers:?}");
         }
     }
 
     #[test]
-    fn the_session_is_found_among_other_cookies() {
+    fn session_cookie_is_found_among_other_cookies() {
         assert_eq!(
             session(&headers(&[("cookie", "a=1; conclave_session=x-y; b=2")])),
             Some("x-y")

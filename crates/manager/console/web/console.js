@@ -1,40 +1,40 @@
-// The console's only script: it keeps an open page up to date, and does what HTML can't. Without it all links and buttons work.
+// The console's only script: live updates, failover to other nodes and keyboard shortcuts. Links and forms work without it.
 'use strict';
 
 const root = document.documentElement;
-/** Milliseconds without a sign of life after which a node counts as gone: it gives one each 500. */
-const PATIENCE = 1500;
-/** Milliseconds before the next question after a failure, doubled each time. */
-const PAUSES = [200, 5000];
-/** Milliseconds for which a form is sent again that does its work only once. */
-const INSISTENCE = 10_000;
+/** Heartbeat timeout in milliseconds, after which a node is considered down. Nodes send a heartbeat every 500 ms. */
+const HEARTBEAT_TIMEOUT = 1500;
+/** Initial and maximum retry delay in milliseconds. The delay doubles after each failure. */
+const RETRY_DELAYS = [200, 5000];
+/** Time in milliseconds for which an idempotent form submission is retried. */
+const SUBMIT_TIMEOUT = 10_000;
 
-/** @type {Record<string, string>} The step of a change of the primary that a sign of life stands for. */
+/** @type {Record<string, string>} Maps a heartbeat character to the failover step that it reports. */
 const STEPS = { '\t': '1', ' ': '2' };
-/** So many of these in a row are no election: the node is cut off from the others. */
-const CUT_OFF = '\r\r\r';
-/** @type {Record<string, string>} Where `g` and a letter lead. */
-const PLACES = { b: 'blueprints', c: 'cluster', d: 'deployments', e: 'executions' };
+/** Three consecutive "no quorum" heartbeats mean that the node is partitioned, not just waiting for an election. */
+const NO_QUORUM = '\r\r\r';
+/** @type {Record<string, string>} The page that `g` followed by each letter opens. */
+const SHORTCUT_PAGES = { b: 'blueprints', c: 'cluster', d: 'deployments', e: 'executions' };
 
 /** @type {{createHTML: (text: string) => any}} */
 const policy = /** @type {any} */ (window).trustedTypes?.createPolicy('conclave', { createHTML: (/** @type {string} */ text) => text })
   ?? { createHTML: (text) => text };
 
-/** Ends early when the network is back. @param {number} time */
-const pause = (time) => new Promise((resolve) => {
+/** Sleeps, and wakes early when the browser comes back online. @param {number} time */
+const sleep = (time) => new Promise((resolve) => {
   setTimeout(resolve, time);
   window.ononline = resolve;
 });
 
 /**
- * Whether one takes the place of the other as it is: what was typed into a field, or asked of a thing, must not become another's.
+ * Returns whether `old` can be patched in place. Typed input and open dialogs must not move to a different field or resource.
  * @param {Element} old
  * @param {Element} next
  */
 const isSame = (old, next) => old.tagName === next.tagName && ['name', 'id'].every((key) => old.getAttribute(key) === next.getAttribute(key));
 
 /**
- * Makes `old` what `next` is, and leaves alone what the user has opened, chosen or typed.
+ * Patches `old` to match `next`, preserving open sections, selections and typed input.
  * @param {Element} old
  * @param {Element} next
  */
@@ -47,9 +47,9 @@ function patch(old, next) {
   for (const { name, value } of next.attributes) {
     if (old.getAttribute(name) !== value && !kept.includes(name)) old.setAttribute(name, value);
   }
-  const [mine, theirs] = [[...old.childNodes], [...next.childNodes]];
-  theirs.forEach((wanted, at) => {
-    const present = mine[at];
+  const [oldChildren, newChildren] = [[...old.childNodes], [...next.childNodes]];
+  newChildren.forEach((wanted, at) => {
+    const present = oldChildren[at];
     if (present instanceof Element && wanted instanceof Element && isSame(present, wanted)) {
       patch(present, wanted);
     } else if (present instanceof Text && wanted instanceof Text) {
@@ -60,10 +60,10 @@ function patch(old, next) {
       old.append(wanted);
     }
   });
-  mine.slice(theirs.length).forEach((rest) => rest.remove());
+  oldChildren.slice(newChildren.length).forEach((rest) => rest.remove());
 }
 
-/** Shows times in the zone of whoever looks. The server writes them in UTC, which is left in their titles. @param {ParentNode} within */
+/** Converts times from UTC to the user's time zone. The tooltip keeps the UTC value. @param {ParentNode} within */
 function localise(within) {
   for (const time of within.querySelectorAll('time[datetime]')) {
     const at = new Date(time.getAttribute('datetime') ?? '');
@@ -73,60 +73,60 @@ function localise(within) {
 
 /** The node that the page was opened on. */
 const HOME = location.origin;
-/** Where the page asks now, where it can ask, and what lets it in there. */
-const way = { node: HOME, nodes: [HOME], pass: '' };
-/** Ends the question that is open. */
-let question = new AbortController();
-/** Ends what waits for a node that the page has left. */
-let leaving = new AbortController();
-/** Pages that were gone to without a new document. What is asked for one of them says nothing of the next. */
-let visits = 0;
+/** The current node, all known nodes, and the failover token that authenticates requests to other nodes. */
+const connection = { node: HOME, nodes: [HOME], pass: '' };
+/** Aborts the current long poll. */
+let longPoll = new AbortController();
+/** Aborts pending form submissions to a node when the page fails over from it. */
+let submissions = new AbortController();
+/** Number of client-side navigations. It is used to discard responses that belong to a previous page. */
+let navigations = 0;
 
 /**
- * Asks the node that the page has now.
+ * Sends a request to the current node.
  * @param {string} address
  * @param {RequestInit & {headers?: Record<string, string>}} options
  */
-async function ask(address, options) {
-  const away = way.node !== HOME;
-  const headers = away ? { ...options.headers, 'Conclave-Pass': way.pass } : options.headers;
-  const answer = await fetch(way.node + address, { ...options, headers, credentials: away ? 'omit' : 'same-origin', cache: 'no-store' });
-  way.pass = answer.headers.get('Conclave-Pass') || way.pass;
-  const nodes = answer.headers.get('Conclave-Nodes')?.split(' ') ?? [];
-  // Home may be known to the cluster by another name.
-  const isFirst = way.nodes.length < nodes.length;
-  if (nodes.length) way.nodes = [HOME, ...nodes.filter((node) => node !== HOME)];
-  if (isFirst) tryWays();
-  return answer;
+async function request(address, options) {
+  const isFailedOver = connection.node !== HOME;
+  const headers = isFailedOver ? { ...options.headers, 'Conclave-Pass': connection.pass } : options.headers;
+  const response = await fetch(connection.node + address, { ...options, headers, credentials: isFailedOver ? 'omit' : 'same-origin', cache: 'no-store' });
+  connection.pass = response.headers.get('Conclave-Pass') || connection.pass;
+  const nodes = response.headers.get('Conclave-Nodes')?.split(' ') ?? [];
+  // The cluster may list the original node under a different address.
+  const isFirst = connection.nodes.length < nodes.length;
+  if (nodes.length) connection.nodes = [HOME, ...nodes.filter((node) => node !== HOME)];
+  if (isFirst) probeNodes();
+  return response;
 }
 
-/** Below the page: how old it is, what screen readers are told, and the nodes that are out of reach. */
-const [age, announced, closedWays] = document.getElementById('ways')?.children ?? [];
+/** The footer's elements: the age of stale data, screen reader announcements, and the list of unreachable nodes. */
+const [age, announced, unreachableNodes] = document.getElementById('ways')?.children ?? [];
 
-/** Says beforehand which nodes could not take over: a browser asks none whose certificate it does not trust. */
-async function tryWays() {
-  const lines = await Promise.all(way.nodes.filter((node) => node !== way.node).map((node) => fetch(`${node}/console/ready`, {
-    mode: 'no-cors', credentials: 'omit', cache: 'no-store', signal: AbortSignal.timeout(PAUSES[1]),
+/** Warns about nodes that the page cannot fail over to. Browsers block requests to a node with an untrusted certificate. */
+async function probeNodes() {
+  const lines = await Promise.all(connection.nodes.filter((node) => node !== connection.node).map((node) => fetch(`${node}/console/ready`, {
+    mode: 'no-cors', credentials: 'omit', cache: 'no-store', signal: AbortSignal.timeout(RETRY_DELAYS[1]),
   }).then(() => [], () => {
     const line = document.createElement('p');
-    const link = Object.assign(document.createElement('a'), { href: node + location.pathname + location.search, target: '_blank', text: 'open it once' });
-    line.append(`${new URL(node).host} can't take over this page: `, link, '.');
+    const link = Object.assign(document.createElement('a'), { href: node + location.pathname + location.search, target: '_blank', text: 'Open the node' });
+    line.append(`Cannot fail over to ${new URL(node).host}: unreachable or certificate not trusted. `, link, ' to check.');
     return [line];
   })));
-  closedWays.replaceChildren(...lines.flat());
+  unreachableNodes.replaceChildren(...lines.flat());
 }
-addEventListener('focus', () => closedWays?.hasChildNodes() && tryWays());
+addEventListener('focus', () => unreachableNodes?.hasChildNodes() && probeNodes());
 
-/** When a node has last said that the page is up to date. */
-let heard = new Date();
+/** The last time that a node confirmed that the page is up to date. */
+let lastConfirmed = new Date();
 
 /** @param {boolean} isStale */
 function markStale(isStale) {
-  if (!isStale) heard = new Date();
+  if (!isStale) lastConfirmed = new Date();
   if (isStale === root.hasAttribute('data-stale')) return;
   root.toggleAttribute('data-stale', isStale);
-  age.textContent = isStale ? `No node answers. This is how it was at ${heard.toLocaleTimeString(undefined, { hour12: false })}.` : '';
-  tryWays();
+  age.textContent = isStale ? `Offline. Last updated at ${lastConfirmed.toLocaleTimeString(undefined, { hour12: false })}.` : '';
+  probeNodes();
 }
 
 /** @param {string} text */
@@ -139,124 +139,124 @@ function show(body) {
   root.toggleAttribute('data-outdated', body.dataset.script !== document.scripts[0].getAttribute('src'));
 }
 
-/** The page's next body, as soon as it is another one. */
-async function changed() {
-  question = new AbortController();
-  const { signal } = question;
-  const gone = () => question.abort();
-  let watchdog = setTimeout(gone, PATIENCE);
+/** Long-polls the current node and returns the page's new body, or an empty string if it has not changed. */
+async function pollForChange() {
+  longPoll = new AbortController();
+  const { signal } = longPoll;
+  const abort = () => longPoll.abort();
+  let watchdog = setTimeout(abort, HEARTBEAT_TIMEOUT);
   const headers = { 'Conclave-Shown': document.body.dataset.shown ?? '' };
   try {
-    const answer = await ask(location.pathname + location.search, { headers, signal });
-    if (!answer.ok) throw new Error(`${answer.status}`);
-    const reader = answer.body?.pipeThrough(new TextDecoderStream()).getReader();
+    const response = await request(location.pathname + location.search, { headers, signal });
+    if (!response.ok) throw new Error(`${response.status}`);
+    const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
     for (let text = ''; ;) {
       clearTimeout(watchdog);
-      watchdog = setTimeout(gone, PATIENCE);
+      watchdog = setTimeout(abort, HEARTBEAT_TIMEOUT);
       const part = await reader?.read();
       if (!part || part.done) return text.trim();
       text += part.value;
-      if (text.endsWith(CUT_OFF)) throw new Error('cut off');
+      if (text.endsWith(NO_QUORUM)) throw new Error('node has no quorum');
       root.dataset.step = text.trim() ? '' : STEPS[text.slice(-1)] ?? '';
       if (text.endsWith('\n')) markStale(false);
     }
   } finally {
     clearTimeout(watchdog);
-    gone();
+    abort();
   }
 }
 
-async function follow() {
-  let [wait, failures] = [PAUSES[0], 0];
+async function pollForever() {
+  let [wait, failures] = [RETRY_DELAYS[0], 0];
   for (;;) {
-    // Nobody looks: nothing is asked for.
+    // A hidden tab sends no requests.
     while (document.hidden) await new Promise((resolve) => document.addEventListener('visibilitychange', resolve, { once: true }));
-    const asked = visits;
+    const startedAt = navigations;
     try {
-      const text = await changed();
-      if (text && asked === visits) {
+      const text = await pollForChange();
+      if (text && startedAt === navigations) {
         const { body } = parse(text);
         if (body.hasAttribute('data-reload')) return location.reload();
         show(body);
       }
-      [wait, failures] = [PAUSES[0], 0];
+      [wait, failures] = [RETRY_DELAYS[0], 0];
       markStale(false);
     } catch {
-      if (asked !== visits) continue;
-      // The next node at once; a pause when all have been asked.
-      way.node = way.nodes[(way.nodes.indexOf(way.node) + 1) % way.nodes.length];
-      leaving.abort();
-      leaving = new AbortController();
+      if (startedAt !== navigations) continue;
+      // The page tries the next node immediately, and backs off after all nodes have failed.
+      connection.node = connection.nodes[(connection.nodes.indexOf(connection.node) + 1) % connection.nodes.length];
+      submissions.abort();
+      submissions = new AbortController();
       failures += 1;
-      if (failures % way.nodes.length) continue;
+      if (failures % connection.nodes.length) continue;
       markStale(true);
-      await pause(wait);
-      wait = Math.min(wait * 2, PAUSES[1]);
+      await sleep(wait);
+      wait = Math.min(wait * 2, RETRY_DELAYS[1]);
     }
   }
 }
 
-/** Goes to another page while the node of this one is gone. @param {string} address */
-const visit = async (address) => arrive(await ask(address, {}));
+/** Navigates through the current node while the original node is down. @param {string} address */
+const navigate = async (address) => showResponse(await request(address, {}));
 
 /**
- * Sends a form that carries an id of its own, through whichever node the page has, until it is known what came of it.
+ * Submits a form with an idempotency key, and retries through the current node until the outcome is known or time runs out.
  * @param {string} address
  * @param {URLSearchParams} body
  */
-async function insist(address, body) {
+async function submitWithRetry(address, body) {
   body.set('once', crypto.randomUUID());
-  for (const end = Date.now() + INSISTENCE; Date.now() < end; body.set('again', 'true')) {
-    const answer = await ask(address, { method: 'POST', body, signal: leaving.signal }).catch(() => null);
-    if (answer && answer.status !== 503) return answer;
-    await pause(PAUSES[0]);
+  for (const end = Date.now() + SUBMIT_TIMEOUT; Date.now() < end; body.set('again', 'true')) {
+    const response = await request(address, { method: 'POST', body, signal: submissions.signal }).catch(() => null);
+    if (response && response.status !== 503) return response;
+    await sleep(RETRY_DELAYS[0]);
   }
-  throw new Error('no answer');
+  throw new Error('no response');
 }
 
-/** Shows an answer in place of this page. @param {Response} answer */
-async function arrive(answer) {
-  const page = parse(await answer.text());
-  const { pathname, search, hash } = new URL(answer.url);
+/** Replaces the current page with a response. @param {Response} response */
+async function showResponse(response) {
+  const page = parse(await response.text());
+  const { pathname, search, hash } = new URL(response.url);
   if (pathname + search !== location.pathname + location.search) history.pushState(null, '', pathname + search + hash);
   document.title = page.title;
-  visits += 1;
-  // A secret that is shown has its own half minute.
+  navigations += 1;
+  // Removing the element restarts the 30-second timer for the next revealed secret.
   document.querySelector('.revealed')?.remove();
   show(page.body);
   scrollTo(0, 0);
-  question.abort();
+  longPoll.abort();
 }
 
 document.addEventListener('click', (event) => {
   const link = /** @type {Element} */ (event.target).closest('a');
-  if (way.node === HOME || !link || event.ctrlKey || event.metaKey || event.shiftKey) return;
-  // Links in pictures know their address as a text alone.
+  if (connection.node === HOME || !link || event.ctrlKey || event.metaKey || event.shiftKey) return;
+  // The attribute is used because the `href` property of an SVG link is not a string.
   const to = new URL(link.getAttribute('href') ?? '', location.href);
   if (to.origin !== HOME || link.hasAttribute('download')) return;
   event.preventDefault();
-  visit(to.pathname + to.search);
+  navigate(to.pathname + to.search);
 });
 
 document.addEventListener('submit', async (event) => {
   const form = /** @type {HTMLFormElement} */ (event.target);
-  const isOfPage = form.method === 'post' && form.closest('.bar ~ main');
-  if (way.node === HOME && !isOfPage) return;
+  const isPageForm = form.method === 'post' && form.closest('.bar ~ main');
+  if (connection.node === HOME && !isPageForm) return;
   event.preventDefault();
   if (form.hasAttribute('aria-busy')) return;
-  const given = new FormData(form, event.submitter);
-  const fields = new URLSearchParams(/** @type {any} */ (given));
-  // `form.action` may be a button of that name.
+  const formData = new FormData(form, event.submitter);
+  const fields = new URLSearchParams(/** @type {any} */ (formData));
+  // A button named "action" shadows `form.action`.
   const { pathname, search } = new URL(form.getAttribute('action') ?? '', location.href);
   root.removeAttribute('data-unsure');
   form.setAttribute('aria-busy', 'true');
   try {
-    if (form.method !== 'post') return await visit(`${pathname}?${fields}`);
-    const body = form.enctype === 'multipart/form-data' ? given : fields;
-    const answer = await (form.hasAttribute('data-once') ? insist(pathname + search, fields) : ask(pathname + search, { method: 'POST', body }));
-    if (answer.redirected && way.node === HOME && !form.hasAttribute('data-stay')) return location.assign(answer.url);
-    // What is refused is put around the form: so what was typed and chosen stays.
-    await arrive(answer);
+    if (form.method !== 'post') return await navigate(`${pathname}?${fields}`);
+    const body = form.enctype === 'multipart/form-data' ? formData : fields;
+    const response = await (form.hasAttribute('data-once') ? submitWithRetry(pathname + search, fields) : request(pathname + search, { method: 'POST', body }));
+    if (response.redirected && connection.node === HOME && !form.hasAttribute('data-stay')) return location.assign(response.url);
+    // An error response is patched in around the form, which preserves typed input and selected files.
+    await showResponse(response);
   } catch {
     root.setAttribute('data-unsure', '');
   } finally {
@@ -266,8 +266,8 @@ document.addEventListener('submit', async (event) => {
 });
 
 addEventListener('popstate', () => {
-  if (way.node === HOME) location.reload();
-  else visit(location.pathname + location.search);
+  if (connection.node === HOME) location.reload();
+  else navigate(location.pathname + location.search);
 });
 
 const singleKeys = /** @type {HTMLInputElement | null} */ (document.getElementById('single-keys'));
@@ -276,12 +276,12 @@ try {
   singleKeys?.addEventListener('change', () => localStorage.setItem('keys', `${singleKeys.checked}`));
   const theme = localStorage.getItem('theme');
   if (theme) root.dataset.theme = theme;
-} catch { /* The browser keeps nothing for us. */ }
+} catch { /* Local storage is unavailable, so the defaults apply. */ }
 
 localise(document);
 if (announced) {
-  follow();
-  // Screen readers hear of another state, and not of each time or count that comes with it.
+  pollForever();
+  // Only status changes are announced to screen readers, not every change of a time or count.
   const state = () => document.querySelector('.head .say use')?.getAttribute('href') ?? document.querySelector('h1')?.textContent;
   let known = state();
   setInterval(() => {
@@ -297,7 +297,7 @@ document.addEventListener('click', (event) => {
   if (button?.hasAttribute('data-theme-switch')) {
     const dark = root.dataset.theme ? root.dataset.theme === 'dark' : matchMedia('(prefers-color-scheme: dark)').matches;
     root.dataset.theme = dark ? 'light' : 'dark';
-    try { localStorage.setItem('theme', root.dataset.theme); } catch { /* It holds for this page alone. */ }
+    try { localStorage.setItem('theme', root.dataset.theme); } catch { /* The theme then applies only to this page. */ }
   }
   for (const open of document.querySelectorAll('details.drop[open]')) {
     if (!open.contains(target)) open.removeAttribute('open');
@@ -308,12 +308,12 @@ document.addEventListener('click', (event) => {
 const all = (selector) => /** @type {HTMLElement[]} */ ([...document.querySelectorAll(selector)]);
 let lastKey = '';
 
-/** Does what a single key stands for, if anything. @param {string} key */
+/** Runs a single-key shortcut, and returns whether the key has one. @param {string} key */
 function press(key) {
   const [before, rows] = [lastKey, all('main tbody td:first-child a')];
   const at = rows.findIndex((row) => row === document.activeElement);
   lastKey = key;
-  if (before === 'g' && PLACES[key]) all(`#nav > a[href$="/${PLACES[key]}"]`)[0].click();
+  if (before === 'g' && SHORTCUT_PAGES[key]) all(`#nav > a[href$="/${SHORTCUT_PAGES[key]}"]`)[0].click();
   else if (key === '/') /** @type {HTMLInputElement} */ (all('[aria-keyshortcuts="/"]')[0])?.select();
   else if (key === '?') all('#keys')[0].togglePopover();
   else if (key === 'j' || key === 'k') rows[at + (key === 'j' ? 1 : -1)]?.focus();
@@ -321,7 +321,7 @@ function press(key) {
   return true;
 }
 
-// One of the two is uploaded: the one that was chosen last.
+// Only the most recently selected archive or directory is uploaded.
 document.addEventListener('change', ({ target }) => {
   const choices = /** @type {HTMLInputElement[]} */ (all('.drop-here'));
   if (choices.some((choice) => choice === target)) choices.filter((choice) => choice !== target).forEach((other) => { other.value = ''; });

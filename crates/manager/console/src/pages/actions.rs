@@ -1,4 +1,4 @@
-//! What buttons do. Each answers with the page where one sees what comes of it.
+//! Handlers for action buttons. Each redirects to the page that shows the result.
 
 use std::sync::Arc;
 
@@ -7,94 +7,102 @@ use http::Method;
 use maud::{Markup, html};
 use serde_json::{Value, json};
 
-use super::commands::{Request, commands};
-use crate::api::{Refused, encode};
-use crate::live::refusal;
-use crate::sent::Sent;
+use super::commands::{ApiRequest, render_commands};
+use crate::api::{ApiError, encode};
+use crate::form_data::FormData;
+use crate::formatting::capitalize;
+use crate::live::error_response;
 use crate::visitor::Visitor;
-use crate::words::sentence;
 
-/// Leads to a page, or says why it was not done.
-pub(super) async fn then(
+/// Redirects to the URL that `page` returns if the request succeeded, and shows an error page otherwise.
+pub(super) async fn redirect_or_error(
     visitor: &Visitor,
-    done: Result<Value, Refused>,
+    result: Result<Value, ApiError>,
     page: impl FnOnce(&Value) -> String,
 ) -> Response {
-    match done {
-        Ok(answer) => Redirect::to(&page(&answer)).into_response(),
-        Err(refused) => refusal(visitor, &refused).await,
+    match result {
+        Ok(response) => Redirect::to(&page(&response)).into_response(),
+        Err(error) => error_response(visitor, &error).await,
     }
 }
 
-/// A button that says what is lost, and asks for its name. What it sends goes to the page that it is on.
-pub(super) fn sure(visitor: &Visitor, words: &str, of: &str, name: &str, lost: &str, request: Request) -> Markup {
-    let id = format!("sure-{}-{}", encode(words), encode(of));
+/// Renders a button for a destructive action. Its dialog shows `warning`, requires the user to type `name`, and posts
+/// to the current page.
+pub(super) fn confirm_button(
+    visitor: &Visitor,
+    caption: &str,
+    target: &str,
+    name: &str,
+    warning: &str,
+    request: ApiRequest,
+) -> Markup {
+    let id = format!("sure-{}-{}", encode(caption), encode(target));
     html! {
-        button.danger type="button" popovertarget=(id) { (words) }
+        button.danger type="button" popovertarget=(id) { (caption) }
         form.sure id=(id) popover method="post" {
-            h2 { (words) " " (name) "?" }
-            p { (sentence(lost)) }
-            input type="hidden" name="of" value=(of);
-            label.field { "Type its name" input required autofocus autocomplete="off" pattern=(name.escape_unicode()); }
+            h2 { (caption) " " (name) "?" }
+            p { (capitalize(warning)) }
+            input type="hidden" name="of" value=(target);
+            label.field { "Type " (name) " to confirm" input required autofocus autocomplete="off" pattern=(name.escape_unicode()); }
             div.row {
-                button.main.danger name="action" value=(words) { (words) }
-                button type="button" popovertarget=(id) popovertargetaction="hide" { "Leave it" }
+                button.main.danger name="action" value=(caption) { (caption) }
+                button type="button" popovertarget=(id) popovertargetaction="hide" { "Cancel" }
             }
-            (commands(visitor, &[request]))
+            (render_commands(visitor, &[request]))
         }
     }
 }
 
-/// The button for [`delete`].
-pub(super) fn deletion(visitor: &Visitor, kind: &str, lost: &str) -> Markup {
+/// Renders the button for [`delete`].
+pub(super) fn delete_button(visitor: &Visitor, kind: &str, warning: &str) -> Markup {
     let request = (Method::DELETE, format!("/{kind}/{}", encode(&visitor.id)), Value::Null);
-    sure(visitor, "Delete", "", &visitor.id, lost, request)
+    confirm_button(visitor, "Delete", "", &visitor.id, warning, request)
 }
 
 /// Cancels or resumes an execution.
-pub(super) async fn act(visitor: Arc<Visitor>, sent: Sent) -> Response {
+pub(super) async fn execution_action(visitor: Arc<Visitor>, fields: FormData) -> Response {
     let path = format!("/executions/{}", encode(&visitor.id));
-    let wanted = json!({"action": sent.get("action")});
-    let done = visitor.api.send(Method::POST, &path, &wanted).await;
-    then(&visitor, done, |_| visitor.of("executions", &visitor.id)).await
+    let body = json!({"action": fields.get("action")});
+    let result = visitor.api.send(Method::POST, &path, &body).await;
+    redirect_or_error(&visitor, result, |_| visitor.resource_url("executions", &visitor.id)).await
 }
 
-/// Deletes the blueprint or deployment of the page.
+/// Deletes the blueprint or deployment that the page shows.
 pub(super) async fn delete(visitor: Arc<Visitor>, kind: &str) -> Response {
     let path = format!("/{kind}/{}", encode(&visitor.id));
-    let done = visitor.api.send(Method::DELETE, &path, &json!({})).await;
-    then(&visitor, done, |_| visitor.at(&format!("/{kind}"))).await
+    let result = visitor.api.send(Method::DELETE, &path, &json!({})).await;
+    redirect_or_error(&visitor, result, |_| visitor.page_url(&format!("/{kind}"))).await
 }
 
-fn node_removal(node: &str) -> Request {
+fn remove_node_request(node: &str) -> ApiRequest {
     (Method::DELETE, format!("/cluster/nodes/{}", encode(node)), json!({}))
 }
 
-/// The button that takes a node out of the cluster.
-pub(super) fn removal(visitor: &Visitor, node: &str) -> Markup {
-    let lost =
-        "Its manager stops, and the cluster has one copy less of everything. It can come back only as a new node.";
-    sure(visitor, "Remove", node, node, lost, node_removal(node))
+/// Renders the button that removes a node from the cluster.
+pub(super) fn remove_node_button(visitor: &Visitor, node: &str) -> Markup {
+    let warning =
+        "The node's manager will stop, and the cluster will lose one replica. It can rejoin only as a new node.";
+    confirm_button(visitor, "Remove", node, node, warning, remove_node_request(node))
 }
 
-/// Removes a node, or lets it lead.
-pub(super) async fn change_cluster(visitor: Arc<Visitor>, sent: Sent) -> Response {
-    let (method, path, body) = match sent.given("of") {
-        Some(node) => node_removal(node),
-        None => (Method::PATCH, "/cluster".into(), json!({"master": sent.get("node")})),
+/// Removes a node or makes it the active node.
+pub(super) async fn change_cluster(visitor: Arc<Visitor>, fields: FormData) -> Response {
+    let (method, path, body) = match fields.get_optional("of") {
+        Some(node) => remove_node_request(node),
+        None => (Method::PATCH, "/cluster".into(), json!({"master": fields.get("node")})),
     };
-    let done = visitor.api.send(method, &path, &body).await;
-    then(&visitor, done, |_| visitor.at("/cluster")).await
+    let result = visitor.api.send(method, &path, &body).await;
+    redirect_or_error(&visitor, result, |_| visitor.page_url("/cluster")).await
 }
 
-/// The archive of a snapshot or a log bundle.
+/// Downloads the archive of a snapshot or log bundle.
 pub(super) async fn download(visitor: Arc<Visitor>, kind: &str) -> Response {
     match visitor
         .api
         .download(&format!("/{kind}/{}/archive", encode(&visitor.id)))
         .await
     {
-        Ok(answer) => answer,
-        Err(refused) => refusal(&visitor, &refused).await,
+        Ok(response) => response,
+        Err(error) => error_response(&visitor, &error).await,
     }
 }

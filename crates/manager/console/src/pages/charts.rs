@@ -1,4 +1,4 @@
-//! Charts of metrics, thinned out by InfluxDB.
+//! Charts of metrics, downsampled by InfluxDB.
 
 use conclave_runtime::clock;
 use maud::{Markup, html};
@@ -7,62 +7,62 @@ use serde_json::Value;
 use crate::api::text;
 use crate::visitor::Visitor;
 
-/// In the address, in words, and in seconds.
-const SPANS: [(&str, &str, i64); 4] = [
+/// The selectable time ranges: query parameter value, label and length in seconds.
+const TIME_RANGES: [(&str, &str, i64); 4] = [
     ("", "Hour", 3600),
     ("day", "Day", 86_400),
     ("week", "Week", 7 * 86_400),
     ("month", "Month", 30 * 86_400),
 ];
 const POINTS: i64 = 120;
-/// Colour means state, so lines differ in their strokes.
+/// Dash patterns that distinguish the lines, because colour is reserved for status.
 const STROKES: [&str; 5] = ["none", "6 3", "1.5 3", "9 3 1.5 3", "3 6"];
 
-/// Its title, what is selected, the series, and a condition.
+/// A chart's title, `SELECT` expression, series name and `WHERE` condition.
 type Chart = (&'static str, &'static str, &'static str, &'static str);
 
-const OF_MANAGERS: [Chart; 4] = [
+const MANAGER_CHARTS: [Chart; 4] = [
     (
-        "Requests a second",
+        "Requests per second",
         "non_negative_derivative(max(value), 1s)",
         "conclave_part_detail",
         "part = 'requests' AND detail = 'served.count'",
     ),
     (
-        "Memory, MiB",
+        "Memory (MiB)",
         "max(value) / 1048576",
         "process_resident_memory_bytes",
         "true",
     ),
     (
-        "Database behind, KiB",
+        "Replication lag (KiB)",
         "max(value) / 1024",
         "conclave_postgres_lag_bytes",
         "true",
     ),
     (
-        "Free disk, GiB",
+        "Free disk space (GiB)",
         "min(value) / 1073741824",
         "conclave_part_detail",
         "part = 'disk' AND detail = 'free_bytes'",
     ),
 ];
-const OF_HOSTS: [Chart; 3] = [
-    ("Processor, % of a core", "mean(value)", "cpu_total_user", "true"),
+const HOST_CHARTS: [Chart; 3] = [
+    ("CPU (% of a core)", "mean(value)", "cpu_total_user", "true"),
     (
-        "Available memory, MiB",
+        "Available memory (MiB)",
         "min(value) / 1048576",
         "memory_MemAvailable",
         "true",
     ),
-    ("Load", "mean(value)", "loadavg_01", "true"),
+    ("Load average", "mean(value)", "loadavg_01", "true"),
 ];
 
-pub(super) async fn of_managers(visitor: &Visitor) -> Markup {
-    section(visitor, "_managers", "", &OF_MANAGERS).await
+pub(super) async fn render_for_managers(visitor: &Visitor) -> Markup {
+    section(visitor, "_managers", "", &MANAGER_CHARTS).await
 }
 
-pub(super) async fn of_instance(visitor: &Visitor, instance: &Value) -> Markup {
+pub(super) async fn render_for_instance(visitor: &Visitor, instance: &Value) -> Markup {
     let prefix = ["deployment_id", "node_id", "id"]
         .map(|name| format!("{}.", text(instance, name)))
         .concat();
@@ -70,17 +70,17 @@ pub(super) async fn of_instance(visitor: &Visitor, instance: &Value) -> Markup {
         visitor,
         &visitor.tenant,
         &prefix.replace(['"', '\\', ' ', ',', '=', '#'], "_"),
-        &OF_HOSTS,
+        &HOST_CHARTS,
     )
     .await
 }
 
-/// Nothing where nothing is measured: the cluster's page says when InfluxDB is ill.
+/// Renders the charts that have data. Query errors are ignored, because the cluster page reports InfluxDB failures.
 async fn section(visitor: &Visitor, database: &str, prefix: &str, charts: &[Chart]) -> Markup {
-    let (span, _, seconds) = SPANS
+    let (span, _, seconds) = TIME_RANGES
         .into_iter()
-        .find(|span| span.0 == visitor.asked("span"))
-        .unwrap_or(SPANS[0]);
+        .find(|span| span.0 == visitor.param("span"))
+        .unwrap_or(TIME_RANGES[0]);
     let step = seconds / POINTS;
     let from = clock::now().as_second() / step * step - seconds;
     let query = |(_, value, series, condition): &Chart| {
@@ -89,7 +89,7 @@ async fn section(visitor: &Visitor, database: &str, prefix: &str, charts: &[Char
         )
     };
     let queries: String = charts.iter().map(query).collect();
-    let answer = visitor
+    let response = visitor
         .api
         .get("/metrics/query", &[("db", database), ("epoch", "s"), ("q", &queries)])
         .await
@@ -97,15 +97,15 @@ async fn section(visitor: &Visitor, database: &str, prefix: &str, charts: &[Char
     let found: Vec<_> = charts
         .iter()
         .enumerate()
-        .filter_map(|(at, chart)| Some((chart.0, answer["results"][at]["series"].as_array()?)))
+        .filter_map(|(at, chart)| Some((chart.0, response["results"][at]["series"].as_array()?)))
         .collect();
     html! {
         @if !found.is_empty() {
             section #charts aria-labelledby="measured" {
                 div.title {
                     h2 #measured { "Metrics" }
-                    nav.tabs.spans aria-label="Span" { @for (name, words, _) in SPANS {
-                        a href={(visitor.with("span", name)) "#charts"} aria-current=[(name == span).then_some("true")] { (words) }
+                    nav.tabs.spans aria-label="Time range" { @for (name, caption, _) in TIME_RANGES {
+                        a href={(visitor.with_param("span", name)) "#charts"} aria-current=[(name == span).then_some("true")] { (caption) }
                     } }
                 }
                 div.charts { @for (title, series) in found { (chart(title, series, from, step)) } }
@@ -128,7 +128,7 @@ fn chart(title: &str, series: &[Value], from: i64, step: i64) -> Markup {
         .zip(STROKES.iter().cycle())
         .map(|(one, stroke)| (text(&one["tags"], "instance"), stroke, points(one)))
         .collect();
-    let top = ceiling(
+    let top = axis_maximum(
         lines
             .iter()
             .flat_map(|line| &line.2)
@@ -149,19 +149,19 @@ fn chart(title: &str, series: &[Value], from: i64, step: i64) -> Markup {
     }
 }
 
-/// The next of 1, 2, 5, 10, 20 and so on.
-fn ceiling(most: f64) -> f64 {
-    let power = 10_f64.powf(most.max(1.0).log10().floor());
+/// Rounds up to the next value in the sequence 1, 2, 5, 10, 20 and so on.
+fn axis_maximum(max: f64) -> f64 {
+    let power = 10_f64.powf(max.max(1.0).log10().floor());
     [1.0, 2.0, 5.0]
         .into_iter()
         .map(|times| times * power)
-        .find(|top| *top >= most)
+        .find(|top| *top >= max)
         .unwrap_or(10.0 * power)
 }
 
-/// A gap stays one, and a point alone is a dot.
+/// Builds the SVG path of a series. Gaps are not bridged, and an isolated point is drawn as a dot.
 fn path(points: &[(i64, f64)], top: f64) -> String {
-    let piece = |run: &[(i64, f64)]| {
+    let segment = |run: &[(i64, f64)]| {
         format!(
             "M{}h0",
             run.iter()
@@ -170,7 +170,7 @@ fn path(points: &[(i64, f64)], top: f64) -> String {
                 .join(" ")
         )
     };
-    points.chunk_by(|one, next| next.0 == one.0 + 1).map(piece).collect()
+    points.chunk_by(|one, next| next.0 == one.0 + 1).map(segment).collect()
 }
 
 #[cfg(test)]
@@ -178,9 +178,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scales_are_round_and_gaps_are_not_bridged() {
+    fn axis_is_rounded_and_gaps_are_not_bridged() {
         assert_eq!(
-            [0.0, 1.1, 50.0, 731.0].map(|most| ceiling(most).to_string()),
+            [0.0, 1.1, 50.0, 731.0].map(|max| axis_maximum(max).to_string()),
             ["1", "2", "50", "1000"]
         );
         assert_eq!(path(&[(0, 0.0), (1, 1.0), (3, 2.0)], 2.0), "M0 100.0 1 50.0h0M3 0.0h0");

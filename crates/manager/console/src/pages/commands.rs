@@ -1,18 +1,19 @@
-//! What a button does, as commands to copy.
+//! Shows the `cfy` and `curl` commands that are equivalent to a button.
 
 use http::Method;
 use maud::{Markup, html};
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
 
-use super::overview::copy;
+use super::overview::copy_button;
 use crate::visitor::Visitor;
 
-/// What is asked of the API: how, where, and with what.
-pub(super) type Request = (Method, String, Value);
+/// A REST API request: method, path and body.
+pub(super) type ApiRequest = (Method, String, Value);
 
-/// The first request that fits says what `cfy` calls it. `*` is a part of the path, `key=value` a condition on the body, `$key` its field.
-const CFY: [(&str, &str); 29] = [
+/// Request patterns and their `cfy` commands. The first match wins. `*` is a path segment, `key=value` is a condition
+/// on the body, and `$key` is a body field.
+const CFY_COMMANDS: [(&str, &str); 29] = [
     ("POST /executions", "executions start $workflow_id -d $deployment_id"),
     ("POST /executions/* action=force-cancel", "executions cancel * --force"),
     ("POST /executions/* action=kill", "executions cancel * --kill"),
@@ -74,8 +75,8 @@ const CFY: [(&str, &str); 29] = [
     ("DELETE /*/*", "* delete *"),
 ];
 
-/// One word of a shell, whatever it holds.
-fn quoted(text: &str) -> String {
+/// Quotes a string as a single shell word.
+fn shell_quote(text: &str) -> String {
     let is_plain = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:".contains(c));
     if is_plain {
         text.to_owned()
@@ -84,7 +85,7 @@ fn quoted(text: &str) -> String {
     }
 }
 
-fn cfy((method, address, body): &Request) -> Option<String> {
+fn cfy((method, address, body): &ApiRequest) -> Option<String> {
     let (path, query) = address.split_once('?').unwrap_or((address, ""));
     let query: Vec<(String, String)> = serde_urlencoded::from_str(query).ok()?;
     let field = |name: &str| match &body[name] {
@@ -95,13 +96,13 @@ fn cfy((method, address, body): &Request) -> Option<String> {
         Value::String(text) => Some(text.clone()),
         other => Some(other.to_string()),
     };
-    CFY.iter().find_map(|(request, command)| {
+    CFY_COMMANDS.iter().find_map(|(request, command)| {
         let mut words = request.split(' ');
         let (verb, route) = (words.next()?, words.next()?.split('/'));
         let parts = route.clone().zip(path.split('/'));
-        let fits = method == verb
+        let is_match = method == verb
             && route.count() == path.split('/').count()
-            && parts.clone().all(|(part, given)| part == "*" || part == given)
+            && parts.clone().all(|(part, segment)| part == "*" || part == segment)
             && words
                 .filter_map(|condition| condition.split_once('='))
                 .all(|(key, value)| field(key).as_deref() == Some(value));
@@ -109,25 +110,25 @@ fn cfy((method, address, body): &Request) -> Option<String> {
             .filter(|(part, _)| *part == "*")
             .map(|(_, name)| percent_decode_str(name).decode_utf8_lossy());
         let words = command.split(' ').map(|word| match word.strip_prefix('$') {
-            Some(name) => field(name).map(|value| quoted(&value)),
-            None if word == "*" => names.next().map(|name| quoted(&name)),
+            Some(name) => field(name).map(|value| shell_quote(&value)),
+            None if word == "*" => names.next().map(|name| shell_quote(&name)),
             None => Some(word.to_owned()),
         });
         Some(format!(
             "cfy {}",
-            fits.then_some(words)?.collect::<Option<Vec<_>>>()?.join(" ")
+            is_match.then_some(words)?.collect::<Option<Vec<_>>>()?.join(" ")
         ))
     })
 }
 
-fn curl(tenant: &str, (method, path, body): &Request) -> String {
+fn curl(tenant: &str, (method, path, body): &ApiRequest) -> String {
     let body = body
         .as_object()
         .filter(|fields| !fields.is_empty())
-        .map(|_| format!(" --json {}", quoted(&body.to_string())));
+        .map(|_| format!(" --json {}", shell_quote(&body.to_string())));
     let (tenant, address) = (
-        quoted(&format!("Tenant:{tenant}")),
-        quoted(&format!("https://NODE/api/v3.1{path}")),
+        shell_quote(&format!("Tenant:{tenant}")),
+        shell_quote(&format!("https://NODE/api/v3.1{path}")),
     );
     format!(
         "curl --cacert ca.pem -u USER -H {tenant} -X {method} {address}{}",
@@ -135,15 +136,15 @@ fn curl(tenant: &str, (method, path, body): &Request) -> String {
     )
 }
 
-/// Folded away. Nothing that was typed is in them, so no secret is.
-pub(super) fn commands(visitor: &Visitor, requests: &[Request]) -> Markup {
+/// Renders the commands in a collapsed section. They never include form input, so they cannot reveal a secret.
+pub(super) fn render_commands(visitor: &Visitor, requests: &[ApiRequest]) -> Markup {
     let lines = requests
         .iter()
         .filter_map(cfy)
         .chain(requests.iter().map(|request| curl(&visitor.tenant, request)));
     html! {
         @if !requests.is_empty() {
-            details.fold.commands { summary { "As a command" } @for line in lines { div.cmd { code { (line) } (copy()) } } }
+            details.fold.commands { summary { "CLI equivalent" } @for line in lines { div.cmd { code { (line) } (copy_button()) } } }
         }
     }
 }
@@ -155,18 +156,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_stay_one_word() {
-        let said = |method, path: &str, body| cfy(&(method, path.into(), body)).unwrap();
+    fn cfy_commands_quote_their_arguments() {
+        let command = |method, path: &str, body| cfy(&(method, path.into(), body)).unwrap();
         assert_eq!(
-            said(Method::DELETE, "/sites/a%27%3Bb", json!({})),
+            command(Method::DELETE, "/sites/a%27%3Bb", json!({})),
             r"cfy sites delete 'a'\'';b'"
         );
         assert_eq!(
-            said(Method::POST, "/executions/7", json!({"action": "kill"})),
+            command(Method::POST, "/executions/7", json!({"action": "kill"})),
             "cfy executions cancel 7 --kill"
         );
         assert_eq!(
-            said(
+            command(
                 Method::PATCH,
                 "/execution-schedules/s?deployment_id=d",
                 json!({"enabled": false})

@@ -1,4 +1,4 @@
-//! What does a new deployment have to know?
+//! The form that creates a deployment from a blueprint.
 
 use std::sync::Arc;
 
@@ -8,100 +8,103 @@ use http::Method;
 use maud::html;
 use serde_json::{Value, json};
 
-use super::commands::commands;
+use super::commands::render_commands;
 use super::inputs::Form;
-use crate::api::{Refused, encode, text};
-use crate::frame::{Page, Tab};
-use crate::live::{refusal, told};
-use crate::marks::Mark;
-use crate::sent::Sent;
+use crate::api::{ApiError, encode, text};
+use crate::form_data::FormData;
+use crate::formatting::{capitalize, parse_time, pluralize};
+use crate::layout::{Page, Tab};
+use crate::live::{error_response, page_response};
+use crate::status_icons::StatusIcon;
 use crate::visitor::Visitor;
-use crate::words::{count, sentence, time};
 
-async fn declared(visitor: &Visitor) -> Result<Value, Refused> {
+async fn declared_inputs(visitor: &Visitor) -> Result<Value, ApiError> {
     let path = format!("/blueprints/{}", encode(&visitor.id));
     let mut blueprint = visitor.api.get(&path, &[]).await?;
     Ok(blueprint["plan"]["inputs"].take())
 }
 
-pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
-    let declared = declared(&visitor).await?;
-    let mut form = Form::of_inputs(&declared);
-    form.know(&visitor).await?;
-    Ok(shown(&visitor, &form, &visitor.id, None))
+pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
+    let declared = declared_inputs(&visitor).await?;
+    let mut form = Form::for_inputs(&declared);
+    form.load_suggestions(&visitor).await?;
+    Ok(render(&visitor, &form, &visitor.id, None))
 }
 
-fn shown(visitor: &Visitor, form: &Form<'_>, id: &str, fault: Option<&str>) -> Page {
-    let needed = form.needed();
+fn render(visitor: &Visitor, form: &Form<'_>, id: &str, error: Option<&str>) -> Page {
+    let needed = form.required_count();
     let main = html! {
         p.crumb {
-            a.plain href=(visitor.at("/blueprints")) { "Blueprints" } " / "
-            a.plain href=(visitor.of("blueprints", &visitor.id)) { (visitor.id) }
+            a.plain href=(visitor.page_url("/blueprints")) { "Blueprints" } " / "
+            a.plain href=(visitor.resource_url("blueprints", &visitor.id)) { (visitor.id) }
         }
         div.head { div {
-            h1 { "Create a deployment" }
+            h1 { "Create deployment" }
             p.dim {
                 @match needed {
-                    0 => "Everything has a default.",
-                    1 => "One answer is needed; the rest has defaults.",
-                    _ => { (sentence(&count(needed, "answer"))) " are needed; the rest has defaults." },
+                    0 => "No required inputs.",
+                    1 => "1 required input. All other inputs are optional.",
+                    _ => { (capitalize(&pluralize(needed, "required input"))) ". All other inputs are optional." },
                 }
             }
         } }
         form.form method="post" data-once {
-            @if let Some(fault) = fault { p.say role="alert" { (Mark::Ill.silent()) span { (fault) } } }
+            @if let Some(error) = error { p.say role="alert" { (StatusIcon::Failed.decorative()) span { (error) } } }
             div.field { label for="id" { "Name" } input #id name="id" value=(id) required autocomplete="off"; }
             (form.html())
             div.row { button.main name="then" value="install" { "Create and install" } button name="then" value="" { "Create" } }
-            (commands(visitor, &[(Method::PUT, "/deployments/NAME".into(), json!({"blueprint_id": visitor.id, "inputs": {}}))]))
+            (render_commands(visitor, &[(Method::PUT, "/deployments/NAME".into(), json!({"blueprint_id": visitor.id, "inputs": {}}))]))
         }
     };
-    Page::new("Create a deployment", Tab::Blueprints, main)
+    Page::new("Create deployment", Tab::Blueprints, main)
 }
 
-/// Makes it, and leads to its installation, or to itself.
-pub(super) async fn take(visitor: Arc<Visitor>, sent: Sent) -> Response {
-    let declared = match declared(&visitor).await {
+/// Creates the deployment, and redirects to its install execution or to its page.
+pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response {
+    let declared = match declared_inputs(&visitor).await {
         Ok(declared) => declared,
-        Err(refused) => return refusal(&visitor, &refused).await,
+        Err(error) => return error_response(&visitor, &error).await,
     };
-    let mut form = Form::of_inputs(&declared);
-    let id = sent.get("id").trim();
-    let refused = match form.take(&sent) {
+    let mut form = Form::for_inputs(&declared);
+    let id = fields.get("id").trim();
+    let error = match form.parse(&fields) {
         None => None,
-        Some(inputs) => match create(&visitor, id, &inputs, sent.given("again").is_some()).await {
-            Ok(_) if sent.get("then") == "install" => return install(&visitor, id, &sent).await,
-            Ok(_) => return Redirect::to(&visitor.of("deployments", id)).into_response(),
-            Err(refused) => Some(refused),
+        Some(inputs) => match create(&visitor, id, &inputs, fields.get_optional("again").is_some()).await {
+            Ok(_) if fields.get("then") == "install" => return install(&visitor, id, &fields).await,
+            Ok(_) => return Redirect::to(&visitor.resource_url("deployments", id)).into_response(),
+            Err(error) => Some(error),
         },
     };
-    let (status, said) = form.again(&visitor, refused).await;
-    let page = shown(&visitor, &form, id, said.as_deref());
-    told(&visitor, status, page).await
+    let (status, message) = form.prepare_redisplay(&visitor, error).await;
+    let page = render(&visitor, &form, id, message.as_deref());
+    page_response(&visitor, status, page).await
 }
 
-/// A form that is sent again may find what it has made the first time.
-async fn create(visitor: &Visitor, id: &str, inputs: &Value, is_repeated: bool) -> Result<Value, Refused> {
-    let (path, wanted) = (
+/// Creates the deployment. If a retried submission conflicts with the deployment that its first attempt created, it
+/// succeeds.
+async fn create(visitor: &Visitor, id: &str, inputs: &Value, is_retry: bool) -> Result<Value, ApiError> {
+    let (path, body) = (
         format!("/deployments/{}", encode(id)),
         json!({"blueprint_id": visitor.id, "inputs": inputs}),
     );
-    match visitor.api.send(Method::PUT, &path, &wanted).await {
-        Err(refused) if is_repeated && refused.status == http::StatusCode::CONFLICT => {
-            let there = visitor.api.get(&path, &[]).await?;
-            let is_new = time(&there["created_at"]).is_some_and(|at| clock::now().duration_since(at).as_secs() < 30);
-            let is_own = there["blueprint_id"] == visitor.id && there["created_by"] == visitor.rights().await?.username;
-            (is_new && is_own).then_some(there).ok_or(refused)
+    match visitor.api.send(Method::PUT, &path, &body).await {
+        Err(error) if is_retry && error.status == http::StatusCode::CONFLICT => {
+            let existing = visitor.api.get(&path, &[]).await?;
+            let is_new =
+                parse_time(&existing["created_at"]).is_some_and(|at| clock::now().duration_since(at).as_secs() < 30);
+            let is_own = existing["blueprint_id"] == visitor.id
+                && existing["created_by"] == visitor.permissions().await?.username;
+            (is_new && is_own).then_some(existing).ok_or(error)
         }
-        made => made,
+        result => result,
     }
 }
 
-pub(super) async fn install(visitor: &Visitor, id: &str, sent: &Sent) -> Response {
-    let wanted = json!({"deployment_id": id, "workflow_id": "install", "id": sent.given("once")});
-    match visitor.api.send(Method::POST, "/executions", &wanted).await {
-        Ok(execution) => Redirect::to(&visitor.of("executions", text(&execution, "id"))).into_response(),
-        // It is there all the same, and can be installed from its page.
-        Err(refused) => refusal(visitor, &refused).await,
+pub(super) async fn install(visitor: &Visitor, id: &str, fields: &FormData) -> Response {
+    let body = json!({"deployment_id": id, "workflow_id": "install", "id": fields.get_optional("once")});
+    match visitor.api.send(Method::POST, "/executions", &body).await {
+        Ok(execution) => Redirect::to(&visitor.resource_url("executions", text(&execution, "id"))).into_response(),
+        // The deployment exists, so the user can still install it from its page.
+        Err(error) => error_response(visitor, &error).await,
     }
 }

@@ -1,4 +1,4 @@
-//! Where is an execution, and why does it stand still?
+//! The execution page: status, operation timeline and logs.
 
 use std::sync::Arc;
 
@@ -7,21 +7,21 @@ use jiff::Timestamp;
 use maud::{Markup, html};
 use serde_json::Value;
 
-use super::commands::commands;
-use super::executions::{meter, named, progress};
+use super::commands::render_commands;
+use super::executions::{progress, render_progress_bar, target_name};
 use super::log;
-use crate::api::{Refused, encode, items, text, total};
-use crate::frame::{Page, Tab};
-use crate::marks::{Mark, of_execution, of_operation};
+use crate::api::{ApiError, encode, items, text, total};
+use crate::formatting::{ago, format_duration, format_number, parse_time, render_time as time_of_day, summarize_error};
+use crate::layout::{Page, Tab};
+use crate::status_icons::{StatusIcon, execution_status, operation_status};
 use crate::visitor::Visitor;
-use crate::words::{ago, clock as time_of_day, gist, grouped, lasting, time};
 
-/// Attempts that are drawn; those that are not well come first.
-const SHOWN: usize = 200;
-/// Of the width; the rest is for words.
-const WIDTH: f64 = 62.0;
+/// Maximum number of timeline rows, and the page size for loading attempts. Failed operations come first.
+const MAX_ROWS: usize = 200;
+/// Percentage of the timeline's width that the bars use. The rest is for labels.
+const BAR_AREA_PERCENT: f64 = 62.0;
 
-/// What can be done about an execution: the action, its name, and the permission.
+/// Returns the actions that the execution's status allows, each with its button label.
 fn actions(execution: &Value) -> &'static [(&'static str, &'static str)] {
     match text(execution, "status") {
         "pending" | "started" => &[("cancel", "Cancel")],
@@ -33,28 +33,28 @@ fn actions(execution: &Value) -> &'static [(&'static str, &'static str)] {
     }
 }
 
-pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
+pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let path = format!("/executions/{}", encode(&visitor.id));
-    let mut own_lines = vec![
+    let mut log_filters = vec![
         ("execution_id", visitor.id.as_str()),
-        ("node_instance_id", visitor.asked("instance")),
+        ("node_instance_id", visitor.param("instance")),
     ];
-    own_lines.retain(|(_, value)| !value.is_empty());
-    let (execution, attempts, rights, log) = tokio::join!(
+    log_filters.retain(|(_, value)| !value.is_empty());
+    let (execution, attempts, permissions, log) = tokio::join!(
         visitor.api.get(&path, &[]),
         attempts(&visitor),
-        visitor.rights(),
-        log::section(&visitor, &own_lines),
+        visitor.permissions(),
+        log::section(&visitor, &log_filters),
     );
-    let (execution, (attempts, made), rights, log) = (execution?, attempts?, rights?, log?);
+    let (execution, (attempts, total_attempts), permissions, log) = (execution?, attempts?, permissions?, log?);
     let now = clock::now();
     let (workflow, deployment) = (text(&execution, "workflow_id"), text(&execution, "deployment_id"));
     let [all, finished] = progress(&execution);
-    let begun = time(&execution["started_at"])
-        .or_else(|| time(&execution["created_at"]))
+    let started = parse_time(&execution["started_at"])
+        .or_else(|| parse_time(&execution["created_at"]))
         .unwrap_or(now);
-    let ended = time(&execution["ended_at"]).unwrap_or(now);
-    let offered = if rights.may("execution_cancel") {
+    let ended = parse_time(&execution["ended_at"]).unwrap_or(now);
+    let offered = if permissions.allows("execution_cancel") {
         actions(&execution)
     } else {
         &[]
@@ -62,16 +62,16 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
     let request =
         |(action, _): &(&str, &str)| (http::Method::POST, path.clone(), serde_json::json!({"action": action}));
     let main = html! {
-        p.crumb { a.plain href=(visitor.at("/executions")) { "Executions" } }
+        p.crumb { a.plain href=(visitor.page_url("/executions")) { "Executions" } }
         div.head {
             div {
-                h1 { (workflow) " " @if !deployment.is_empty() { a.plain.dim href=(visitor.of("deployments", deployment)) { (named(&execution)) } } }
-                (said(&execution, now))
+                h1 { (workflow) " " @if !deployment.is_empty() { a.plain.dim href=(visitor.resource_url("deployments", deployment)) { (target_name(&execution)) } } }
+                (render_status_line(&execution, now))
             }
             @if !offered.is_empty() {
                 form.row method="post" {
-                    @for (action, words) in offered {
-                        button.main[*action == "resume"] name="action" value=(action) { (words) }
+                    @for (action, caption) in offered {
+                        button.main[*action == "resume"] name="action" value=(action) { (caption) }
                     }
                 }
             }
@@ -79,29 +79,30 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
         div.split.halves {
             section aria-labelledby="operations" {
                 div.title {
-                    h2 #operations { (grouped(finished)) " of " (grouped(all)) " operations" }
-                    span.dim { (lasting(begun, ended)) ", begun " (time_of_day(begun)) " by " (text(&execution, "created_by")) }
+                    h2 #operations { (format_number(finished)) " of " (format_number(all)) " operations completed" }
+                    span.dim { (format_duration(started, ended)) ", started at " (time_of_day(started)) " by " (text(&execution, "created_by")) }
                 }
-                @if execution["ended_at"].is_null() { (meter(all, finished)) }
-                (timeline(&attempts, begun, ended))
-                @if made > SHOWN { p.dim { "The " (SHOWN) " that matter most of " (grouped(made)) " attempts." } }
+                @if execution["ended_at"].is_null() { (render_progress_bar(all, finished)) }
+                (render_timeline(&attempts, started, ended))
+                @if total_attempts > MAX_ROWS { p.dim { "Showing up to " (MAX_ROWS) " operations, failures first (" (format_number(total_attempts)) " attempts in total)." } }
             }
             div {
-                @if let Some((_, instance)) = own_lines.get(1) { p.dim { "Of " (instance) " alone. " a href="?#log" { "All lines" } } }
+                @if let Some((_, instance)) = log_filters.get(1) { p.dim { "Filtered by instance " (instance) ". " a href="?#log" { "Clear filter" } } }
                 (log)
-                (commands(&visitor, &offered.iter().map(request).collect::<Vec<_>>()))
+                (render_commands(&visitor, &offered.iter().map(request).collect::<Vec<_>>()))
             }
         }
     };
     Ok(
-        Page::new(format!("{workflow} {}", named(&execution)), Tab::Executions, main)
-            .showing_work(execution["ended_at"].is_null()),
+        Page::new(format!("{workflow} {}", target_name(&execution)), Tab::Executions, main)
+            .with_activity(execution["ended_at"].is_null()),
     )
 }
 
-/// With their number. Of many: the first, the last, among which are the retries, and those that run or have failed.
-async fn attempts(visitor: &Visitor) -> Result<(Vec<Value>, usize), Refused> {
-    let size = SHOWN.to_string();
+/// Returns operation attempts and their total count. For a large execution, returns only the first page, the last page
+/// (which holds the retries), and the running and failed attempts.
+async fn attempts(visitor: &Visitor) -> Result<(Vec<Value>, usize), ApiError> {
+    let size = MAX_ROWS.to_string();
     let query = |last| {
         [
             ("execution_id", visitor.id.as_str()),
@@ -111,8 +112,11 @@ async fn attempts(visitor: &Visitor) -> Result<(Vec<Value>, usize), Refused> {
         ]
     };
     let first = visitor.api.get("/operations", &query(("_offset", "0"))).await?;
-    let (mut attempts, rest) = (items(&first).to_vec(), total(&first).saturating_sub(SHOWN).to_string());
-    if total(&first) > SHOWN {
+    let (mut attempts, rest) = (
+        items(&first).to_vec(),
+        total(&first).saturating_sub(MAX_ROWS).to_string(),
+    );
+    if total(&first) > MAX_ROWS {
         for more in [("state", "failed"), ("state", "started"), ("_offset", &rest)] {
             attempts.extend_from_slice(items(&visitor.api.get("/operations", &query(more)).await?));
         }
@@ -123,47 +127,47 @@ async fn attempts(visitor: &Visitor) -> Result<(Vec<Value>, usize), Refused> {
     Ok((attempts, total(&first)))
 }
 
-fn said(execution: &Value, now: Timestamp) -> Markup {
-    let (mark, words) = of_execution(execution);
+fn render_status_line(execution: &Value, now: Timestamp) -> Markup {
+    let (icon, caption) = execution_status(execution);
     let awaited = execution["waits_for"].as_array().map_or(&[][..], Vec::as_slice);
     let error = text(execution, "error");
     html! {
         p.say {
-            (mark.silent())
+            (icon.decorative())
             span {
-                (words)
-                @if mark == Mark::Ill || !error.is_empty() { ": " (gist(error)) }
-                @else if let Some(thing) = awaited.first() {
-                    ": waits for " (text(thing, "what"))
-                    @if let Some(until) = time(&thing["until"]) { ", at " (time_of_day(until)) }
+                (caption)
+                @if icon == StatusIcon::Failed || !error.is_empty() { ": " (summarize_error(error)) }
+                @else if let Some(blocker) = awaited.first() {
+                    ": waiting for " (text(blocker, "what"))
+                    @if let Some(until) = parse_time(&blocker["until"]) { " at " (time_of_day(until)) }
                     @if awaited.len() > 1 { ", and " (awaited.len() - 1) " more" }
                 }
-                @else if let Some(ended) = time(&execution["ended_at"]) { " " (ago(ended, now)) }
+                @else if let Some(ended) = parse_time(&execution["ended_at"]) { " " (ago(ended, now)) }
             }
         }
-        @if error != gist(error) { details.fold { summary { "Whole error" } pre { (error) } } }
+        @if error != summarize_error(error) { details.fold { summary { "Error details" } pre { (error) } } }
     }
 }
 
-/// All attempts of one operation.
-struct Line<'a> {
+/// A timeline row: all attempts of one operation.
+struct TimelineRow<'a> {
     instance: &'a str,
     operation: &'a str,
     attempts: Vec<&'a Value>,
 }
 
-impl Line<'_> {
-    fn mark(&self) -> (Mark, &'static str) {
+impl TimelineRow<'_> {
+    fn status(&self) -> (StatusIcon, &'static str) {
         self.attempts
             .last()
-            .map_or((Mark::Wait, "waits"), |last| of_operation(last))
+            .map_or((StatusIcon::Waiting, "waiting"), |last| operation_status(last))
     }
 }
 
-/// A line for each operation, a bar for each attempt. What is not well, and what runs, comes first.
-fn timeline(attempts: &[Value], begun: Timestamp, ended: Timestamp) -> Markup {
-    let mut lines: Vec<Line<'_>> = Vec::new();
-    let mut places = std::collections::HashMap::new();
+/// Renders one row per operation and one bar per attempt. Failed, retrying and running operations come first.
+fn render_timeline(attempts: &[Value], started: Timestamp, ended: Timestamp) -> Markup {
+    let mut lines: Vec<TimelineRow<'_>> = Vec::new();
+    let mut row_indexes = std::collections::HashMap::new();
     for attempt in attempts {
         let (instance, operation) = (
             text(&attempt["parameters"], "instance"),
@@ -174,36 +178,36 @@ fn timeline(attempts: &[Value], begun: Timestamp, ended: Timestamp) -> Markup {
         } else {
             operation
         };
-        let place = *places.entry((instance, operation)).or_insert_with(|| {
-            lines.push(Line {
+        let index = *row_indexes.entry((instance, operation)).or_insert_with(|| {
+            lines.push(TimelineRow {
                 instance,
                 operation,
                 attempts: Vec::new(),
             });
             lines.len() - 1
         });
-        lines[place].attempts.push(attempt);
+        lines[index].attempts.push(attempt);
     }
-    lines.sort_by_key(|line| match line.mark().0 {
-        Mark::Ill => 0,
-        Mark::Retry => 1,
-        Mark::Come => 2,
-        Mark::Done => 3,
+    lines.sort_by_key(|line| match line.status().0 {
+        StatusIcon::Failed => 0,
+        StatusIcon::Retrying => 1,
+        StatusIcon::InProgress => 2,
+        StatusIcon::Succeeded => 3,
         _ => 4,
     });
     html! {
         div.time {
             ol {
-                @for line in lines.iter().take(SHOWN) {
-                    @let (mark, words) = line.mark();
+                @for line in lines.iter().take(MAX_ROWS) {
+                    @let (icon, caption) = line.status();
                     li {
                         div title={(line.instance) " " (line.operation)} {
                             a href={"?instance=" (encode(line.instance)) "#log"} {
-                                (mark.says(words))
+                                (icon.with_aria_label(caption))
                                 span { (line.instance) " " span.dim { (line.operation.rsplit('.').next().unwrap_or_default()) } }
                             }
                         }
-                        (bars(line, begun, ended))
+                        (render_bars(line, started, ended))
                     }
                 }
             }
@@ -211,27 +215,29 @@ fn timeline(attempts: &[Value], begun: Timestamp, ended: Timestamp) -> Markup {
     }
 }
 
-fn bars(line: &Line<'_>, begun: Timestamp, ended: Timestamp) -> Markup {
-    let whole = ended.duration_since(begun).as_secs_f64().max(0.001);
-    let at = |time: Timestamp| (time.duration_since(begun).as_secs_f64() / whole).clamp(0.0, 1.0) * WIDTH;
+fn render_bars(line: &TimelineRow<'_>, started: Timestamp, ended: Timestamp) -> Markup {
+    let total_seconds = ended.duration_since(started).as_secs_f64().max(0.001);
+    let at = |time: Timestamp| {
+        (time.duration_since(started).as_secs_f64() / total_seconds).clamp(0.0, 1.0) * BAR_AREA_PERCENT
+    };
     let last = line.attempts.last();
     let error = last.map_or("", |last| text(last, "error"));
     html! {
-        svg role="img" aria-label={(line.attempts.len()) " attempts"} {
+        svg role="img" aria-label={"Attempts: " (line.attempts.len())} {
             @for attempt in &line.attempts {
-                @if let Some(from) = time(&attempt["started_at"]) {
-                    @let to = time(&attempt["ended_at"]).unwrap_or(ended);
-                    @let class = match of_operation(attempt).0 { Mark::Done => "good", Mark::Come => "busy", _ => "bad" };
+                @if let Some(from) = parse_time(&attempt["started_at"]) {
+                    @let to = parse_time(&attempt["ended_at"]).unwrap_or(ended);
+                    @let class = match operation_status(attempt).0 { StatusIcon::Succeeded => "good", StatusIcon::InProgress => "busy", _ => "bad" };
                     rect class=(class) x={(format!("{:.2}", at(from))) "%"} y="7" width={(format!("{:.2}", (at(to) - at(from)).max(0.3))) "%"} height="10" rx="2" {}
                 }
             }
-            text.t x={(WIDTH + 1.0) "%"} y="16" {
+            text.t x={(BAR_AREA_PERCENT + 1.0) "%"} y="16" {
                 @if line.attempts.len() > 1 {
-                    "attempt " (line.attempts.len())
-                    @if let Some(next) = last.and_then(|last| time(&last["execute_after"])).filter(|next| *next > ended) { " in " (lasting(ended, next)) }
+                    "Attempt " (line.attempts.len())
+                    @if let Some(next) = last.and_then(|last| parse_time(&last["execute_after"])).filter(|next| *next > ended) { " in " (format_duration(ended, next)) }
                 }
                 @else if let Some(last) = last {
-                    @if let (Some(from), Some(to)) = (time(&last["started_at"]), time(&last["ended_at"])) {
+                    @if let (Some(from), Some(to)) = (parse_time(&last["started_at"]), parse_time(&last["ended_at"])) {
                         (format!("{:.1} s", to.duration_since(from).as_secs_f64()))
                     }
                 }

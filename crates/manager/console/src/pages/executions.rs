@@ -1,4 +1,4 @@
-//! What runs, what has failed?
+//! The list of executions.
 
 use std::sync::Arc;
 
@@ -8,13 +8,13 @@ use maud::{Markup, html};
 use serde_json::Value;
 
 use super::lists::List;
-use crate::api::{Refused, encode, text};
-use crate::frame::{Page, Tab};
-use crate::marks::of_execution;
+use crate::api::{ApiError, encode, text};
+use crate::formatting::{ago, capitalize, format_duration, format_number, parse_time, pluralize};
+use crate::layout::{Page, Tab};
+use crate::status_icons::execution_status;
 use crate::visitor::Visitor;
-use crate::words::{ago, count, grouped, lasting, sentence, time};
 
-/// What the list can be narrowed to, with the statuses that it means.
+/// The status filters: query parameter value, label and matching statuses.
 const FILTERS: [(&str, &str, &[&str]); 4] = [
     ("", "All", &[]),
     (
@@ -32,41 +32,41 @@ const FILTERS: [(&str, &str, &[&str]); 4] = [
     ("waiting", "Waiting", &["queued", "scheduled"]),
 ];
 
-pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
-    let wanted = visitor.asked("status");
+pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
+    let selected = visitor.param("status");
     let statuses = FILTERS
         .iter()
-        .find(|(name, ..)| *name == wanted)
+        .find(|(name, ..)| *name == selected)
         .map_or(&[][..], |(.., statuses)| statuses);
     let mut query = vec![("_sort", "-created_at")];
     query.extend(statuses.iter().map(|status| ("status", *status)));
-    let group = visitor.asked("group");
+    let group = visitor.param("group");
     query.extend((!group.is_empty()).then_some(("execution_group_id", group)));
-    let list = List::read(&visitor, "/executions", &query).await?;
+    let list = List::load(&visitor, "/executions", &query).await?;
     let main = html! {
-        div.head { div { h1 { (sentence(&count(list.total(), "execution"))) @if !group.is_empty() { span.dim { " begun together" } } } } }
-        nav.tabs aria-label="Which" {
-            @for (name, words, _) in FILTERS {
-                a href={(visitor.at("/executions")) "?status=" (name) @if !group.is_empty() { "&group=" (encode(group)) }} aria-current=[(name == wanted).then_some("true")] { (words) }
+        div.head { div { h1 { "Executions" } p.dim { (capitalize(&pluralize(list.total(), "execution"))) @if !group.is_empty() { span.dim { " in this group" } } } } }
+        nav.tabs aria-label="Filter by status" {
+            @for (name, caption, _) in FILTERS {
+                a href={(visitor.page_url("/executions")) "?status=" (name) @if !group.is_empty() { "&group=" (encode(group)) }} aria-current=[(name == selected).then_some("true")] { (caption) }
             }
         }
         @if list.items().is_empty() {
-            (list.empty(&visitor, &html! { h2 { "There is none" } p.dim { "A workflow that is run on a deployment appears here." } }))
+            (list.empty_state(&visitor, &html! { h2 { "No executions yet" } p.dim { "Run a workflow on a deployment to start an execution." } }))
         } @else {
             (table(&visitor, list.items(), clock::now()))
-            (list.pages(&visitor))
+            (list.pagination(&visitor))
         }
     };
     Ok(Page::new("Executions", Tab::Executions, main))
 }
 
-/// Executions with how far they are.
+/// Renders a table of executions with their progress.
 pub(super) fn table(visitor: &Visitor, executions: &[Value], now: Timestamp) -> Markup {
     html! {
         div.scroll { table {
             thead { tr {
-                th { "Deployment" } th { "Workflow" } th { "State" } th.wideonly { span.sr { "Progress" } }
-                th.num { "Operations" } th.num { "Time" } th { "Begun" } th.wideonly { "By" }
+                th { "Deployment" } th { "Workflow" } th { "Status" } th.wideonly { span.sr { "Progress" } }
+                th.num { "Operations" } th.num { "Duration" } th { "Started" } th.wideonly { "Started by" }
             } }
             tbody { @for execution in executions { (row(visitor, execution, now)) } }
         } }
@@ -74,33 +74,34 @@ pub(super) fn table(visitor: &Visitor, executions: &[Value], now: Timestamp) -> 
 }
 
 fn row(visitor: &Visitor, execution: &Value, now: Timestamp) -> Markup {
-    let (mark, words) = of_execution(execution);
+    let (icon, caption) = execution_status(execution);
     let [total, finished] = progress(execution);
-    let begun = time(&execution["started_at"]).or_else(|| time(&execution["created_at"]));
-    let ended = time(&execution["ended_at"]).unwrap_or(now);
-    let address = visitor.of("executions", text(execution, "id"));
+    let started = parse_time(&execution["started_at"]).or_else(|| parse_time(&execution["created_at"]));
+    let ended = parse_time(&execution["ended_at"]).unwrap_or(now);
+    let url = visitor.resource_url("executions", text(execution, "id"));
     html! {
         tr {
-            td.nowrap { a href=(address) { (named(execution)) } }
+            td.nowrap { a href=(url) { (target_name(execution)) } }
             td { (text(execution, "workflow_id")) }
-            td { (mark.with(words)) }
-            td.wideonly.progress { (meter(total, finished)) }
-            td.num { (grouped(finished)) " of " (grouped(total)) }
-            td.num { @if let Some(begun) = begun { (lasting(begun, ended)) } }
-            td.nowrap.dim { @if let Some(begun) = begun { (ago(begun, now)) } }
+            td { (icon.with_label(caption)) }
+            td.wideonly.progress { (render_progress_bar(total, finished)) }
+            td.num { (format_number(finished)) " of " (format_number(total)) }
+            td.num { @if let Some(started) = started { (format_duration(started, ended)) } }
+            td.nowrap.dim { @if let Some(started) = started { (ago(started, now)) } }
             td.dim.wideonly.nowrap { (text(execution, "created_by")) }
         }
     }
 }
 
-/// The deployment of an execution, as people call it. Some have none.
-pub(super) fn named(execution: &Value) -> &str {
+/// Returns the display name of the execution's deployment. Falls back to the blueprint ID or execution ID if there is
+/// no deployment.
+pub(super) fn target_name(execution: &Value) -> &str {
     let names = ["deployment_display_name", "deployment_id", "blueprint_id", "id"];
     let mut names = names.into_iter().map(|name| text(execution, name));
     names.find(|name| !name.is_empty()).unwrap_or_default()
 }
 
-/// How many operations there are, and have ended.
+/// Returns the total and finished operation counts.
 pub(super) fn progress(execution: &Value) -> [usize; 2] {
     let number = |name: &str| {
         execution[name]
@@ -111,7 +112,7 @@ pub(super) fn progress(execution: &Value) -> [usize; 2] {
     [number("total_operations"), number("finished_operations")]
 }
 
-pub(super) fn meter(total: usize, finished: usize) -> Markup {
+pub(super) fn render_progress_bar(total: usize, finished: usize) -> Markup {
     let percent = (finished * 100).checked_div(total).unwrap_or(0).min(100);
     html! {
         svg.meter role="img" aria-label={(percent) " percent"} {

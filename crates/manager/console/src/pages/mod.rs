@@ -1,6 +1,8 @@
-//! The pages: one file for each, and what they do.
+//! The console's pages and their form handlers, with one module per page.
 
 mod actions;
+mod add_node;
+mod api_reference;
 mod blueprint;
 mod blueprints;
 mod bulk;
@@ -13,18 +15,16 @@ mod deployments;
 mod events;
 mod execution;
 mod executions;
-mod find;
-mod first_steps;
+mod failover_history;
+mod get_started;
 mod inputs;
 mod instances;
-mod invite;
 mod lists;
 mod log;
 mod overview;
-mod routes;
+mod resources;
 mod run;
-mod switches;
-mod things;
+mod search;
 mod topology;
 mod upload;
 
@@ -38,24 +38,24 @@ use axum::routing::{MethodRouter, get};
 use futures::FutureExt;
 use http::{HeaderMap, Method, StatusCode, header};
 
-pub(crate) use self::things::{Kind, kinds};
+pub(crate) use self::resources::{ResourceType, resource_types};
 use crate::Console;
 use crate::api::{items, text};
+use crate::failover_token::FAILOVER_TOKEN_HEADER;
 use crate::live::{self, Render};
-use crate::pass::PASS;
-use crate::visitor::{HOME, Visitor, tenant_address};
+use crate::visitor::{HOME, Visitor, tenant_url};
 
-/// What is sent goes to the address of a page, so that it can be opened again.
+/// Returns the routes of all pages. Forms post to the URL of a page, so that the same URL can be opened again with GET.
 pub(crate) fn routes() -> Router<Console> {
-    let of_tenant = Router::new()
+    let tenant_routes = Router::new()
         .route(
             "/",
-            view(|visitor| overview::page(visitor).boxed()).post(first_steps::take),
+            view(|visitor| overview::page(visitor).boxed()).post(get_started::submit),
         )
-        .route("/bulk", view(|visitor| bulk::page(visitor).boxed()).post(bulk::take))
+        .route("/bulk", view(|visitor| bulk::page(visitor).boxed()).post(bulk::submit))
         .route(
             "/cluster/invite",
-            view(|visitor| invite::page(visitor).boxed()).post(invite::take),
+            view(|visitor| add_node::page(visitor).boxed()).post(add_node::submit),
         )
         .route("/deployments", view(|visitor| deployments::page(visitor).boxed()))
         .route(
@@ -64,16 +64,16 @@ pub(crate) fn routes() -> Router<Console> {
         )
         .route(
             "/deployments/{id}/run",
-            view(|visitor| run::page(visitor).boxed()).post(run::take),
+            view(|visitor| run::page(visitor).boxed()).post(run::submit),
         )
         .route("/executions", view(|visitor| executions::page(visitor).boxed()))
         .route(
             "/executions/{id}",
-            view(|visitor| execution::page(visitor).boxed()).post(actions::act),
+            view(|visitor| execution::page(visitor).boxed()).post(actions::execution_action),
         )
-        .route("/api", view(|visitor| routes::page(visitor).boxed()))
-        .route("/find", view(|visitor| find::page(visitor).boxed()))
-        .route("/go", get(find::go))
+        .route("/api", view(|visitor| api_reference::page(visitor).boxed()))
+        .route("/find", view(|visitor| search::page(visitor).boxed()))
+        .route("/go", get(search::go))
         .route(
             "/snapshots/{id}",
             get(|visitor| actions::download(visitor, "snapshots")),
@@ -90,13 +90,13 @@ pub(crate) fn routes() -> Router<Console> {
         )
         .route(
             "/blueprints/{id}/deploy",
-            view(|visitor| deploy::page(visitor).boxed()).post(deploy::take),
+            view(|visitor| deploy::page(visitor).boxed()).post(deploy::submit),
         )
-        // The API says how much it takes.
+        // The REST API enforces the upload size limit.
         .route(
             "/upload",
             view(|visitor| upload::page(visitor).boxed())
-                .post(upload::take)
+                .post(upload::submit)
                 .layer(DefaultBodyLimit::disable()),
         )
         .route(
@@ -105,16 +105,17 @@ pub(crate) fn routes() -> Router<Console> {
         )
         .route(
             "/{id}",
-            view(|visitor| things::page(visitor).boxed()).post(things::take),
+            view(|visitor| resources::page(visitor).boxed()).post(resources::submit),
         )
-        .layer(from_fn(across));
+        .layer(from_fn(cors));
     Router::new()
         .route(HOME, get(home))
-        .nest(&format!("{HOME}/tenants/{{tenant}}"), of_tenant)
+        .nest(&format!("{HOME}/tenants/{{tenant}}"), tenant_routes)
 }
 
-/// Pages of other nodes may ask here with a pass. Nothing else comes along with such a request, so that it needs no more care.
-async fn across(request: Request, next: Next) -> Response {
+/// CORS middleware for pages that have failed over from another node with a failover token. Any origin is allowed,
+/// because such requests carry no cookies or other implicit credentials.
+async fn cors(request: Request, next: Next) -> Response {
     let allowed = [
         (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*"),
         (
@@ -127,26 +128,26 @@ async fn across(request: Request, next: Next) -> Response {
     if request.method() == Method::OPTIONS {
         return (StatusCode::NO_CONTENT, allowed).into_response();
     }
-    let has_pass = request.headers().contains_key(PASS);
-    let answer = next.run(request).await;
-    if has_pass {
-        (allowed, answer).into_response()
+    let has_failover_token = request.headers().contains_key(FAILOVER_TOKEN_HEADER);
+    let response = next.run(request).await;
+    if has_failover_token {
+        (allowed, response).into_response()
     } else {
-        answer
+        response
     }
 }
 
 fn view(render: Render) -> MethodRouter<Console> {
-    get(move |visitor: Arc<Visitor>, headers: HeaderMap| live::answer(visitor, headers, render))
+    get(move |visitor: Arc<Visitor>, headers: HeaderMap| live::serve_page(visitor, headers, render))
 }
 
-/// The first tenant that the visitor has a role in.
+/// Redirects to `default_tenant` if the user can access it, and otherwise to the user's first tenant.
 async fn home(visitor: Arc<Visitor>) -> Response {
     let tenants = match visitor.api.get("/tenants", &[("_include", "name")]).await {
         Ok(tenants) => tenants,
-        Err(refused) => return live::refusal(&visitor, &refused).await,
+        Err(error) => return live::error_response(&visitor, &error).await,
     };
     let names: Vec<&str> = items(&tenants).iter().map(|tenant| text(tenant, "name")).collect();
-    let usual = names.iter().find(|name| **name == "default_tenant").or(names.first());
-    Redirect::to(&tenant_address(usual.unwrap_or(&"default_tenant"), "")).into_response()
+    let preferred = names.iter().find(|name| **name == "default_tenant").or(names.first());
+    Redirect::to(&tenant_url(preferred.unwrap_or(&"default_tenant"), "")).into_response()
 }

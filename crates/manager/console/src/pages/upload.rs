@@ -1,111 +1,113 @@
-//! Is this blueprint right? It is stored when it is; otherwise every fault is shown in its source.
+//! The blueprint upload page. A valid blueprint is stored. Otherwise, each validation error is shown in its source.
 
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::Multipart;
 use axum::extract::multipart::{Field, MultipartError};
+use axum::extract::{FromRequest, Multipart, Request};
 use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
+use conclave_net::ReadAhead;
 use futures::stream;
 use http::{Method, StatusCode};
 use maud::{Markup, html};
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-use crate::api::{Refused, encode, text};
-use crate::frame::{Page, Tab};
-use crate::live::told;
-use crate::marks::Mark;
+use crate::api::{ApiError, encode, text};
+use crate::formatting::{capitalize, pluralize};
+use crate::layout::{Page, Tab};
+use crate::live::page_response;
+use crate::status_icons::StatusIcon;
 use crate::visitor::Visitor;
-use crate::words::{count, sentence};
 
-/// No name is longer.
+/// Maximum length of the name and main file fields.
 const NAME_BYTES_MAX: usize = 1024;
-/// A folder is packed in memory.
-const FOLDER_BYTES_MAX: usize = 64 << 20;
-const MAIN: &str = "blueprint.yaml";
-const ENDINGS: [&str; 5] = [".tar.gz", ".tgz", ".tar.bz2", ".tar", ".zip"];
+/// Size limit for a directory upload, which is packed in memory.
+const DIR_BYTES_MAX: usize = 64 << 20;
+const DEFAULT_MAIN_FILE: &str = "blueprint.yaml";
+const ARCHIVE_EXTENSIONS: [&str; 5] = [".tar.gz", ".tgz", ".tar.bz2", ".tar", ".zip"];
 
-/// What is filled in besides the archive.
+/// The text fields of the upload form.
 #[derive(Default)]
-struct Said {
+struct UploadFields {
     id: String,
     main: String,
 }
 
-pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, Refused> {
-    Ok(shown(&visitor, &Said::default(), None))
+pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
+    Ok(render(&visitor, &UploadFields::default(), None))
 }
 
-fn shown(visitor: &Visitor, said: &Said, refused: Option<&Refused>) -> Page {
-    let faults = refused.and_then(|refused| refused.answer["faults"].as_array());
-    let faults = faults.map_or(&[][..], Vec::as_slice);
+fn render(visitor: &Visitor, fields: &UploadFields, error: Option<&ApiError>) -> Page {
+    let diagnostics = error.and_then(|error| error.body["faults"].as_array());
+    let diagnostics = diagnostics.map_or(&[][..], Vec::as_slice);
     let main = html! {
-        p.crumb { a.plain href=(visitor.at("/blueprints")) { "Blueprints" } }
+        p.crumb { a.plain href=(visitor.page_url("/blueprints")) { "Blueprints" } }
         div.head { div { h1 {
-            @match (refused, faults.len()) {
-                (None, _) => { "Upload a blueprint" },
-                (Some(_), 0) => { "This can't be stored. " span.dim { "Nothing has been." } },
-                (Some(_), number) => { (sentence(&count(number, "fault"))) " to mend. " span.dim { "Nothing is stored yet." } },
+            @match (error, diagnostics.len()) {
+                (None, _) => { "Upload blueprint" },
+                (Some(_), 0) => { "Upload failed. " span.dim { "The blueprint was not stored." } },
+                (Some(_), number) => { "Validation failed: " (capitalize(&pluralize(number, "error"))) ". " span.dim { "The blueprint was not stored." } },
             }
         } } }
         div.split.near {
             div.stack {
-                // Empty at first: so the form keeps its place in the page, and the file that was chosen.
+                // This element exists even when it is empty, so that the form keeps its position in the DOM and with it
+                // the selected file.
                 div role="alert" {
-                    @if !faults.is_empty() { ol.stack { @for (at, fault) in faults.iter().enumerate() { (of_fault(at, fault, faults.len())) } } }
-                    @else if let Some(refused) = refused { p.say { (Mark::Ill.silent()) span { (refused.message) } } }
+                    @if !diagnostics.is_empty() { ol.stack { @for (at, diagnostic) in diagnostics.iter().enumerate() { (render_diagnostic(at, diagnostic, diagnostics.len())) } } }
+                    @else if let Some(error) = error { p.say { (StatusIcon::Failed.decorative()) span { (error.message) } } }
                 }
-                (form(said))
+                (render_form(fields))
             }
             aside.area.stack {
                 section {
-                    h2 { "What an archive holds" }
-                    p { "A " code { (MAIN) } " and the files that it names, packed as zip or tar. They may lie in one folder." }
+                    h2 { "Archive format" }
+                    p { "A zip or tar archive with a " code { (DEFAULT_MAIN_FILE) } " and the files that it references. The files may be inside a single top-level directory." }
                 }
                 section {
-                    h2 { "With the command line" }
-                    p { code { "cfy blueprints upload " (MAIN) " -b NAME" } }
+                    h2 { "CLI equivalent" }
+                    p { code { "cfy blueprints upload " (DEFAULT_MAIN_FILE) " -b NAME" } }
                 }
             }
         }
     };
-    Page::new("Upload a blueprint", Tab::Blueprints, main)
+    Page::new("Upload blueprint", Tab::Blueprints, main)
 }
 
-fn form(said: &Said) -> Markup {
+fn render_form(fields: &UploadFields) -> Markup {
     html! {
         form.form #upload method="post" enctype="multipart/form-data" {
             div.field {
-                label for="id" { "Name " span.dim { "(that of the archive or folder when it is empty)" } }
-                input #id name="id" value=(said.id) autocomplete="off";
+                label for="id" { "Name " span.dim { "(defaults to the file or directory name)" } }
+                input #id name="id" value=(fields.id) autocomplete="off";
             }
             div.field {
                 label for="main" { "Main file" }
-                input #main name="main" value=(if said.main.is_empty() { MAIN } else { &said.main }) autocomplete="off";
+                input #main name="main" value=(if fields.main.is_empty() { DEFAULT_MAIN_FILE } else { &fields.main }) autocomplete="off";
             }
             div.cols {
                 div.field {
                     label for="archive" { "Archive" }
-                    input.drop-here #archive name="archive" type="file" accept=(ENDINGS.join(",")) aria-describedby="archive-why";
-                    small #archive-why { "Choose it, or drop it here." }
+                    input.drop-here #archive name="archive" type="file" accept=(ARCHIVE_EXTENSIONS.join(",")) aria-describedby="archive-why";
+                    small #archive-why { "Select a file or drop it here." }
                 }
                 div.field {
-                    label for="folder" { "Or a folder" }
+                    label for="folder" { "Or a directory" }
                     input.drop-here #folder name="folder" type="file" webkitdirectory aria-describedby="folder-why";
-                    small #folder-why { "The one with the main file in it." }
+                    small #folder-why { "Select the directory that contains the main file." }
                 }
             }
-            div.row { button.main { "Check and upload" } }
+            div.row { button.main { "Validate and upload" } }
         }
     }
 }
 
-/// A fault in its lines, with a way to the next one.
-fn of_fault(at: usize, fault: &Value, all: usize) -> Markup {
-    let line = fault["line"].as_u64().unwrap_or_default();
-    let place = match (text(fault, "file"), line) {
+/// Renders a validation error with its source lines and a link to the next error.
+fn render_diagnostic(at: usize, diagnostic: &Value, all: usize) -> Markup {
+    let line = diagnostic["line"].as_u64().unwrap_or_default();
+    let location = match (text(diagnostic, "file"), line) {
         ("", _) => String::new(),
         (file, 0) => file.to_owned(),
         (file, line) => format!("{file}, line {line}"),
@@ -113,20 +115,20 @@ fn of_fault(at: usize, fault: &Value, all: usize) -> Markup {
     html! {
         li id={"fault" (at)} {
             div.fault {
-                (Mark::Ill.says("fault"))
+                (StatusIcon::Failed.with_aria_label("Error"))
                 div {
-                    h3 { (text(fault, "message")) }
-                    @if let Some(meant) = fault["suggestion"].as_str() { p { "Did you mean " code { (meant) } "?" } }
-                    p.dim { (place) }
+                    h3 { (text(diagnostic, "message")) }
+                    @if let Some(suggestion) = diagnostic["suggestion"].as_str() { p { "Did you mean " code { (suggestion) } "?" } }
+                    p.dim { (location) }
                 }
                 @if all > 1 { a.dim href={"#fault" ((at + 1) % all)} { "Next" } }
             }
-            @if let Some(source) = fault["source"].as_array().filter(|source| !source.is_empty()) {
-                ol.source tabindex="0" aria-label={"Source, " (place)} {
-                    @for shown in source {
-                        li.at[shown["line"] == fault["line"]] data-n=(shown["line"]) {
-                            @if shown["line"] == fault["line"] { (marked(text(shown, "text"), fault["column"].as_u64())) }
-                            @else { span { (text(shown, "text")) } }
+            @if let Some(source) = diagnostic["source"].as_array().filter(|source| !source.is_empty()) {
+                ol.source tabindex="0" aria-label={"Source, " (location)} {
+                    @for source_line in source {
+                        li.at[source_line["line"] == diagnostic["line"]] data-n=(source_line["line"]) {
+                            @if source_line["line"] == diagnostic["line"] { (highlight_token(text(source_line, "text"), diagnostic["column"].as_u64())) }
+                            @else { span { (text(source_line, "text")) } }
                         }
                     }
                 }
@@ -135,8 +137,8 @@ fn of_fault(at: usize, fault: &Value, all: usize) -> Markup {
     }
 }
 
-/// A line with the word that begins at a column.
-fn marked(line: &str, column: Option<u64>) -> Markup {
+/// Renders a source line and highlights the token that starts at `column`.
+fn highlight_token(line: &str, column: Option<u64>) -> Markup {
     let column = usize::try_from(column.unwrap_or_default()).unwrap_or_default();
     let start = line
         .char_indices()
@@ -151,81 +153,99 @@ fn marked(line: &str, column: Option<u64>) -> Markup {
     html! { span { (before) mark { (word) } (after) } }
 }
 
-/// Takes the fields in their order, and hands the archive on as it comes in.
-pub(super) async fn take(visitor: Arc<Visitor>, mut form: Multipart) -> Response {
-    let mut said = Said::default();
-    let taken = receive(&visitor, &mut form, &mut said).await;
-    match taken {
-        Ok(id) => Redirect::to(&visitor.of("blueprints", &id)).into_response(),
-        Err(refused) => told(&visitor, refused.status, shown(&visitor, &said, Some(&refused))).await,
+/// Reads the form fields in order and streams the archive to the API.
+pub(super) async fn submit(visitor: Arc<Visitor>, request: Request) -> Response {
+    let (request, read_ahead) = ReadAhead::limit(request);
+    let mut multipart = match Multipart::from_request(request, &()).await {
+        Ok(multipart) => multipart,
+        Err(rejection) => return rejection.into_response(),
+    };
+    let mut fields = UploadFields::default();
+    let result = receive(&visitor, &mut multipart, &read_ahead, &mut fields).await;
+    match result {
+        Ok(id) => Redirect::to(&visitor.resource_url("blueprints", &id)).into_response(),
+        Err(error) => page_response(&visitor, error.status, render(&visitor, &fields, Some(&error))).await,
     }
 }
 
-/// Answers the name of the blueprint that is stored then.
-async fn receive(visitor: &Visitor, form: &mut Multipart, said: &mut Said) -> Result<String, Refused> {
-    // Before anything is held for him.
-    if !visitor.rights().await?.may("blueprint_upload") {
-        return Err(Refused::new(
+/// Uploads the blueprint and returns its ID.
+async fn receive(
+    visitor: &Visitor,
+    multipart: &mut Multipart,
+    read_ahead: &ReadAhead,
+    fields: &mut UploadFields,
+) -> Result<String, ApiError> {
+    // The permission is checked before any data is buffered.
+    if !visitor.permissions().await?.allows("blueprint_upload") {
+        return Err(ApiError::new(
             StatusCode::FORBIDDEN,
-            "You may not upload blueprints here.",
+            "You do not have permission to upload blueprints in this tenant.",
         ));
     }
-    let (mut packed, mut folder) = (tar::Builder::new(Vec::new()), None);
-    while let Some(field) = form.next_field().await.map_err(broken)? {
+    let (mut packed, mut dir) = (tar::Builder::new(Vec::new()), None);
+    while let Some(field) = multipart.next_field().await.map_err(multipart_error)? {
         let file = field.file_name().unwrap_or_default().to_owned();
         match field.name() {
-            Some("id") => said.id = short(field).await?,
-            Some("main") => said.main = short(field).await?,
+            Some("id") => fields.id = read_text_field(field).await?,
+            Some("main") => fields.main = read_text_field(field).await?,
             Some("archive") if !file.is_empty() => {
-                let (id, path) = said.place(
-                    ENDINGS
+                let (id, path) = fields.upload_target(
+                    ARCHIVE_EXTENSIONS
                         .iter()
-                        .find_map(|ending| file.strip_suffix(ending))
+                        .find_map(|extension| file.strip_suffix(extension))
                         .unwrap_or(&file),
                 );
-                return hand_on(visitor, &path, field).await.map(|_| id);
+                return stream_to_api(visitor, &path, field, read_ahead).await.map(|_| id);
             }
             Some("folder") if !file.is_empty() && !file.contains("/.git/") => {
-                let content = whole(
+                let content = read_field(
                     field,
                     packed.get_ref().len(),
-                    FOLDER_BYTES_MAX,
-                    "This folder is too large: pack it as an archive.",
+                    DIR_BYTES_MAX,
+                    "The directory is too large. Upload it as an archive.",
                 )
                 .await?;
                 pack(&mut packed, &file, &content)?;
-                folder = file.split('/').next().map(str::to_owned);
+                read_ahead.progress();
+                dir = file.split('/').next().map(str::to_owned);
             }
             _ => {}
         }
     }
-    let (id, path) = said.place(
-        &folder.ok_or_else(|| Refused::new(StatusCode::BAD_REQUEST, "Neither an archive nor a folder was chosen."))?,
+    let (id, path) = fields.upload_target(
+        &dir.ok_or_else(|| ApiError::new(StatusCode::BAD_REQUEST, "Select an archive or a directory to upload."))?,
     );
     visitor
         .api
-        .upload(Method::PUT, &path, packed.into_inner().map_err(unfit)?.into())
+        .upload(Method::PUT, &path, packed.into_inner().map_err(pack_error)?.into())
         .await
         .map(|_| id)
 }
 
 /// Adds a file to an archive.
-pub(super) fn pack(packed: &mut tar::Builder<Vec<u8>>, path: &str, content: &[u8]) -> Result<(), Refused> {
-    let mut about = tar::Header::new_gnu();
-    about.set_size(content.len() as u64);
-    about.set_mode(0o644);
-    packed.append_data(&mut about, path, content).map_err(unfit)
+pub(super) fn pack(packed: &mut tar::Builder<Vec<u8>>, path: &str, content: &[u8]) -> Result<(), ApiError> {
+    let mut header = tar::Header::new_gnu();
+    header.set_size(content.len() as u64);
+    header.set_mode(0o644);
+    packed.append_data(&mut header, path, content).map_err(pack_error)
 }
 
-pub(super) fn unfit(error: std::io::Error) -> Refused {
-    Refused::new(StatusCode::BAD_REQUEST, format!("The folder can't be packed: {error}"))
+pub(super) fn pack_error(error: std::io::Error) -> ApiError {
+    ApiError::new(
+        StatusCode::BAD_REQUEST,
+        format!("Failed to archive the directory: {error}"),
+    )
 }
 
-impl Said {
-    /// The blueprint's name, and where it goes in the API.
-    fn place(&self, file: &str) -> (String, String) {
+impl UploadFields {
+    /// Returns the blueprint's ID and the API path for uploading it.
+    fn upload_target(&self, file: &str) -> (String, String) {
         let id = Some(self.id.trim()).filter(|id| !id.is_empty()).unwrap_or(file);
-        let main = if self.main.is_empty() { MAIN } else { &self.main };
+        let main = if self.main.is_empty() {
+            DEFAULT_MAIN_FILE
+        } else {
+            &self.main
+        };
         (
             id.to_owned(),
             format!("/blueprints/{}?application_file_name={}", encode(id), encode(main)),
@@ -233,34 +253,47 @@ impl Said {
     }
 }
 
-fn broken(error: MultipartError) -> Refused {
-    Refused::new(error.status(), error.body_text())
+fn multipart_error(error: MultipartError) -> ApiError {
+    ApiError::new(error.status(), error.body_text())
 }
 
-async fn short(field: Field<'_>) -> Result<String, Refused> {
-    Ok(String::from_utf8_lossy(&whole(field, 0, NAME_BYTES_MAX, "This name is too long.").await?).into_owned())
+async fn read_text_field(field: Field<'_>) -> Result<String, ApiError> {
+    Ok(String::from_utf8_lossy(&read_field(field, 0, NAME_BYTES_MAX, "The name is too long.").await?).into_owned())
 }
 
-/// A field that has no more than `most` bytes with those that are `held` already.
-async fn whole(mut field: Field<'_>, held: usize, most: usize, otherwise: &str) -> Result<Vec<u8>, Refused> {
+/// Reads a field into memory. Fails with `error_message` if the field and the `buffered` bytes together exceed
+/// `max_bytes`.
+async fn read_field(
+    mut field: Field<'_>,
+    buffered: usize,
+    max_bytes: usize,
+    error_message: &str,
+) -> Result<Vec<u8>, ApiError> {
     let mut bytes = Vec::new();
-    while held + bytes.len() <= most {
-        let Some(part) = field.chunk().await.map_err(broken)? else {
+    while buffered + bytes.len() <= max_bytes {
+        let Some(part) = field.chunk().await.map_err(multipart_error)? else {
             return Ok(bytes);
         };
         bytes.extend(part);
     }
-    Err(Refused::new(StatusCode::BAD_REQUEST, otherwise))
+    Err(ApiError::new(StatusCode::BAD_REQUEST, error_message))
 }
 
-async fn hand_on(visitor: &Visitor, path: &str, mut field: Field<'_>) -> Result<Value, Refused> {
+async fn stream_to_api(
+    visitor: &Visitor,
+    path: &str,
+    mut field: Field<'_>,
+    read_ahead: &ReadAhead,
+) -> Result<Value, ApiError> {
     let (sender, receiver) = mpsc::channel::<Result<Bytes, MultipartError>>(1);
     let reading = async move {
         while let Some(part) = field.chunk().await.transpose() {
-            let is_broken = part.is_err();
-            // Browsers read no answer before they have sent everything: what is refused early is read to its end all the same.
+            read_ahead.progress();
+            let is_error = part.is_err();
+            // Browsers do not read the response until they have sent the entire request, so the upload is drained even
+            // if the API rejects it early.
             drop(sender.send(part).await);
-            if is_broken {
+            if is_error {
                 break;
             }
         }
@@ -274,10 +307,10 @@ async fn hand_on(visitor: &Visitor, path: &str, mut field: Field<'_>) -> Result<
 
 #[cfg(test)]
 mod tests {
-    use super::marked;
+    use super::highlight_token;
 
     #[test]
-    fn the_word_at_fault_is_marked() {
+    fn token_at_error_column_is_highlighted() {
         for (line, column, html) in [
             (
                 "  a: {type: x, b: 1}",
@@ -287,7 +320,7 @@ mod tests {
             ("ä: '<b> c'", 4, "<span>ä: <mark>'&lt;b&gt; c'</mark></span>"),
             ("", 1, "<span><mark></mark></span>"),
         ] {
-            assert_eq!(marked(line, Some(column)).into_string(), html);
+            assert_eq!(highlight_token(line, Some(column)).into_string(), html);
         }
     }
 }

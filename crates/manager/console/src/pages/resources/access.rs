@@ -1,49 +1,49 @@
-//! Who may do what, and who has done it.
+//! Access control pages: users, groups, tenants, tokens and the audit log.
 
 use http::Method;
 use maud::{Markup, html};
 use serde_json::{Value, json};
 
-use super::{Act, Kind, New, at, when};
+use super::{ResourceForm, ResourceType, RowAction, render_relative_time, resource_path};
 use crate::api::{encode, text};
-use crate::frame::Tab;
-use crate::marks::Mark;
+use crate::layout::Tab;
 use crate::pages::inputs::{GROUP, PASSWORD, TENANT, USER};
-use crate::visitor::tenant_address;
+use crate::status_icons::StatusIcon;
+use crate::visitor::tenant_url;
 
-pub(super) const KINDS: &[Kind] = &[
-    Kind {
+pub(super) const RESOURCE_TYPES: &[ResourceType] = &[
+    ResourceType {
         path: "/users",
         title: "Users",
         tab: Tab::Access,
-        may: "user_list",
-        one: "user",
+        permission: "user_list",
+        singular: "user",
         keys: &["username"],
         query: &[("_sort", "username"), ("_get_data", "true")],
         columns: &[
             ("User", |user, _| html! { strong { (text(user, "username")) } }),
-            ("State", |user, _| {
+            ("Status", |user, _| {
                 html! {
-                    @if user["is_locked"] == true { (Mark::Ill.with("Locked")) }
-                    @else if user["active"] == false { (Mark::Stop.with("Not active")) }
-                    @else { (Mark::Run.with("Active")) }
+                    @if user["is_locked"] == true { (StatusIcon::Failed.with_label("Locked")) }
+                    @else if user["active"] == false { (StatusIcon::Stopped.with_label("Inactive")) }
+                    @else { (StatusIcon::Active.with_label("Active")) }
                 }
             }),
             ("Roles", |user, _| roles(user)),
             ("Groups", |user, _| html! { (names(&user["groups"])) }),
-            ("Logged in", |user, _| when(&user["last_login_at"])),
+            ("Last login", |user, _| render_relative_time(&user["last_login_at"])),
         ],
         forms: &[
-            New {
-                words: "New user",
-                may: "user_create",
+            ResourceForm {
+                label: "New user",
+                permission: "user_create",
                 fields: || {
                     json!({
-                        "username": {"type": "string", "display_label": "Name"},
+                        "username": {"type": "string", "display_label": "Username"},
                         "password": {"type": PASSWORD, "display_label": "Password", "constraints": [{"min_length": 5}]},
                         "role": {
                             "type": "string", "default": "default", "constraints": [{"valid_values": ["default", "sys_admin"]}],
-                            "display_label": "In the system", "description": "A sys_admin may do everything everywhere.",
+                            "display_label": "System role", "description": "A sys_admin has full access to all tenants.",
                         },
                     })
                 },
@@ -52,55 +52,55 @@ pub(super) const KINDS: &[Kind] = &[
                     let body = json!({"username": values["username"], "password": values["password"], "role": role});
                     (Method::PUT, "/users".to_owned(), body)
                 },
-                tells: None,
+                reveals: None,
             },
-            membership("Give a role", "tenant_add_user", with_role, |values| {
+            membership_form("Assign role", "tenant_add_user", member_and_role_fields, |values| {
                 (Method::PUT, MEMBERS.to_owned(), values.clone())
             }),
-            membership("Change a role", "tenant_update_user", with_role, |values| {
+            membership_form("Change role", "tenant_update_user", member_and_role_fields, |values| {
                 (Method::PATCH, MEMBERS.to_owned(), values.clone())
             }),
-            membership("Take a role away", "tenant_remove_user", member, |values| {
+            membership_form("Revoke role", "tenant_remove_user", member_fields, |values| {
                 (Method::DELETE, MEMBERS.to_owned(), values.clone())
             }),
         ],
-        acts: &[
-            on_user(
+        actions: &[
+            user_action(
                 "Unlock",
                 "user_unlock",
                 |user| user["is_locked"] == true,
-                |user| at("users/unlock", user, "username"),
+                |user| resource_path("users/unlock", user, "username"),
                 || json!({}),
             ),
-            on_user(
+            user_action(
                 "Deactivate",
                 "user_set_activated",
                 |user| user["active"] != false,
-                |user| at("users/active", user, "username"),
+                |user| resource_path("users/active", user, "username"),
                 || json!({"action": "deactivate"}),
             ),
-            on_user(
+            user_action(
                 "Activate",
                 "user_set_activated",
                 |user| user["active"] == false,
-                |user| at("users/active", user, "username"),
+                |user| resource_path("users/active", user, "username"),
                 || json!({"action": "activate"}),
             ),
-            Act::delete(
+            RowAction::delete(
                 "user_delete",
-                "the user has to own nothing, and to be in no tenant or group.",
-                |user| at("users", user, "username"),
+                "The user must not own any resources or belong to any tenant or group.",
+                |user| resource_path("users", user, "username"),
             )
-            .only(|user| user["username"] != "admin"),
+            .offered_if(|user| user["username"] != "admin"),
         ],
-        about: "",
+        description: "",
     },
-    Kind {
+    ResourceType {
         path: "/user-groups",
         title: "Groups",
         tab: Tab::Access,
-        may: "user_group_list",
-        one: "group",
+        permission: "user_group_list",
+        singular: "group",
         keys: &["name"],
         query: &[("_sort", "name"), ("_get_data", "true")],
         columns: &[
@@ -108,68 +108,68 @@ pub(super) const KINDS: &[Kind] = &[
             ("Members", |group, _| html! { (names(&group["users"])) }),
             ("Roles", |group, _| {
                 html! {
-                    @for (tenant, role) in group["tenants"].as_object().into_iter().flatten() { (role_in(tenant, role.as_str().unwrap_or_default(), "")) }
+                    @for (tenant, role) in group["tenants"].as_object().into_iter().flatten() { (render_role(tenant, role.as_str().unwrap_or_default(), "")) }
                 }
             }),
         ],
         forms: &[
-            New {
-                words: "New group",
-                may: "user_group_create",
+            ResourceForm {
+                label: "New group",
+                permission: "user_group_create",
                 fields: || json!({"group_name": {"type": "string", "display_label": "Name"}}),
                 request: |values| (Method::POST, "/user-groups".to_owned(), values.clone()),
-                tells: None,
+                reveals: None,
             },
-            New {
-                words: "Add a user",
-                may: "user_group_add_user",
+            ResourceForm {
+                label: "Add member",
+                permission: "user_group_add_user",
                 fields: || json!({"group_name": {"type": GROUP, "display_label": "Group"}, "username": {"type": USER, "display_label": "User"}}),
                 request: |values| (Method::PUT, "/user-groups/users".to_owned(), values.clone()),
-                tells: None,
+                reveals: None,
             },
-            New {
-                words: "Take a user out",
-                may: "user_group_remove_user",
+            ResourceForm {
+                label: "Remove member",
+                permission: "user_group_remove_user",
                 fields: || json!({"group_name": {"type": GROUP, "display_label": "Group"}, "username": {"type": USER, "display_label": "User"}}),
                 request: |values| (Method::DELETE, "/user-groups/users".to_owned(), values.clone()),
-                tells: None,
+                reveals: None,
             },
         ],
-        acts: &[Act::delete(
+        actions: &[RowAction::delete(
             "user_group_delete",
-            "its members lose the roles that they have by it.",
-            |group| at("user-groups", group, "name"),
+            "Members will lose the roles that this group grants.",
+            |group| resource_path("user-groups", group, "name"),
         )],
-        about: "Users that get their roles together.",
+        description: "Use groups to assign roles to several users.",
     },
-    Kind {
+    ResourceType {
         path: "/tenants",
         title: "Tenants",
         tab: Tab::Access,
-        may: "tenant_list_get_data",
-        one: "tenant",
+        permission: "tenant_list_get_data",
+        singular: "tenant",
         keys: &["name"],
         query: &[("_sort", "name"), ("_get_data", "true")],
         columns: &[
             ("Tenant", |tenant, _| {
                 html! {
-                    a href=(tenant_address(text(tenant, "name"), "")) { (text(tenant, "name")) }
+                    a href=(tenant_url(text(tenant, "name"), "")) { (text(tenant, "name")) }
                 }
             }),
             ("Users", |tenant, _| {
                 html! {
-                    @for (user, roles) in tenant["users"].as_object().into_iter().flatten() { (role_in(user, &names(&roles["roles"]), "")) }
+                    @for (user, roles) in tenant["users"].as_object().into_iter().flatten() { (render_role(user, &names(&roles["roles"]), "")) }
                 }
             }),
             ("Groups", |tenant, _| {
                 html! {
-                    @for (group, role) in tenant["groups"].as_object().into_iter().flatten() { (role_in(group, role.as_str().unwrap_or_default(), "")) }
+                    @for (group, role) in tenant["groups"].as_object().into_iter().flatten() { (render_role(group, role.as_str().unwrap_or_default(), "")) }
                 }
             }),
         ],
-        forms: &[New {
-            words: "New tenant",
-            may: "tenant_create",
+        forms: &[ResourceForm {
+            label: "New tenant",
+            permission: "tenant_create",
             fields: || json!({"name": {"type": "string", "display_label": "Name"}}),
             request: |values| {
                 (
@@ -178,125 +178,129 @@ pub(super) const KINDS: &[Kind] = &[
                     json!({}),
                 )
             },
-            tells: None,
+            reveals: None,
         }],
-        acts: &[Act::delete("tenant_delete", "it has to be empty.", |tenant| {
-            at("tenants", tenant, "name")
-        })
-        .only(|tenant| tenant["name"] != "default_tenant")],
-        about: "",
+        actions: &[
+            RowAction::delete("tenant_delete", "The tenant must be empty.", |tenant| {
+                resource_path("tenants", tenant, "name")
+            })
+            .offered_if(|tenant| tenant["name"] != "default_tenant"),
+        ],
+        description: "",
     },
-    Kind {
+    ResourceType {
         path: "/tokens",
         title: "Tokens",
         tab: Tab::Access,
-        may: "token_get",
-        one: "token",
+        permission: "token_get",
+        singular: "token",
         keys: &["id"],
         query: &[("_sort", "-created_at")],
         columns: &[
             ("Token", |token, _| html! { code { (text(token, "id")) } }),
-            ("Of", |token, _| html! { (text(token, "username")) }),
-            ("For", |token, _| html! { (text(token, "description")) }),
-            ("Last used", |token, _| when(&token["last_used"])),
+            ("Owner", |token, _| html! { (text(token, "username")) }),
+            ("Description", |token, _| html! { (text(token, "description")) }),
+            ("Last used", |token, _| render_relative_time(&token["last_used"])),
             (
-                "Ends",
-                |token, _| html! { @if token["expiration_date"].is_null() { "never" } @else { (when(&token["expiration_date"])) } },
+                "Expires",
+                |token, _| html! { @if token["expiration_date"].is_null() { "Never" } @else { (render_relative_time(&token["expiration_date"])) } },
             ),
         ],
         forms: &[],
-        acts: &[Act::delete("delete_token", "whoever uses it is logged out.", |token| {
-            at("tokens", token, "id")
-        })],
-        about: "",
+        actions: &[RowAction::delete(
+            "delete_token",
+            "Clients that use this token will lose access.",
+            |token| resource_path("tokens", token, "id"),
+        )],
+        description: "",
     },
-    Kind {
+    ResourceType {
         path: "/audit",
-        title: "Audit",
+        title: "Audit log",
         tab: Tab::Access,
-        may: "audit_log_view",
-        one: "change",
+        permission: "audit_log_view",
+        singular: "audit event",
         keys: &["id"],
         query: &[("desc", "true")],
         columns: &[
-            ("When", |change, _| {
-                when(&format!("{}Z", text(change, "created_at")).into())
+            ("Time", |change, _| {
+                render_relative_time(&format!("{}Z", text(change, "created_at")).into())
             }),
-            ("Who", |change, _| html! { strong { (text(change, "creator_name")) } }),
+            ("User", |change, _| html! { strong { (text(change, "creator_name")) } }),
             (
-                "What",
+                "Action",
                 |change, _| html! { (text(change, "operation")) " " (text(change, "ref_table").replace('_', " ")) },
             ),
-            ("Which", |change, _| identity(&change["ref_identifier"])),
-            ("From", |change, _| html! { span.dim { (text(change, "source")) } }),
+            ("Resource", |change, _| render_identifier(&change["ref_identifier"])),
+            ("Source", |change, _| html! { span.dim { (text(change, "source")) } }),
         ],
         forms: &[],
-        acts: &[],
-        about: "Who has changed what stands here.",
+        actions: &[],
+        description: "The audit log records which user changed each resource.",
     },
 ];
 
 const MEMBERS: &str = "/tenants/users";
 
-const fn membership(
-    words: &'static str,
-    may: &'static str,
+const fn membership_form(
+    label: &'static str,
+    permission: &'static str,
     fields: fn() -> Value,
-    request: fn(&Value) -> super::Request,
-) -> New {
-    New {
-        words,
-        may,
+    request: fn(&Value) -> super::ApiRequest,
+) -> ResourceForm {
+    ResourceForm {
+        label,
+        permission,
         fields,
         request,
-        tells: None,
+        reveals: None,
     }
 }
 
-fn member() -> Value {
+fn member_fields() -> Value {
     json!({"username": {"type": USER, "display_label": "User"}, "tenant_name": {"type": TENANT, "display_label": "Tenant"}})
 }
 
-fn with_role() -> Value {
-    let mut fields = member();
+fn member_and_role_fields() -> Value {
+    let mut fields = member_fields();
     let roles = ["viewer", "operations", "user", "manager"];
     fields["role"] = json!({"type": "string", "display_label": "Role", "constraints": [{"valid_values": roles}]});
     fields
 }
 
-const fn on_user(
-    words: &'static str,
-    may: &'static str,
+const fn user_action(
+    label: &'static str,
+    permission: &'static str,
     is_offered: fn(&Value) -> bool,
     path: fn(&Value) -> String,
     body: fn() -> Value,
-) -> Act {
-    Act {
-        words,
-        may,
-        lost: "",
+) -> RowAction {
+    RowAction {
+        label,
+        permission,
+        warning: "",
         is_offered,
         method: Method::POST,
         path,
         body,
-        tells: None,
+        reveals: None,
     }
 }
 
-/// What a user may where, and through whom.
+/// Renders a user's roles by tenant, including the groups that grant them.
 fn roles(user: &Value) -> Markup {
     let (direct, by_group) = (&user["tenant_roles"]["direct"], &user["tenant_roles"]["groups"]);
     html! {
-        @if text(user, "role") == "sys_admin" { (role_in("everywhere", "sys_admin", "")) }
-        @for (tenant, role) in direct.as_object().into_iter().flatten() { (role_in(tenant, role.as_str().unwrap_or_default(), "")) }
+        @if text(user, "role") == "sys_admin" { (render_role("all tenants", "sys_admin", "")) }
+        @for (tenant, role) in direct.as_object().into_iter().flatten() { (render_role(tenant, role.as_str().unwrap_or_default(), "")) }
         @for (tenant, roles) in by_group.as_object().into_iter().flatten() {
-            @for (role, groups) in roles.as_object().into_iter().flatten() { (role_in(tenant, role, &names(groups))) }
+            @for (role, groups) in roles.as_object().into_iter().flatten() { (render_role(tenant, role, &names(groups))) }
         }
     }
 }
 
-fn role_in(place: &str, role: &str, by: &str) -> Markup {
-    html! { span.role { span { (place) } strong { (role) } @if !by.is_empty() { small { "by " (by) } } } }
+fn render_role(scope: &str, role: &str, via_groups: &str) -> Markup {
+    html! { span.role { span { (scope) } strong { (role) } @if !via_groups.is_empty() { small { "via " (via_groups) } } } }
 }
 
 fn names(list: &Value) -> String {
@@ -309,9 +313,9 @@ fn names(list: &Value) -> String {
     names.join(", ")
 }
 
-/// What identifies the thing that was changed, whatever it is.
-fn identity(of: &Value) -> Markup {
-    let fields = of.as_object().into_iter().flatten();
+/// Renders the identifying fields of the resource that an audit entry refers to.
+fn render_identifier(identifier: &Value) -> Markup {
+    let fields = identifier.as_object().into_iter().flatten();
     html! {
         @for (name, value) in fields {
             @let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
@@ -329,11 +333,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_role_says_through_whom_it_is_held() {
+    fn roles_name_the_groups_that_grant_them() {
         let user = json!({"role": "default", "tenant_roles": {"direct": {"a": "viewer"}, "groups": {"b": {"manager": ["g", "h"]}}}});
         let html = roles(&user).into_string();
         assert!(
-            html.contains("<strong>viewer</strong>") && html.contains("by g, h"),
+            html.contains("<strong>viewer</strong>") && html.contains("via g, h"),
             "{html}"
         );
     }

@@ -1,20 +1,20 @@
-//! What a user is offered: what his roles may do. The API decides again when he does it.
+//! A user's permissions, which determine the actions that pages offer. The API checks them again on every request.
 
 use serde_json::Value;
 
-use crate::api::{Api, Refused, text};
+use crate::api::{Api, ApiError, text};
 
-/// A user in a tenant.
+/// A user's roles and permissions in one tenant.
 #[derive(Default)]
-pub(crate) struct Rights {
+pub(crate) struct Permissions {
     pub(crate) username: String,
     roles: Vec<String>,
-    /// Roles by permission.
+    /// The roles that have each permission.
     permissions: Value,
 }
 
-impl Rights {
-    pub(crate) async fn of(api: &Api, tenant: &str) -> Result<Self, Refused> {
+impl Permissions {
+    pub(crate) async fn load(api: &Api, tenant: &str) -> Result<Self, ApiError> {
         let authorization = [("scope", "authorization")];
         let (user, config) = tokio::join!(
             api.get("/user", &[("_get_data", "true")]),
@@ -28,8 +28,8 @@ impl Rights {
                 .into_iter()
                 .flat_map(|roles| roles.keys().cloned()),
         );
-        let own = user["tenants"][tenant]["roles"].as_array().into_iter().flatten();
-        roles.extend(own.filter_map(Value::as_str).map(str::to_owned));
+        let tenant_roles = user["tenants"][tenant]["roles"].as_array().into_iter().flatten();
+        roles.extend(tenant_roles.filter_map(Value::as_str).map(str::to_owned));
         Ok(Self {
             username: text(&user, "username").to_owned(),
             roles,
@@ -37,12 +37,12 @@ impl Rights {
         })
     }
 
-    pub(crate) fn may(&self, permission: &str) -> bool {
-        // No role gives this one.
+    pub(crate) fn allows(&self, permission: &str) -> bool {
+        // No role grants this permission; only the `admin` user has it.
         if permission == "snapshot_restore" {
             return self.username == "admin";
         }
         let mut allowed = self.permissions[permission].as_array().into_iter().flatten();
-        allowed.any(|role| self.roles.iter().any(|own| role == own))
+        allowed.any(|role| self.roles.iter().any(|user_role| role == user_role))
     }
 }

@@ -1,0 +1,125 @@
+//! Formats numbers, times and errors for display.
+
+use jiff::Timestamp;
+use maud::{Markup, html};
+use serde_json::Value;
+
+const SMALL_NUMBERS: [&str; 13] = ["no", "1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12"];
+
+/// Formats a count with its noun, such as `48 deployments`. The plural is formed by adding `s`.
+pub(crate) fn pluralize(number: usize, noun: &str) -> String {
+    let suffix = if number == 1 { "" } else { "s" };
+    match SMALL_NUMBERS.get(number) {
+        Some(word) => format!("{word} {noun}{suffix}"),
+        None => format!("{} {noun}{suffix}", format_number(number)),
+    }
+}
+
+/// Capitalizes the first letter.
+pub(crate) fn capitalize(text: &str) -> String {
+    let mut letters = text.chars();
+    let first = letters.next().map(|first| first.to_uppercase().to_string());
+    first.unwrap_or_default() + letters.as_str()
+}
+
+/// Truncates `text` to `max_chars` characters, including an ellipsis.
+pub(crate) fn truncate(text: &str, max_chars: usize) -> String {
+    if text.chars().count() <= max_chars {
+        return text.to_owned();
+    }
+    text.chars().take(max_chars.saturating_sub(1)).chain(['…']).collect()
+}
+
+/// Formats a number with thousands separators: `1,204`.
+pub(crate) fn format_number(number: usize) -> String {
+    let digits = number.to_string();
+    let mut text = String::new();
+    for (at, digit) in digits.chars().enumerate() {
+        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+            text.push(',');
+        }
+        text.push(digit);
+    }
+    text
+}
+
+/// Parses a timestamp from an API response.
+pub(crate) fn parse_time(value: &Value) -> Option<Timestamp> {
+    value.as_str()?.parse().ok()
+}
+
+/// Formats the duration between two times: `12 s`, `4 min`, `3 h` or `6 days`.
+pub(crate) fn format_duration(from: Timestamp, to: Timestamp) -> String {
+    let seconds = to.duration_since(from).as_secs().max(0);
+    match seconds {
+        0..60 => format!("{seconds} s"),
+        60..3600 => format!("{} min", seconds / 60),
+        3600..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
+/// Formats a relative time. Anything under a minute is "just now", so that the page does not change every second.
+pub(crate) fn ago(at: Timestamp, now: Timestamp) -> String {
+    if now.duration_since(at).as_secs() < 60 {
+        "just now".to_owned()
+    } else {
+        format!("{} ago", format_duration(at, now))
+    }
+}
+
+/// Renders a time of day, which the script converts to the user's time zone.
+pub(crate) fn render_time(at: Timestamp) -> Markup {
+    html! { time datetime=(at) title={(at.strftime("%Y-%m-%d %H:%M:%S")) " UTC"} { (at.strftime("%H:%M:%S")) } }
+}
+
+/// Summarizes an error in one line, without the function and file in which it occurred.
+pub(crate) fn summarize_error(error: &str) -> String {
+    let line = error.lines().next().unwrap_or_default();
+    let task_error = || {
+        let (location, message) = line
+            .strip_prefix("Task failed: ")?
+            .split_once(" (")?
+            .1
+            .split_once("): ")?;
+        let (instance, operation) = location.split_once(':')?;
+        let message = match message.split_once(", exit_code: ") {
+            Some((_, end)) => format!("exit code {}", end.trim_end_matches('`')),
+            None => message.to_owned(),
+        };
+        Some(format!("{} on {instance}: {message}", operation.rsplit('.').next()?))
+    };
+    task_error().unwrap_or_else(|| line.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_and_numbers_are_formatted() {
+        assert_eq!(capitalize(&pluralize(1, "deployment")), "1 deployment");
+        assert_eq!(pluralize(0, "node"), "no nodes");
+        assert_eq!(pluralize(1204, "instance"), "1,204 instances");
+        assert_eq!(
+            (truncate("short", 5), truncate("longer", 5)),
+            ("short".into(), "long…".into())
+        );
+        assert_eq!(format_number(123), "123");
+        assert_eq!(format_number(1_234_567), "1,234,567");
+    }
+
+    #[test]
+    fn relative_times_are_rounded() {
+        let now: Timestamp = "2026-12-20T12:00:00Z".parse().unwrap();
+        for (at, expected) in [
+            ("2026-12-20T12:00:07Z", "just now"),
+            ("2026-12-20T11:59:30Z", "just now"),
+            ("2026-12-20T11:56:30Z", "3 min ago"),
+            ("2026-12-19T10:00:00Z", "26 h ago"),
+            ("2026-12-10T12:00:00Z", "10 days ago"),
+        ] {
+            assert_eq!(ago(at.parse().unwrap(), now), expected);
+        }
+    }
+}

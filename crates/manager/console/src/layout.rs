@@ -1,0 +1,226 @@
+//! The layout around every page: navigation, cluster health and the user menu.
+
+use maud::{Markup, html};
+use serde_json::Value;
+
+use crate::api::{ApiError, items, text};
+use crate::pages::{ResourceType, resource_types};
+use crate::permissions::Permissions;
+use crate::status_icons::{self, StatusIcon};
+use crate::visitor::{Visitor, tenant_url};
+
+/// The navigation section that a page belongs to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Tab {
+    Overview,
+    Deployments,
+    Executions,
+    Events,
+    Blueprints,
+    Resources,
+    Access,
+    Cluster,
+}
+
+pub(crate) const TABS: [(Tab, &str, &str); 5] = [
+    (Tab::Overview, "Overview", ""),
+    (Tab::Deployments, "Deployments", "/deployments"),
+    (Tab::Executions, "Executions", "/executions"),
+    (Tab::Events, "Events", "/events"),
+    (Tab::Blueprints, "Blueprints", "/blueprints"),
+];
+
+/// A page's content, without the layout.
+pub(crate) struct Page {
+    /// Title of the browser window.
+    pub(crate) title: String,
+    pub(crate) tab: Option<Tab>,
+    pub(crate) main: Markup,
+    /// Whether the page shows work in progress and is therefore likely to change.
+    pub(crate) is_active: bool,
+}
+
+impl Page {
+    pub(crate) fn new(title: impl Into<String>, tab: Tab, main: Markup) -> Self {
+        Self {
+            title: title.into(),
+            tab: Some(tab),
+            main,
+            is_active: false,
+        }
+    }
+
+    pub(crate) fn with_activity(self, is_active: bool) -> Self {
+        Self { is_active, ..self }
+    }
+}
+
+/// Builds the error page for a failed request.
+pub(crate) fn error_page(error: &ApiError) -> Page {
+    let title = match error.status.as_u16() {
+        404 => "Not found",
+        403 => "Access denied",
+        503 => "Service unavailable",
+        _ => "Request failed",
+    };
+    Page {
+        title: title.to_owned(),
+        tab: None,
+        is_active: false,
+        main: html! {
+            div.head { div { h1 { (title) } p { (error) } } }
+        },
+    }
+}
+
+/// A page including its layout.
+pub(crate) struct RenderedPage {
+    pub(crate) title: String,
+    /// The content of the `body` element.
+    pub(crate) html: Markup,
+    /// The console origins of all cluster nodes.
+    pub(crate) nodes: Vec<String>,
+    /// Whether the page shows the result of a form submission, which live updates must not replace.
+    pub(crate) is_static: bool,
+    pub(crate) is_active: bool,
+}
+
+/// Returns the origins of all nodes, including this one.
+pub(crate) fn nodes(cluster: &Value) -> Vec<String> {
+    let address = |node: &Value| match (text(node, "address"), node["ports"]["rest"].as_u64()) {
+        ("", _) | (_, None) => None,
+        (address, Some(443)) => Some(format!("https://{address}")),
+        (address, Some(port)) => Some(format!("https://{address}:{port}")),
+    };
+    cluster["nodes"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(address)
+        .collect()
+}
+
+pub(crate) async fn render_layout(visitor: &Visitor, page: Page) -> RenderedPage {
+    let (cluster, tenants, permissions) = tokio::join!(
+        visitor.console.cluster.status_or_stale(),
+        visitor.api.get("/tenants", &[("_include", "name")]),
+        visitor.permissions(),
+    );
+    // Errors are ignored here, because an incomplete top bar is better than no page.
+    let tenants = tenants.unwrap_or_default();
+    let permissions = permissions.ok();
+    let username = permissions.map_or("", |permissions| &permissions.username);
+    let aria_current = |tab: Tab| (page.tab == Some(tab)).then_some("page");
+    let html = html! {
+        (status_icons::sprite())
+        a.skip.button href="#main" { "Skip to content" }
+        header.bar {
+            a.brand href=(visitor.page_url("")) { "Conclave" }
+            button.burger popovertarget="nav" { "Menu" }
+            nav.nav #nav popover aria-label="Main" {
+                @for (tab, name, address) in TABS {
+                    a href=(visitor.page_url(address)) aria-current=[aria_current(tab)] { (name) }
+                }
+                (render_menu(visitor, permissions, "Resources", Tab::Resources, aria_current(Tab::Resources)))
+                (render_menu(visitor, permissions, "Access", Tab::Access, aria_current(Tab::Access)))
+                a href=(visitor.page_url("/cluster")) aria-current=[aria_current(Tab::Cluster)] { "Cluster " (render_node_icons(&cluster)) }
+            }
+            p.notice role="status" { @if visitor.is_failed_over { "Connected to " (text(&cluster, "answered_by")) } }
+            button.quiet.wideonly type="button" popovertarget="go-to" { "Search " kbd { "Ctrl K" } }
+            details.drop name="menu" {
+                summary.dim { (visitor.tenant) " / " (username) }
+                div.menu.end {
+                    @for tenant in items(&tenants).iter().map(|tenant| text(tenant, "name")) {
+                        @if tenant != visitor.tenant {
+                            a href=(tenant_url(tenant, "")) { "Switch to " (tenant) }
+                        }
+                    }
+                    a href=(visitor.page_url("/api")) { "REST API" }
+                    button type="button" popovertarget="keys" { "Keyboard shortcuts" }
+                    button type="button" data-theme-switch { "Toggle theme" }
+                    form method="post" action="/console/logout" { button { "Log out" } }
+                }
+            }
+        }
+        main #main { (page.main) }
+        // The script fills these elements.
+        footer #ways data-own { p role="status" {} p.sr role="status" {} div {} }
+        (render_shortcut_popovers(visitor))
+    };
+    RenderedPage {
+        title: page.title,
+        html,
+        nodes: nodes(&cluster),
+        is_static: visitor.is_submission,
+        is_active: page.is_active,
+    }
+}
+
+const SHORTCUTS: [(&str, &str); 8] = [
+    ("Ctrl K", "Search deployments, blueprints and pages"),
+    ("/", "Search this page"),
+    ("j, k", "Next or previous row"),
+    ("g d", "Go to Deployments"),
+    ("g e", "Go to Executions"),
+    ("g b", "Go to Blueprints"),
+    ("g c", "Go to Cluster"),
+    ("?", "Show keyboard shortcuts"),
+];
+
+/// Renders the popovers that keyboard shortcuts open.
+fn render_shortcut_popovers(visitor: &Visitor) -> Markup {
+    html! {
+        form.sure.field #go-to popover action=(visitor.page_url("/go")) role="search" {
+            label for="wanted" { "Search deployments, blueprints and pages" }
+            input #wanted name="search" autocomplete="off" required autofocus;
+        }
+        section.sure #keys popover aria-label="Keyboard shortcuts" {
+            dl.pairs.keys { @for (key, description) in SHORTCUTS { dt { kbd { (key) } } dd { (description) } } }
+            label.tick.row { input #single-keys type="checkbox" checked; "Enable single-key shortcuts" }
+        }
+    }
+}
+
+/// Renders a menu of the resource lists that the user may see.
+fn render_menu(
+    visitor: &Visitor,
+    permissions: Option<&Permissions>,
+    title: &str,
+    tab: Tab,
+    current: Option<&str>,
+) -> Markup {
+    let is_visible = |kind: &&ResourceType| {
+        kind.tab == tab && permissions.is_some_and(|permissions| permissions.allows(kind.permission))
+    };
+    let kinds: Vec<&ResourceType> = resource_types().filter(is_visible).collect();
+    html! {
+        @if !kinds.is_empty() {
+            details.drop name="menu" aria-current=[current] {
+                summary { (title) }
+                div.menu { @for kind in kinds { a href=(visitor.page_url(kind.path)) { (kind.title) } } }
+            }
+        }
+    }
+}
+
+/// Renders one status icon per node.
+fn render_node_icons(cluster: &Value) -> Markup {
+    let nodes = cluster["nodes"].as_array().into_iter().flatten();
+    html! {
+        span.trio {
+            @for node in nodes {
+                @let (icon, description) = node_status(node);
+                (icon.with_aria_label(&format!("{}: {description}", text(node, "name"))))
+            }
+        }
+    }
+}
+
+/// Returns the status icon and label of a node.
+pub(crate) fn node_status(node: &Value) -> (StatusIcon, &'static str) {
+    match text(node, "status") {
+        "healthy" => (StatusIcon::Active, "Healthy"),
+        "degraded" => (StatusIcon::Warning, "Degraded"),
+        _ => (StatusIcon::Failed, "Unavailable"),
+    }
+}

@@ -1,0 +1,71 @@
+//! The page that adds a node to the cluster.
+
+use std::sync::Arc;
+
+use axum::response::Response;
+use http::{Method, StatusCode};
+use maud::{Markup, html};
+use serde_json::json;
+
+use super::overview::copy_button;
+use crate::api::{ApiError, encode, text};
+use crate::form_data::FormData;
+use crate::layout::{Page, Tab};
+use crate::live::page_response;
+use crate::status_icons::StatusIcon;
+use crate::visitor::Visitor;
+
+pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
+    Ok(render(&visitor, &render_form(&FormData::default(), None)))
+}
+
+fn render(visitor: &Visitor, content: &Markup) -> Page {
+    let main = html! {
+        p.crumb { a.plain href=(visitor.page_url("/cluster")) { "Cluster" } }
+        div.head { div { h1 { "Add node" } p.dim { "First install Conclave on the new machine, and set its name and address in node.yaml." } } }
+        (content)
+    };
+    Page::new("Add node", Tab::Cluster, main)
+}
+
+fn render_form(fields: &FormData, error: Option<&ApiError>) -> Markup {
+    html! {
+        form.form method="post" {
+            @if let Some(error) = error { p.say role="alert" { (StatusIcon::Failed.decorative()) span { (error) } } }
+            @for (name, caption) in [("name", "Name"), ("address", "Address")] {
+                div.field { label for=(name) { (caption) } input id=(name) name=(name) value=(fields.get(name)) required autocomplete="off"; }
+            }
+            div.row { button.main { "Create join token" } }
+        }
+    }
+}
+
+/// Creates a join token and shows the command that the new node must run.
+pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response {
+    let name = fields.get("name").trim();
+    let body = json!({"node_name": name, "host_ip": fields.get("address").trim()});
+    let invitation = match visitor
+        .api
+        .send(Method::PUT, &format!("/cluster/nodes/{}", encode(name)), &body)
+        .await
+    {
+        Ok(invitation) => invitation,
+        Err(error) => {
+            return page_response(
+                &visitor,
+                error.status,
+                render(&visitor, &render_form(&fields, Some(&error))),
+            )
+            .await;
+        }
+    };
+    let (token, peer) = (text(&invitation, "credentials"), text(&invitation["required"], "peer"));
+    let content = html! {
+        section.area.told role="status" {
+            h2 { "Run this command on " (name) ", then start its manager" }
+            div.cmd { code.revealed { "CONCLAVE_JOIN_TOKEN=" (token) " conclave cluster join --peer " (peer) } (copy_button()) }
+            p.dim.small { "The token can be used only once. It will be hidden after 30 seconds." }
+        }
+    };
+    page_response(&visitor, StatusCode::OK, render(&visitor, &content)).await
+}

@@ -1,0 +1,85 @@
+//! The "Get started" page, which replaces the overview in a tenant without deployments.
+
+use std::sync::Arc;
+
+use axum::response::Response;
+use http::{Method, StatusCode};
+use maud::html;
+use serde_json::json;
+
+use super::overview::copy_button;
+use super::{deploy, upload};
+use crate::api::ApiError;
+use crate::form_data::FormData;
+use crate::layout::{Page, Tab};
+use crate::live::error_response;
+use crate::visitor::Visitor;
+
+/// ID of the example blueprint and its deployment.
+const EXAMPLE_ID: &str = "conclave-example";
+
+pub(super) async fn page(visitor: &Visitor) -> Result<Page, ApiError> {
+    let permissions = visitor.permissions().await?;
+    let may_upload = permissions.allows("blueprint_upload");
+    let main = html! {
+        div.head { div { h1 { "Get started" } } }
+        ol.ways {
+            @if may_upload && permissions.allows("deployment_create") && permissions.allows("execution_start") {
+                li { div {
+                    h2 { "Install the example" }
+                    p { "The example writes a web page to a directory under /tmp on a manager. It installs in about 1 second." }
+                    form.row method="post" data-once { button.main { "Install example" } }
+                } }
+            }
+            @if may_upload {
+                li { div {
+                    h2 { "Upload a blueprint" }
+                    p { "A blueprint describes an application's topology and how to install it. It is validated before it is stored." }
+                    p.row { a.button href=(visitor.page_url("/upload")) { "Upload blueprint" } a.button href=(visitor.page_url("/blueprints")) { "Browse blueprints" } }
+                } }
+            }
+            li { div {
+                h2 { "Use the CLI" }
+                div.cmd.area { code { "pip install cloudify==7.0.5" } (copy_button()) }
+                div.cmd.area { code { "cfy profiles use ADDRESS -u USER -p PASSWORD -t " (visitor.tenant) " --ssl" } (copy_button()) }
+                div.cmd.area { code { "cfy install blueprint.yaml -b hello -d hello" } (copy_button()) }
+            } }
+        }
+    };
+    Ok(Page::new("Get started", Tab::Overview, main))
+}
+
+/// Installs the example and redirects to its execution.
+pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response {
+    match create(&visitor).await {
+        Ok(()) => deploy::install(&visitor, EXAMPLE_ID, &fields).await,
+        Err(error) => error_response(&visitor, &error).await,
+    }
+}
+
+async fn create(visitor: &Visitor) -> Result<(), ApiError> {
+    // A blueprint or deployment from an earlier attempt is reused.
+    let ignore_conflict = |result: Result<_, ApiError>| match result {
+        Err(error) if error.status != StatusCode::CONFLICT => Err(error),
+        _ => Ok(()),
+    };
+    let mut packed = tar::Builder::new(Vec::new());
+    for (path, text) in conclave_blueprint::EXAMPLE {
+        upload::pack(&mut packed, &format!("{EXAMPLE_ID}/{path}"), text.as_bytes())?;
+    }
+    let archive = packed.into_inner().map_err(upload::pack_error)?;
+    ignore_conflict(
+        visitor
+            .api
+            .upload(Method::PUT, &format!("/blueprints/{EXAMPLE_ID}"), archive.into())
+            .await,
+    )?;
+    let body =
+        json!({"blueprint_id": EXAMPLE_ID, "inputs": {"work_dir": format!("/tmp/{EXAMPLE_ID}-{}", visitor.tenant)}});
+    ignore_conflict(
+        visitor
+            .api
+            .send(Method::PUT, &format!("/deployments/{EXAMPLE_ID}"), &body)
+            .await,
+    )
+}
