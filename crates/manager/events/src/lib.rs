@@ -1,23 +1,22 @@
-//! Logs and events on their way between operations, brokers and the record.
+//! Moves logs and events from operations and brokers into the database.
 //!
-//! [`EventOutlet`] stores the lines of a manager's own operations. [`EventPipeline`] stores what others publish to this node's broker, each
-//! message once.
+//! [`EventSink`] stores the lines of a manager's own operations. [`EventPipeline`] stores the messages that other
+//! producers publish to this node's broker, and deduplicates them.
 //!
-//! Wire format: docs/reference/messages.md#format. This crate knows nothing of AMQP (`messaging` does) and of SQL
-//! (`store` does).
+//! The wire format is described in docs/reference/messages.md#format. This crate contains no AMQP code (see
+//! `messaging`) and no SQL (see `store`).
 
-mod identity;
-mod outlet;
+mod content_ids;
+mod database;
 mod parking;
 mod pipeline;
 mod posted;
-mod recent;
-mod record;
 mod retention;
+mod sink;
 mod wire;
 
-pub use outlet::{EventOutlet, OutletStatus};
 pub use pipeline::{EventPipeline, PipelineOptions, PipelineStatus};
-pub use posted::{Poster, posted};
-pub use retention::expire;
-pub use wire::{Malformed, parse};
+pub use posted::{EventOrigin, parse_posted};
+pub use retention::run_retention;
+pub use sink::{EventSink, EventSinkStatus, LineFilter};
+pub use wire::{MalformedMessage, parse};

@@ -1,7 +1,7 @@
-//! Messages whose execution is not known yet. Pure.
+//! Holds ("parks") messages whose execution is not known yet. It does no I/O.
 //!
-//! A producer may be faster than the row of its execution is visible here. So such a message waits for some seconds, is
-//! looked up again, and only then given up.
+//! A producer's message can arrive before its execution's row is visible on this node. Such a message is kept for a few
+//! seconds while the lookup is retried, and is dropped only after that.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,41 +9,41 @@ use std::time::Duration;
 use conclave_types::ExecutionId;
 use tokio::time::Instant;
 
-/// How long a message waits.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
-/// How often the record is asked again.
-pub(crate) const LOOK_AGAIN: Duration = Duration::from_millis(250);
+/// How long a message stays parked before it is dropped.
+pub(crate) const PARK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval between database lookups for the executions of parked messages.
+pub(crate) const LOOKUP_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The waiting messages, oldest first.
+/// The parked messages, oldest first.
 #[derive(Debug)]
-pub(crate) struct Parking<T> {
-    places: usize,
+pub(crate) struct ParkingQueue<T> {
+    capacity: usize,
     waiting: VecDeque<Parked<T>>,
-    next_look: Option<Instant>,
+    next_lookup: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct Parked<T> {
     execution: ExecutionId,
-    until: Instant,
+    deadline: Instant,
     item: T,
 }
 
-/// What leaves the parking place.
+/// The messages that one check removes from the queue.
 #[derive(Debug)]
-pub(crate) struct Leaving<T> {
-    /// Their executions are known by now.
+pub(crate) struct Released<T> {
+    /// Messages whose executions now exist.
     pub(crate) known: Vec<T>,
-    /// They have waited long enough.
-    pub(crate) given_up: Vec<(ExecutionId, T)>,
+    /// Messages that have reached `PARK_TIMEOUT`.
+    pub(crate) expired: Vec<(ExecutionId, T)>,
 }
 
-impl<T> Parking<T> {
-    pub(crate) fn new(places: usize) -> Self {
+impl<T> ParkingQueue<T> {
+    pub(crate) fn new(capacity: usize) -> Self {
         Self {
-            places,
+            capacity,
             waiting: VecDeque::new(),
-            next_look: None,
+            next_lookup: None,
         }
     }
 
@@ -51,22 +51,26 @@ impl<T> Parking<T> {
         self.waiting.len()
     }
 
-    /// Takes one; when all places are taken, the oldest has to go.
+    /// Parks a message. If the queue is full, it evicts and returns the oldest one.
     pub(crate) fn park(&mut self, now: Instant, execution: ExecutionId, item: T) -> Option<(ExecutionId, T)> {
-        let until = now + PATIENCE;
-        self.waiting.push_back(Parked { execution, until, item });
-        self.next_look.get_or_insert(now + LOOK_AGAIN);
-        let crowded = self.waiting.len() > self.places;
-        let oldest = crowded.then(|| self.waiting.pop_front()).flatten()?;
+        let deadline = now + PARK_TIMEOUT;
+        self.waiting.push_back(Parked {
+            execution,
+            deadline,
+            item,
+        });
+        self.next_lookup.get_or_insert(now + LOOKUP_INTERVAL);
+        let is_over_capacity = self.waiting.len() > self.capacity;
+        let oldest = is_over_capacity.then(|| self.waiting.pop_front()).flatten()?;
         Some((oldest.execution, oldest.item))
     }
 
-    /// When to look again.
-    pub(crate) fn next_look(&self) -> Option<Instant> {
-        self.next_look
+    /// Returns the time of the next lookup, if one is scheduled.
+    pub(crate) fn next_lookup(&self) -> Option<Instant> {
+        self.next_lookup
     }
 
-    /// The executions that are waited for.
+    /// Returns the distinct executions of the parked messages.
     pub(crate) fn executions(&self) -> Vec<ExecutionId> {
         let mut ids: Vec<ExecutionId> = self.waiting.iter().map(|parked| parked.execution).collect();
         ids.sort_unstable();
@@ -74,23 +78,23 @@ impl<T> Parking<T> {
         ids
     }
 
-    /// Lets go of those that are known and of those that have waited long enough.
-    pub(crate) fn look(&mut self, now: Instant, is_known: impl Fn(ExecutionId) -> bool) -> Leaving<T> {
-        let mut leaving = Leaving {
+    /// Removes and returns the messages whose executions are now known and those that have expired.
+    pub(crate) fn release(&mut self, now: Instant, is_known: impl Fn(ExecutionId) -> bool) -> Released<T> {
+        let mut released = Released {
             known: Vec::new(),
-            given_up: Vec::new(),
+            expired: Vec::new(),
         };
         for parked in std::mem::take(&mut self.waiting) {
             if is_known(parked.execution) {
-                leaving.known.push(parked.item);
-            } else if parked.until <= now {
-                leaving.given_up.push((parked.execution, parked.item));
+                released.known.push(parked.item);
+            } else if parked.deadline <= now {
+                released.expired.push((parked.execution, parked.item));
             } else {
                 self.waiting.push_back(parked);
             }
         }
-        self.next_look = (!self.waiting.is_empty()).then(|| now + LOOK_AGAIN);
-        leaving
+        self.next_lookup = (!self.waiting.is_empty()).then(|| now + LOOKUP_INTERVAL);
+        released
     }
 }
 
@@ -105,29 +109,29 @@ mod tests {
     }
 
     #[test]
-    fn messages_wait_until_known_or_too_old() {
-        let (now, mut parking) = (Instant::now(), Parking::new(10));
-        assert_eq!(parking.next_look(), None);
+    fn messages_stay_parked_until_known_or_expired() {
+        let (now, mut parking) = (Instant::now(), ParkingQueue::new(10));
+        assert_eq!(parking.next_lookup(), None);
         assert!(parking.park(now, execution(1), "a").is_none());
         assert!(parking.park(now, execution(2), "b").is_none());
         assert!(parking.park(now, execution(1), "c").is_none());
-        assert_eq!(parking.next_look(), Some(now + LOOK_AGAIN));
+        assert_eq!(parking.next_lookup(), Some(now + LOOKUP_INTERVAL));
         assert_eq!(parking.executions(), [execution(1), execution(2)]);
-        let leaving = parking.look(now + LOOK_AGAIN, |id| id == execution(1));
+        let released = parking.release(now + LOOKUP_INTERVAL, |id| id == execution(1));
         assert_eq!(
-            (leaving.known, leaving.given_up.len(), parking.len()),
+            (released.known, released.expired.len(), parking.len()),
             (vec!["a", "c"], 0, 1)
         );
-        let leaving = parking.look(now + PATIENCE, |_| false);
+        let released = parking.release(now + PARK_TIMEOUT, |_| false);
         assert_eq!(
-            (leaving.given_up, parking.next_look()),
+            (released.expired, parking.next_lookup()),
             (vec![(execution(2), "b")], None)
         );
     }
 
     #[test]
-    fn a_crowd_pushes_the_oldest_out() {
-        let (now, mut parking) = (Instant::now(), Parking::new(1));
+    fn full_queue_evicts_the_oldest_message() {
+        let (now, mut parking) = (Instant::now(), ParkingQueue::new(1));
         assert!(parking.park(now, execution(1), "a").is_none());
         assert_eq!(parking.park(now, execution(2), "b"), Some((execution(1), "a")));
         assert_eq!(parking.len(), 1);

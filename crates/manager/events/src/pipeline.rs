@@ -1,59 +1,60 @@
-//! From this node's broker into the record.
+//! Consumes logs and events from this node's broker and stores them in the database.
 //!
-//! Batches form by themselves: what arrives while one is being committed is the next. Nothing waits for a timer, so that a
-//! line is visible as soon as its commit is acknowledged. Messages are acknowledged after the commit; when the database is
-//! away, they wait in the broker.
+//! The messages that arrive while one batch is being committed form the next batch. No timer delays a batch, so a line
+//! is visible as soon as its commit is acknowledged. Messages are acknowledged after the commit, so they stay in the
+//! broker while the database is unavailable.
 
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use conclave_messaging::{Access, BrokerAddress, Consumer, ConsumerOptions, Delivery, Queue};
+use conclave_messaging::{BrokerAddress, BrokerCredentials, Consumer, ConsumerOptions, Delivery, Queue};
 use conclave_runtime::{Shutdown, Tasks, clock};
 use conclave_store::Store;
 use conclave_types::{EventRecord, ExecutionId};
+use lru::LruCache;
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use crate::identity::ContentIds;
-use crate::parking::Parking;
-use crate::recent::Recent;
-use crate::record::{Stopping, insert, known};
+use crate::content_ids::ContentIds;
+use crate::database::{Stopping, existing_executions, insert};
+use crate::parking::ParkingQueue;
 use crate::wire::parse;
 
-/// Records in one transaction.
-const BATCH: usize = 500;
-/// The next batch arrives while one is committed, and unknown ones may wait beside.
+/// The maximum number of records in one transaction.
+const MAX_BATCH_SIZE: usize = 500;
+/// The prefetch limit. It covers the batch that is being committed, the next batch, and the parked messages.
 const PREFETCH: u16 = 1500;
-/// Messages of unknown executions must not take the whole prefetch.
-const PARKED_MAX: usize = 500;
-/// Executions that are remembered to exist.
-const KNOWN: usize = 10_000;
+/// The limit for parked messages, which keeps messages of unknown executions from using the entire prefetch.
+const MAX_PARKED: usize = 500;
+/// The capacity of the cache of executions that are known to exist.
+const EXECUTION_CACHE_CAPACITY: NonZeroUsize = NonZeroUsize::new(20_000).unwrap();
 
-/// What the pipeline needs.
+/// The settings and dependencies of an [`EventPipeline`].
 pub struct PipelineOptions {
     /// This node's broker.
     pub broker: BrokerAddress,
-    /// How to log in.
-    pub access: Access,
-    /// The record.
+    /// The broker credentials.
+    pub access: BrokerCredentials,
     pub store: Store,
-    /// Whether the record is as this program needs it; until then the messages wait in the broker.
+    /// Becomes true when the database is ready for this version of the program. Until then, messages stay in the
+    /// broker.
     pub ready: watch::Receiver<bool>,
 }
 
-/// What the status API shows; numbers since the start.
+/// The pipeline's state for the status API. Counters start at zero when the manager starts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PipelineStatus {
-    /// Whether it is connected to the broker.
+    /// Whether the consumer is connected to the broker.
     pub consuming: bool,
-    /// Messages that are recorded.
+    /// Messages that were stored.
     pub recorded: u64,
-    /// Messages that could not be read or stored.
+    /// Messages that could not be parsed or stored.
     pub rejected: u64,
-    /// Messages of executions that do not exist.
+    /// Messages that were dropped because their execution does not exist.
     pub unknown: u64,
-    /// Messages that wait for their execution to appear.
+    /// Messages that are waiting for their execution to appear.
     pub parked: usize,
 }
 
@@ -65,7 +66,7 @@ struct Counts {
     parked: AtomicUsize,
 }
 
-/// Stores what comes out of this node's broker. Cheap to clone.
+/// A handle to the tasks that store the messages from this node's broker. Cheap to clone.
 #[derive(Clone)]
 pub struct EventPipeline {
     consumer: Consumer,
@@ -73,29 +74,28 @@ pub struct EventPipeline {
 }
 
 impl EventPipeline {
-    /// Starts the tasks.
+    /// Starts the consumer and the task that stores its messages.
     pub fn start(options: PipelineOptions, tasks: &Tasks) -> Self {
-        let consuming = ConsumerOptions {
+        let consumer_options = ConsumerOptions {
             broker: options.broker,
             access: options.access,
             queue: Queue::LogsEvents,
             prefetch: PREFETCH,
         };
-        let (consumer, deliveries) = Consumer::start(consuming, tasks);
+        let (consumer, deliveries) = Consumer::start(consumer_options, tasks);
         let counts = Arc::<Counts>::default();
-        let task = Task {
+        let task = PipelineTask {
             store: options.store,
             counts: Arc::clone(&counts),
             ids: ContentIds::new(),
-            known: Recent::new(KNOWN),
-            parking: Parking::new(PARKED_MAX),
+            known: LruCache::new(EXECUTION_CACHE_CAPACITY),
+            parking: ParkingQueue::new(MAX_PARKED),
             shutdown: tasks.shutdown(),
         };
         tasks.spawn("event pipeline", task.run(deliveries, options.ready));
         Self { consumer, counts }
     }
 
-    /// How it is.
     pub fn status(&self) -> PipelineStatus {
         PipelineStatus {
             consuming: !self.consumer.brokers().is_empty(),
@@ -107,52 +107,52 @@ impl EventPipeline {
     }
 }
 
-struct Arrived {
+struct ParsedMessage {
     record: EventRecord,
     delivery: Delivery,
 }
 
-struct Task {
+struct PipelineTask {
     store: Store,
     counts: Arc<Counts>,
     ids: ContentIds,
-    known: Recent<ExecutionId, ()>,
-    parking: Parking<Arrived>,
+    known: LruCache<ExecutionId, ()>,
+    parking: ParkingQueue<ParsedMessage>,
     shutdown: Shutdown,
 }
 
-impl Task {
+impl PipelineTask {
     async fn run(mut self, mut deliveries: mpsc::Receiver<Delivery>, mut ready: watch::Receiver<bool>) {
-        let mut batch = Vec::with_capacity(BATCH);
+        let mut batch = Vec::with_capacity(MAX_BATCH_SIZE);
         let shutdown = self.shutdown.clone();
         if !matches!(shutdown.run_until(ready.wait_for(|ready| *ready)).await, Some(Ok(_))) {
             return;
         }
         loop {
-            let look = self.parking.next_look();
-            let look_again = async {
-                match look {
+            let lookup_at = self.parking.next_lookup();
+            let lookup_timer = async {
+                match lookup_at {
                     Some(at) => tokio::time::sleep_until(at).await,
                     None => std::future::pending().await,
                 }
             };
             let count = tokio::select! {
                 () = shutdown.requested() => return,
-                count = deliveries.recv_many(&mut batch, BATCH) => Some(count),
-                () = look_again => None,
+                count = deliveries.recv_many(&mut batch, MAX_BATCH_SIZE) => Some(count),
+                () = lookup_timer => None,
             };
-            if count == Some(0) || self.take(&mut batch).await.is_err() {
-                // Nothing is lost: what is not acknowledged comes again.
+            if count == Some(0) || self.process_batch(&mut batch).await.is_err() {
+                // No messages are lost, because the broker redelivers unacknowledged ones.
                 return;
             }
         }
     }
 
-    async fn take(&mut self, batch: &mut Vec<Delivery>) -> Result<(), Stopping> {
-        let mut arrived = Vec::with_capacity(batch.len());
+    async fn process_batch(&mut self, batch: &mut Vec<Delivery>) -> Result<(), Stopping> {
+        let mut parsed = Vec::with_capacity(batch.len());
         for delivery in batch.drain(..) {
-            match self.read(&delivery) {
-                Ok(record) => arrived.push(Arrived { record, delivery }),
+            match self.parse_delivery(&delivery) {
+                Ok(record) => parsed.push(ParsedMessage { record, delivery }),
                 Err(error) => {
                     self.counts.rejected.fetch_add(1, Ordering::Relaxed);
                     let body = String::from_utf8_lossy(&delivery.body);
@@ -162,66 +162,72 @@ impl Task {
                 }
             }
         }
-        let ready = self.sort_out(arrived).await?;
+        let ready = self.select_ready(parsed).await?;
         self.store(ready).await
     }
 
-    fn read(&mut self, delivery: &Delivery) -> Result<EventRecord, crate::wire::Malformed> {
-        let named = delivery.message_id.as_deref().and_then(|id| id.parse().ok());
-        let id = || named.unwrap_or_else(|| self.ids.next(delivery.session, &delivery.body));
+    fn parse_delivery(&mut self, delivery: &Delivery) -> Result<EventRecord, crate::wire::MalformedMessage> {
+        let message_id = delivery.message_id.as_deref().and_then(|id| id.parse().ok());
+        let id = || message_id.unwrap_or_else(|| self.ids.next_id(delivery.session, &delivery.body));
         parse(&delivery.body, id, clock::now())
     }
 
-    /// Those of known executions; the others are parked, or given up when they were for long.
-    async fn sort_out(&mut self, arrived: Vec<Arrived>) -> Result<Vec<Arrived>, Stopping> {
+    /// Returns the messages whose executions exist, including parked ones that now qualify. Parks the others, and drops
+    /// those that have been parked for too long.
+    async fn select_ready(&mut self, parsed: Vec<ParsedMessage>) -> Result<Vec<ParsedMessage>, Stopping> {
         let now = Instant::now();
-        let looks = self.parking.next_look().is_some_and(|at| at <= now);
-        let mut asked = if looks { self.parking.executions() } else { Vec::new() };
-        asked.extend(arrived.iter().map(|arrived| arrived.record.execution_id));
-        asked.sort_unstable();
-        asked.dedup();
-        asked.retain(|id| !self.known.contains(id));
-        if !asked.is_empty() {
-            let known = known(&self.store, &asked, &self.shutdown).await?;
-            known.iter().for_each(|id| *self.known.entry(id) = ());
-        }
-        let mut ready = Vec::with_capacity(arrived.len());
-        if looks {
-            let leaving = self.parking.look(now, |id| self.known.contains(&id));
-            ready.extend(leaving.known);
-            for (execution, unknown) in leaving.given_up {
-                self.give_up(execution, unknown).await;
+        let is_lookup_due = self.parking.next_lookup().is_some_and(|at| at <= now);
+        let mut lookup_ids = if is_lookup_due {
+            self.parking.executions()
+        } else {
+            Vec::new()
+        };
+        lookup_ids.extend(parsed.iter().map(|parsed| parsed.record.execution_id));
+        lookup_ids.sort_unstable();
+        lookup_ids.dedup();
+        lookup_ids.retain(|id| self.known.get(id).is_none());
+        if !lookup_ids.is_empty() {
+            let known = existing_executions(&self.store, &lookup_ids, &self.shutdown).await?;
+            for id in known {
+                self.known.put(id, ());
             }
         }
-        for item in arrived {
+        let mut ready = Vec::with_capacity(parsed.len());
+        if is_lookup_due {
+            let released = self.parking.release(now, |id| self.known.contains(&id));
+            ready.extend(released.known);
+            for (execution, unknown) in released.expired {
+                self.drop_unknown(execution, unknown).await;
+            }
+        }
+        for item in parsed {
             let execution = item.record.execution_id;
             if self.known.contains(&execution) {
-                *self.known.entry(&execution) = ();
                 ready.push(item);
-            } else if let Some((execution, crowded_out)) = self.parking.park(now, execution, item) {
-                self.give_up(execution, crowded_out).await;
+            } else if let Some((execution, evicted)) = self.parking.park(now, execution, item) {
+                self.drop_unknown(execution, evicted).await;
             }
         }
         self.counts.parked.store(self.parking.len(), Ordering::Relaxed);
         Ok(ready)
     }
 
-    async fn give_up(&self, execution: ExecutionId, unknown: Arrived) {
+    async fn drop_unknown(&self, execution: ExecutionId, unknown: ParsedMessage) {
         self.counts.unknown.fetch_add(1, Ordering::Relaxed);
         tracing::warn!(%execution, text = unknown.record.message, "dropped a message for an unknown execution");
         unknown.delivery.ack().await;
     }
 
-    async fn store(&self, ready: Vec<Arrived>) -> Result<(), Stopping> {
+    async fn store(&self, ready: Vec<ParsedMessage>) -> Result<(), Stopping> {
         if ready.is_empty() {
             return Ok(());
         }
         let (records, deliveries): (Vec<EventRecord>, Vec<Delivery>) =
             ready.into_iter().map(|item| (item.record, item.delivery)).unzip();
-        let refused = insert(&self.store, &records, &self.shutdown).await?;
-        let stored = (records.len() - refused.len()) as u64;
+        let rejected = insert(&self.store, &records, &self.shutdown).await?;
+        let stored = (records.len() - rejected.len()) as u64;
         self.counts.recorded.fetch_add(stored, Ordering::Relaxed);
-        self.counts.rejected.fetch_add(refused.len() as u64, Ordering::Relaxed);
+        self.counts.rejected.fetch_add(rejected.len() as u64, Ordering::Relaxed);
         for delivery in &deliveries {
             delivery.ack().await;
         }

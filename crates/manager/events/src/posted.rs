@@ -1,50 +1,50 @@
-//! Lines that arrive over the REST API: the libraries of plugins post them there, one by one. Pure.
+//! Parses the log lines and events that plugin libraries post, one at a time, to the REST API. It does no I/O.
 
 use conclave_types::{EventRecord, ExecutionId};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::identity::ContentIds;
-use crate::wire::{Malformed, read};
+use crate::content_ids::ContentIds;
+use crate::wire::{MalformedMessage, parse_value};
 
-/// Who posts, and what for.
+/// The origin of posted lines.
 #[derive(Debug, Clone)]
-pub struct Poster {
-    /// The execution that the lines are of, whatever they say themselves.
+pub struct EventOrigin {
+    /// The execution that the lines belong to. It overrides any execution ID in the lines themselves.
     pub execution: ExecutionId,
     /// The manager that runs the operation.
     pub manager: Option<String>,
-    /// The agent that runs it.
+    /// The agent that runs the operation.
     pub agent: Option<String>,
 }
 
-/// The lines of one request. `kind` is `cloudify_log` or `cloudify_event`.
+/// Parses the lines of one request. `kind` is `cloudify_log` or `cloudify_event`.
 ///
 /// # Errors
-/// When one of them cannot be recorded; then none is meant to be.
-pub fn posted(
-    poster: &Poster,
+/// Returns an error if any line is malformed. None of the lines should be stored in that case.
+pub fn parse_posted(
+    origin: &EventOrigin,
     kind: &str,
     messages: Vec<Value>,
     arrival: Timestamp,
-) -> Result<Vec<EventRecord>, Malformed> {
+) -> Result<Vec<EventRecord>, MalformedMessage> {
     let mut ids = ContentIds::new();
     let line = |mut message: Value| {
         if !message.is_object() {
-            return Err(Malformed::NoObject);
+            return Err(MalformedMessage::NotAnObject);
         }
-        // A request whose answer was lost comes again with the same content.
-        let id = ids.next(0, format!("{}{message}", poster.execution).as_bytes());
+        // A client retries with the same content if the response was lost, so the ID is derived from the content.
+        let id = ids.next_id(0, format!("{}{message}", origin.execution).as_bytes());
         if !message["context"].is_object() {
             message["context"] = json!({});
         }
-        message["context"]["execution_id"] = json!(poster.execution.to_string());
+        message["context"]["execution_id"] = json!(origin.execution.to_string());
         message["type"] = kind.into();
         message["message_id"] = json!(id);
-        let mut record = read(message, Uuid::nil, arrival)?;
-        record.manager_name.clone_from(&poster.manager);
-        record.agent_name.clone_from(&poster.agent);
+        let mut record = parse_value(message, Uuid::nil, arrival)?;
+        record.manager_name.clone_from(&origin.manager);
+        record.agent_name.clone_from(&origin.agent);
         Ok(record)
     };
     messages.into_iter().map(line).collect()
@@ -56,8 +56,8 @@ mod tests {
 
     use super::*;
 
-    fn poster() -> Poster {
-        Poster {
+    fn origin() -> EventOrigin {
+        EventOrigin {
             execution: ExecutionId(Uuid::from_u128(7)),
             manager: Some("node1".into()),
             agent: None,
@@ -65,7 +65,7 @@ mod tests {
     }
 
     fn log(text: &str) -> Value {
-        // As the Python library 7.0.5 sends it.
+        // This is the format that version 7.0.5 of the Python library sends.
         json!({
             "type": "cloudify_log", "logger": "ctx.f3", "level": "info", "message": {"text": text}, "message_code": null,
             "timestamp": "2026-05-06T07:08:09.123Z",
@@ -77,20 +77,20 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_of_the_posters_execution() {
-        let lines = posted(&poster(), "cloudify_log", vec![log("a")], Timestamp::UNIX_EPOCH).unwrap();
+    fn lines_belong_to_the_execution_of_their_origin() {
+        let lines = parse_posted(&origin(), "cloudify_log", vec![log("a")], Timestamp::UNIX_EPOCH).unwrap();
         let line = &lines[0];
-        assert_eq!(line.execution_id, poster().execution);
+        assert_eq!(line.execution_id, origin().execution);
         assert_eq!(line.message, "a");
         assert_eq!(line.manager_name.as_deref(), Some("node1"));
         assert!(matches!(&line.kind, EventKind::Log { level, .. } if level == "info"));
     }
 
     #[test]
-    fn a_repeated_request_is_recognised_and_equal_lines_are_two() {
+    fn retried_request_keeps_its_ids_and_identical_lines_get_distinct_ids() {
         let ids = || {
-            let lines = posted(
-                &poster(),
+            let lines = parse_posted(
+                &origin(),
                 "cloudify_log",
                 vec![log("a"), log("a")],
                 Timestamp::UNIX_EPOCH,
@@ -103,11 +103,11 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_recorded_is_refused() {
-        let refused = |kind: &str, message: Value| {
-            posted(&poster(), kind, vec![log("a"), message], Timestamp::UNIX_EPOCH).unwrap_err()
+    fn malformed_lines_are_rejected() {
+        let rejected = |kind: &str, message: Value| {
+            parse_posted(&origin(), kind, vec![log("a"), message], Timestamp::UNIX_EPOCH).unwrap_err()
         };
-        assert_eq!(refused("cloudify_log", json!("text")), Malformed::NoObject);
-        assert_eq!(refused("cloudify_event", json!({})), Malformed::EventType);
+        assert_eq!(rejected("cloudify_log", json!("text")), MalformedMessage::NotAnObject);
+        assert_eq!(rejected("cloudify_event", json!({})), MalformedMessage::EventType);
     }
 }

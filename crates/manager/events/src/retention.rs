@@ -1,25 +1,25 @@
-//! Removes the logs and events of executions that have ended long ago.
+//! Deletes the logs and events of executions that ended before the retention period.
 
 use std::time::Duration;
 
 use conclave_runtime::Shutdown;
 use conclave_store::Store;
 
-const PERIOD: Duration = Duration::from_secs(600);
-/// Between two batches, so that those who write have their turn.
-const PAUSE: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// The pause between two batches of deletions, so that writers are not starved.
+const BATCH_PAUSE: Duration = Duration::from_secs(1);
 
-/// Keeps them for so many days from their execution's end; 0 is for ever.
-pub async fn expire(store: Store, days: u16, shutdown: Shutdown) {
+/// Deletes logs and events `days` days after their execution ended, and runs until shutdown. Zero keeps them forever.
+pub async fn run_retention(store: Store, days: u16, shutdown: Shutdown) {
     while days > 0
         && let Some(removed) = shutdown.run_until(store.events_expire(days)).await
     {
         let pause = match removed {
-            Ok(0) => PERIOD,
-            Ok(_) => PAUSE,
+            Ok(0) => CHECK_INTERVAL,
+            Ok(_) => BATCH_PAUSE,
             Err(error) => {
                 tracing::info!(%error, "failed to delete expired logs and events; will retry later");
-                10 * PAUSE
+                10 * BATCH_PAUSE
             }
         };
         if !shutdown.sleep(pause).await {

@@ -1,7 +1,8 @@
-//! Reads Cloudify's JSON for logs and events. Pure.
+//! Parses Cloudify's JSON format for logs and events. It does no I/O.
 //!
-//! Beside the fields that every producer since 4.4 sends, a message may carry `message_id`, by which repetitions are told, and
-//! `reported_timestamp` with microseconds: in the milliseconds of `timestamp` the order of a script's lines would be lost.
+//! Besides the fields that every producer since 4.4 sends, a message may have `message_id`, which is used for
+//! deduplication, and `reported_timestamp`. The latter has microseconds, because the milliseconds of `timestamp` cannot
+//! preserve the order of a script's lines.
 
 use conclave_types::{EventKind, EventRecord, ExecutionId};
 use jiff::Timestamp;
@@ -10,54 +11,54 @@ use jiff::tz::TimeZone;
 use serde_json::Value;
 use uuid::Uuid;
 
-/// Why a message cannot be recorded.
+/// The reason why a message cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Malformed {
-    /// It is no JSON object.
+pub enum MalformedMessage {
+    /// The message is not a JSON object.
     #[error("it is not a JSON object")]
-    NoObject,
-    /// It is neither a log nor an event.
+    NotAnObject,
+    /// The message is neither a log line nor an event.
     #[error("its type {0} is neither cloudify_log nor cloudify_event")]
     Type(String),
-    /// It names no execution, or not by a UUID.
+    /// The execution ID is missing or is not a UUID.
     #[error("its context.execution_id {0} is not a UUID")]
     Execution(String),
-    /// Its time cannot be read.
+    /// The timestamp cannot be parsed.
     #[error("its timestamp {0} is invalid")]
     Time(String),
-    /// An event without a type.
+    /// The message is an event without `event_type`.
     #[error("it is an event without event_type")]
     EventType,
 }
 
-/// The record of a message. `id` is for messages that carry none of their own, `arrival` for those without a time.
+/// Parses a message. `id` provides the ID if the message has none, and `arrival` is the default timestamp.
 ///
 /// # Errors
-/// When it is none of the two kinds, or says not whose it is.
-pub fn parse(body: &[u8], id: impl FnOnce() -> Uuid, arrival: Timestamp) -> Result<EventRecord, Malformed> {
-    read(
-        serde_json::from_slice(body).map_err(|_| Malformed::NoObject)?,
+/// Returns an error if the message is not a valid log line or event, or does not identify its execution.
+pub fn parse(body: &[u8], id: impl FnOnce() -> Uuid, arrival: Timestamp) -> Result<EventRecord, MalformedMessage> {
+    parse_value(
+        serde_json::from_slice(body).map_err(|_| MalformedMessage::NotAnObject)?,
         id,
         arrival,
     )
 }
 
-/// The same for a message that is JSON already.
-pub(crate) fn read(
+/// Like [`parse`], for a message that is already a JSON value.
+pub(crate) fn parse_value(
     mut message: Value,
     id: impl FnOnce() -> Uuid,
     arrival: Timestamp,
-) -> Result<EventRecord, Malformed> {
+) -> Result<EventRecord, MalformedMessage> {
     if !message.is_object() {
-        return Err(Malformed::NoObject);
+        return Err(MalformedMessage::NotAnObject);
     }
-    without_nul(&mut message);
+    replace_nul(&mut message);
     let context = &message["context"];
     let execution = &context["execution_id"];
     let execution_id: ExecutionId = execution
         .as_str()
         .and_then(|text| text.parse().ok())
-        .ok_or_else(|| Malformed::Execution(execution.to_string()))?;
+        .ok_or_else(|| MalformedMessage::Execution(execution.to_string()))?;
     let kind = kind(&message)?;
     let text = |value: &Value| match value {
         Value::Null => None,
@@ -68,10 +69,10 @@ pub(crate) fn read(
         Value::Object(operation) => operation.get("name").and_then(text),
         other => text(other),
     };
-    let said = &message["message"];
+    let content = &message["message"];
     let own_id = message["message_id"].as_str().and_then(|text| text.parse().ok());
     Ok(EventRecord {
-        message: text(if said.is_object() { &said["text"] } else { said }).unwrap_or_default(),
+        message: text(if content.is_object() { &content["text"] } else { content }).unwrap_or_default(),
         operation,
         node_name: text(&context["node_name"]),
         node_instance_id: text(&context["node_id"]),
@@ -82,11 +83,16 @@ pub(crate) fn read(
             .cloned(),
         manager_name: text(&message["manager_name"]),
         agent_name: text(&message["agent_name"]),
-        ..EventRecord::new(own_id.unwrap_or_else(id), execution_id, kind, time(&message, arrival)?)
+        ..EventRecord::new(
+            own_id.unwrap_or_else(id),
+            execution_id,
+            kind,
+            parse_timestamp(&message, arrival)?,
+        )
     })
 }
 
-fn kind(message: &Value) -> Result<EventKind, Malformed> {
+fn kind(message: &Value) -> Result<EventKind, MalformedMessage> {
     match message["type"].as_str() {
         Some("cloudify_log") => Ok(EventKind::Log {
             logger: message["logger"].as_str().unwrap_or_default().to_owned(),
@@ -96,19 +102,19 @@ fn kind(message: &Value) -> Result<EventKind, Malformed> {
             Some(event_type) => Ok(EventKind::Event {
                 event_type: event_type.to_owned(),
             }),
-            None => Err(Malformed::EventType),
+            None => Err(MalformedMessage::EventType),
         },
-        _ => Err(Malformed::Type(message["type"].to_string())),
+        _ => Err(MalformedMessage::Type(message["type"].to_string())),
     }
 }
 
-/// The producer's time. Old producers leave out the zone; it is UTC.
-fn time(message: &Value, arrival: Timestamp) -> Result<Timestamp, Malformed> {
-    let given = [&message["reported_timestamp"], &message["timestamp"]]
+/// Returns the producer's timestamp. Old producers omit the time zone, which then defaults to UTC.
+fn parse_timestamp(message: &Value, arrival: Timestamp) -> Result<Timestamp, MalformedMessage> {
+    let timestamp = [&message["reported_timestamp"], &message["timestamp"]]
         .into_iter()
         .find(|value| !value.is_null());
-    let Some(given) = given else { return Ok(arrival) };
-    let read = |text: &str| {
+    let Some(timestamp) = timestamp else { return Ok(arrival) };
+    let parse_text = |text: &str| {
         let zoned = text.parse::<Timestamp>().ok();
         zoned.or_else(|| {
             text.parse::<DateTime>()
@@ -118,18 +124,19 @@ fn time(message: &Value, arrival: Timestamp) -> Result<Timestamp, Malformed> {
                 .map(|zoned| zoned.timestamp())
         })
     };
-    given
+    timestamp
         .as_str()
-        .and_then(read)
-        .ok_or_else(|| Malformed::Time(given.to_string()))
+        .and_then(parse_text)
+        .ok_or_else(|| MalformedMessage::Time(timestamp.to_string()))
 }
 
-/// PostgreSQL's texts cannot hold NUL, and one of them would refuse a whole batch.
-fn without_nul(value: &mut Value) {
+/// Replaces NUL characters. PostgreSQL strings cannot contain them, and a single one would make it reject the entire
+/// batch.
+fn replace_nul(value: &mut Value) {
     match value {
         Value::String(text) if text.contains('\0') => *text = text.replace('\0', "<NUL>"),
-        Value::Array(items) => items.iter_mut().for_each(without_nul),
-        Value::Object(fields) => fields.values_mut().for_each(without_nul),
+        Value::Array(items) => items.iter_mut().for_each(replace_nul),
+        Value::Object(fields) => fields.values_mut().for_each(replace_nul),
         _ => {}
     }
 }
@@ -140,7 +147,7 @@ mod tests {
 
     use super::*;
 
-    /// As managers of format 1 publish it.
+    /// Returns a log line as managers of format 1 publish it.
     fn line() -> Value {
         json!({
             "type": "cloudify_log", "logger": "ctx.1", "level": "warning", "message": {"text": "hello"},
@@ -150,12 +157,12 @@ mod tests {
         })
     }
 
-    fn parsed(body: &Value) -> Result<EventRecord, Malformed> {
+    fn parsed(body: &Value) -> Result<EventRecord, MalformedMessage> {
         parse(body.to_string().as_bytes(), Uuid::nil, Timestamp::UNIX_EPOCH)
     }
 
     #[test]
-    fn a_managers_line_keeps_its_id_and_its_microseconds() {
+    fn manager_line_keeps_its_id_and_microseconds() {
         let kind = EventKind::Log {
             logger: "ctx.1".into(),
             level: "warning".into(),
@@ -172,8 +179,8 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_log_is_read() {
-        // As the Python library 5.0 sends it.
+    fn parses_log_from_external_producer() {
+        // This is the format that version 5.0 of the Python library sends.
         let execution = Uuid::new_v4();
         let body = json!({
             "type": "cloudify_log", "logger": "ctx.f3", "level": "info", "message": {"text": "a\u{0}b"}, "message_code": null,
@@ -192,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn old_times_have_no_zone_and_some_messages_have_no_time() {
+    fn timestamp_defaults_to_utc_and_to_arrival_time() {
         let mut body = line();
         body["reported_timestamp"] = Value::Null;
         body["timestamp"] = "2018-01-02 03:04:05.678".into();
@@ -205,25 +212,31 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_recorded_is_told_apart() {
+    fn malformed_messages_get_specific_errors() {
         let good = line();
         let with = |pointer: &str, value: Value| {
             let mut body = good.clone();
             *body.pointer_mut(pointer).unwrap() = value;
             parsed(&body).unwrap_err()
         };
-        assert_eq!(parse(b"{", Uuid::nil, Timestamp::UNIX_EPOCH), Err(Malformed::NoObject));
-        assert_eq!(parsed(&json!([1])), Err(Malformed::NoObject));
-        assert!(matches!(with("/type", "other".into()), Malformed::Type(_)));
-        assert!(matches!(with("/type", "cloudify_event".into()), Malformed::EventType));
-        assert!(matches!(with("/context", Value::Null), Malformed::Execution(_)));
+        assert_eq!(
+            parse(b"{", Uuid::nil, Timestamp::UNIX_EPOCH),
+            Err(MalformedMessage::NotAnObject)
+        );
+        assert_eq!(parsed(&json!([1])), Err(MalformedMessage::NotAnObject));
+        assert!(matches!(with("/type", "other".into()), MalformedMessage::Type(_)));
+        assert!(matches!(
+            with("/type", "cloudify_event".into()),
+            MalformedMessage::EventType
+        ));
+        assert!(matches!(with("/context", Value::Null), MalformedMessage::Execution(_)));
         assert!(matches!(
             with("/context/execution_id", "x".into()),
-            Malformed::Execution(_)
+            MalformedMessage::Execution(_)
         ));
         assert!(matches!(
             with("/reported_timestamp", "yesterday".into()),
-            Malformed::Time(_)
+            MalformedMessage::Time(_)
         ));
     }
 }

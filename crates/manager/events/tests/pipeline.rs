@@ -1,10 +1,11 @@
-//! From operations and foreign producers into the record, through a real RabbitMQ and a real PostgreSQL.
+//! Tests that lines from operations and external producers reach the database, with a real RabbitMQ and a real
+//! PostgreSQL.
 
-#![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use std::time::{Duration, Instant};
 
-use conclave_events::{EventOutlet, EventPipeline, PipelineOptions, PipelineStatus};
+use conclave_events::{EventPipeline, EventSink, PipelineOptions, PipelineStatus};
 use conclave_messaging::{Message, Publisher, topology};
 use conclave_runtime::{Tasks, clock};
 use conclave_store::{ListQuery, NewBlueprint, Resource, Store, TenantScope, Visibility};
@@ -15,15 +16,15 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 const TENANT: &str = "default_tenant";
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Place {
+struct Fixture {
     postgres: TestDatabase,
     broker: TestBroker,
     store: Store,
 }
 
-impl Place {
+impl Fixture {
     async fn new() -> Self {
         let postgres = TestDatabase::create().await;
         let broker = TestBroker::start().await;
@@ -35,8 +36,8 @@ impl Place {
         }
     }
 
-    /// An execution: the one of a blueprint's upload.
-    async fn execution(&self, id: ExecutionId) -> ExecutionId {
+    /// Creates an execution with this ID by uploading a blueprint.
+    async fn create_execution(&self, id: ExecutionId) -> ExecutionId {
         let blueprint = NewBlueprint {
             tenant: TENANT.into(),
             id: format!("bp-{id}"),
@@ -67,8 +68,8 @@ impl Place {
         EventPipeline::start(options, tasks)
     }
 
-    /// The texts that are recorded for an execution, in the order of clients.
-    async fn texts(&self, execution: ExecutionId) -> Vec<String> {
+    /// Returns the stored messages of an execution, in the order in which clients see them.
+    async fn stored_messages(&self, execution: ExecutionId) -> Vec<String> {
         let mut query = ListQuery::all(TenantScope::All).with("execution_id", &execution.to_string());
         query.size = Some(100_000);
         let page = self.store.list(Resource::EVENTS, &query).await.unwrap();
@@ -76,14 +77,18 @@ impl Place {
         page.items.iter().map(text).collect()
     }
 
-    async fn wait_texts(&self, execution: ExecutionId, count: usize) -> Vec<String> {
-        let end = Instant::now() + DEADLINE;
+    async fn wait_for_messages(&self, execution: ExecutionId, count: usize) -> Vec<String> {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            let texts = self.texts(execution).await;
-            if texts.len() >= count {
-                return texts;
+            let messages = self.stored_messages(execution).await;
+            if messages.len() >= count {
+                return messages;
             }
-            assert!(Instant::now() < end, "{} of {count} lines are recorded", texts.len());
+            assert!(
+                Instant::now() < deadline,
+                "{} of {count} lines are recorded",
+                messages.len()
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -105,8 +110,8 @@ fn line(execution: ExecutionId, text: &str) -> EventRecord {
     }
 }
 
-/// As the Python library of 4.4 to 6.1 sends it.
-fn foreign(execution: ExecutionId, text: &str) -> Message {
+/// Returns an event as versions 4.4 to 6.1 of the Python library send it.
+fn external_event(execution: ExecutionId, text: &str) -> Message {
     let body = json!({
         "type": "cloudify_event", "event_type": "task_started", "timestamp": "2026-01-02T03:04:05.678Z", "message_code": null,
         "message": {"text": text, "arguments": null},
@@ -123,107 +128,121 @@ fn foreign(execution: ExecutionId, text: &str) -> Message {
     }
 }
 
-async fn connected(pipeline: &EventPipeline) {
-    let end = Instant::now() + DEADLINE;
+async fn wait_until_connected(pipeline: &EventPipeline) {
+    let deadline = Instant::now() + TIMEOUT;
     while !pipeline.status().consuming {
-        assert!(Instant::now() < end, "the pipeline connects");
+        assert!(Instant::now() < deadline, "the pipeline connects");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lines_reach_the_record_once_and_in_order() {
-    let place = Place::new().await;
+async fn lines_are_stored_once_and_in_order() {
+    let fixture = Fixture::new().await;
     let tasks = Tasks::new("test");
-    let publisher = place.publisher(&tasks);
-    let outlet = EventOutlet::start(place.store.clone(), &tasks);
-    let pipeline = place.pipeline(&tasks);
-    connected(&pipeline).await;
-    tokio::time::timeout(DEADLINE, publisher.connected()).await.unwrap();
-    let execution = place.execution(ExecutionId(Uuid::new_v4())).await;
+    let publisher = fixture.publisher(&tasks);
+    let sink = EventSink::start(fixture.store.clone(), std::sync::Arc::new(KeepAll), &tasks);
+    let pipeline = fixture.pipeline(&tasks);
+    wait_until_connected(&pipeline).await;
+    tokio::time::timeout(TIMEOUT, publisher.connected()).await.unwrap();
+    let execution = fixture.create_execution(ExecutionId(Uuid::new_v4())).await;
 
-    // One line after the other: how soon each is visible.
+    // Send one line at a time, and measure how soon each is visible.
     let mut slowest = Duration::ZERO;
     for number in 0..20 {
-        let begun = Instant::now();
-        outlet.send(line(execution, &format!("line {number:05}"))).await;
-        place.wait_texts(execution, number + 1).await;
-        slowest = slowest.max(begun.elapsed());
+        let start = Instant::now();
+        sink.send(line(execution, &format!("line {number:05}"))).await;
+        fixture.wait_for_messages(execution, number + 1).await;
+        slowest = slowest.max(start.elapsed());
     }
     eprintln!("a line is visible after at most {slowest:?}");
 
-    // As fast as a script can.
-    let begun = Instant::now();
+    // Send lines as fast as a script can.
+    let start = Instant::now();
     for number in 20..5020 {
-        outlet.send(line(execution, &format!("line {number:05}"))).await;
+        sink.send(line(execution, &format!("line {number:05}"))).await;
     }
-    outlet.flush().await;
-    eprintln!("5000 lines recorded in {:?}", begun.elapsed());
+    sink.flush().await;
+    eprintln!("5000 lines recorded in {:?}", start.elapsed());
     let expected: Vec<String> = (0..5020).map(|number| format!("line {number:05}")).collect();
-    assert_eq!(place.texts(execution).await, expected);
-    assert_eq!((outlet.status().under_way, outlet.status().recorded), (0, 5020));
+    assert_eq!(fixture.stored_messages(execution).await, expected);
+    assert_eq!((sink.status().pending, sink.status().recorded), (0, 5020));
 
-    // Foreign messages: two equal ones are two; one with an id that comes twice is one.
-    let other = place.execution(ExecutionId(Uuid::new_v4())).await;
+    // Two identical external messages are both stored, but a message with an ID that arrives twice is stored once.
+    let other = fixture.create_execution(ExecutionId(Uuid::new_v4())).await;
     let repeated = Message {
         id: Uuid::now_v7().to_string(),
-        ..foreign(other, "twice")
+        ..external_event(other, "twice")
     };
     let malformed = Message {
         body: b"{\"type\": \"cloudify_log\"}".to_vec(),
         ..repeated.clone()
     };
     let batch = [
-        foreign(other, "same"),
-        foreign(other, "same"),
+        external_event(other, "same"),
+        external_event(other, "same"),
         malformed,
         repeated.clone(),
         repeated,
     ];
     assert!(publisher.publish(&batch).await.iter().all(Option::is_some));
-    assert_eq!(place.wait_texts(other, 3).await, ["same", "same", "twice"]);
+    assert_eq!(fixture.wait_for_messages(other, 3).await, ["same", "same", "twice"]);
     assert_eq!(pipeline.status().rejected, 1);
 
-    // Unknown executions: one appears in time, one never.
+    // Of two unknown executions, one appears in time and the other never does.
     let (late, never) = (ExecutionId(Uuid::new_v4()), ExecutionId(Uuid::new_v4()));
     assert!(
         publisher
-            .publish(&[foreign(late, "late"), foreign(never, "never")])
+            .publish(&[external_event(late, "late"), external_event(never, "never")])
             .await
             .iter()
             .all(Option::is_some)
     );
-    let end = Instant::now() + DEADLINE;
+    let deadline = Instant::now() + TIMEOUT;
     while pipeline.status().parked < 2 {
-        assert!(Instant::now() < end, "both are parked");
+        assert!(Instant::now() < deadline, "both are parked");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    place.execution(late).await;
-    assert_eq!(place.wait_texts(late, 1).await, ["late"]);
-    let given_up = |status: PipelineStatus| (status.unknown, status.parked) == (1, 0);
-    while !given_up(pipeline.status()) {
-        assert!(Instant::now() < end, "the other is given up: {:?}", pipeline.status());
+    fixture.create_execution(late).await;
+    assert_eq!(fixture.wait_for_messages(late, 1).await, ["late"]);
+    let is_dropped = |status: PipelineStatus| (status.unknown, status.parked) == (1, 0);
+    while !is_dropped(pipeline.status()) {
+        assert!(
+            Instant::now() < deadline,
+            "the other message is dropped: {:?}",
+            pipeline.status()
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 
-    // The broker dies in mid-stream: what it has confirmed is there, once, and the manager's own lines don't wait for it.
-    let third = place.execution(ExecutionId(Uuid::new_v4())).await;
+    // The broker crashes mid-stream. Confirmed messages are stored exactly once, and the manager's own lines do not
+    // wait for the broker.
+    let third = fixture.create_execution(ExecutionId(Uuid::new_v4())).await;
     let expected: Vec<String> = (0..3000).map(|number| format!("line {number:05}")).collect();
-    for texts in expected.chunks(500) {
-        let batch: Vec<Message> = texts.iter().map(|text| foreign(third, text)).collect();
+    for messages in expected.chunks(500) {
+        let batch: Vec<Message> = messages.iter().map(|text| external_event(third, text)).collect();
         assert!(publisher.publish(&batch).await.iter().all(Option::is_some));
     }
-    place.broker.crash().await;
-    outlet.send(line(execution, "meanwhile")).await;
-    outlet.flush().await;
-    assert_eq!(place.texts(execution).await.len(), 5021);
-    assert_eq!(place.wait_texts(third, expected.len()).await, expected);
+    fixture.broker.crash().await;
+    sink.send(line(execution, "meanwhile")).await;
+    sink.flush().await;
+    assert_eq!(fixture.stored_messages(execution).await.len(), 5021);
+    assert_eq!(fixture.wait_for_messages(third, expected.len()).await, expected);
 
-    // What is under way at the stop is stored.
+    // Lines that are still queued at shutdown are stored.
     for number in 0..100 {
-        outlet.send(line(execution, &format!("last {number}"))).await;
+        sink.send(line(execution, &format!("last {number}"))).await;
     }
-    tasks.stop(DEADLINE).await;
-    assert_eq!(place.texts(execution).await.len(), 5121);
-    place.stop().await;
+    tasks.stop(TIMEOUT).await;
+    assert_eq!(fixture.stored_messages(execution).await.len(), 5121);
+    fixture.stop().await;
+}
+
+struct KeepAll;
+
+#[async_trait::async_trait]
+impl conclave_events::LineFilter for KeepAll {
+    async fn apply(&self, _: &mut Vec<conclave_types::EventRecord>) -> Result<(), conclave_store::StoreError> {
+        Ok(())
+    }
 }
