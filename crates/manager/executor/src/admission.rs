@@ -1,4 +1,5 @@
-//! How many operations run at once on this manager, and whose turn it is: a busy execution does not keep others waiting.
+//! Limits the number of concurrent operations on this manager, and queues them fairly so that a busy execution does not
+//! starve others.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
@@ -7,15 +8,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use conclave_types::ExecutionId;
 use tokio::sync::oneshot;
 
-/// Who waits and who runs, by tenant `T` and execution `K`. Pure: `W` is whatever wakes a waiter.
-struct Turns<T, K, W> {
+/// Fair queue of waiting and running operations, keyed by tenant `T` and execution `K`. It does no I/O: `W` is the
+/// handle that wakes a waiter.
+struct FairQueue<T, K, W> {
     limit: usize,
     running: HashMap<(T, K), usize>,
-    /// In the order of the turns.
+    /// Waiters by execution, in round-robin order.
     waiting: VecDeque<((T, K), VecDeque<W>)>,
 }
 
-impl<T: Eq + Hash + Clone, K: Eq + Hash + Clone, W> Turns<T, K, W> {
+impl<T: Eq + Hash + Clone, K: Eq + Hash + Clone, W> FairQueue<T, K, W> {
     fn new(limit: usize) -> Self {
         Self {
             limit: limit.max(1),
@@ -24,30 +26,47 @@ impl<T: Eq + Hash + Clone, K: Eq + Hash + Clone, W> Turns<T, K, W> {
         }
     }
 
-    /// A quarter is always left for others.
-    fn share(&self) -> usize {
+    /// Returns the maximum number of slots for one execution. A quarter of the slots is always left for other
+    /// executions.
+    fn max_per_execution(&self) -> usize {
         (self.limit - self.limit / 4).max(1)
     }
 
-    fn wait(&mut self, key: (T, K), waiter: W) {
+    /// Returns the number of operations that a tenant may always run, even if other tenants hold all slots
+    /// indefinitely.
+    fn min_per_tenant(&self) -> usize {
+        (self.limit / 4).max(1)
+    }
+
+    fn enqueue(&mut self, key: (T, K), waiter: W) {
         match self.waiting.iter_mut().find(|(other, _)| *other == key) {
             Some((_, waiters)) => waiters.push_back(waiter),
             None => self.waiting.push_back((key, VecDeque::from([waiter]))),
         }
     }
 
-    /// The next one to run, if there is room: of the tenant that runs least, and of its executions one after the other.
-    fn next(&mut self) -> Option<((T, K), W)> {
-        if self.running.values().sum::<usize>() >= self.limit {
-            return None;
-        }
-        let mut of_tenants: HashMap<&T, usize> = HashMap::new();
+    /// Admits the next waiter if there is capacity. The tenant with the fewest running operations goes first, and its
+    /// executions are served round-robin.
+    fn admit_next(&mut self) -> Option<((T, K), W)> {
+        let is_full = self.running.values().sum::<usize>() >= self.limit;
+        let mut running_by_tenant: HashMap<&T, usize> = HashMap::new();
         for ((tenant, _), running) in &self.running {
-            *of_tenants.entry(tenant).or_default() += running;
+            *running_by_tenant.entry(tenant).or_default() += running;
         }
         let keys = self.waiting.iter().map(|(key, _)| key).enumerate();
-        let with_room = keys.filter(|(_, key)| self.running.get(key).is_none_or(|running| *running < self.share()));
-        let (at, _) = with_room.min_by_key(|(_, (tenant, _))| of_tenants.get(tenant))?;
+        let eligible = keys.filter(|(_, key)| {
+            self.running
+                .get(key)
+                .is_none_or(|running| *running < self.max_per_execution())
+        });
+        let (at, (tenant, _)) = eligible.min_by_key(|(_, (tenant, _))| running_by_tenant.get(tenant))?;
+        if is_full
+            && running_by_tenant
+                .get(tenant)
+                .is_some_and(|running| *running >= self.min_per_tenant())
+        {
+            return None;
+        }
         let (key, mut waiters) = self.waiting.remove(at)?;
         let waiter = waiters.pop_front()?;
         if !waiters.is_empty() {
@@ -57,7 +76,7 @@ impl<T: Eq + Hash + Clone, K: Eq + Hash + Clone, W> Turns<T, K, W> {
         Some((key, waiter))
     }
 
-    fn end(&mut self, key: &(T, K)) {
+    fn release(&mut self, key: &(T, K)) {
         if let Some(running) = self.running.get_mut(key) {
             *running -= 1;
             if *running == 0 {
@@ -67,69 +86,70 @@ impl<T: Eq + Hash + Clone, K: Eq + Hash + Clone, W> Turns<T, K, W> {
     }
 }
 
-type OperationTurns = Turns<String, ExecutionId, oneshot::Sender<Permit>>;
+type OperationQueue = FairQueue<String, ExecutionId, oneshot::Sender<Permit>>;
 
-/// Lets operations run. Cheap to clone.
+/// Concurrency limiter for operations. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Admission {
-    turns: Arc<Mutex<OperationTurns>>,
+    queue: Arc<Mutex<OperationQueue>>,
 }
 
-/// Held while an operation runs.
+/// Permit that is held while an operation runs.
 pub(crate) struct Permit {
     admission: Admission,
-    /// Until it is given back.
+    /// The tenant and execution that hold the permit, or `None` once it is released.
     holder: Option<(String, ExecutionId)>,
 }
 
 impl Admission {
-    /// At most `limit` operations at once.
+    /// Creates a limiter for `limit` concurrent operations.
     pub(crate) fn new(limit: usize) -> Self {
         Self {
-            turns: Arc::new(Mutex::new(Turns::new(limit))),
+            queue: Arc::new(Mutex::new(FairQueue::new(limit))),
         }
     }
 
-    /// Waits for a turn.
-    pub(crate) async fn enter(&self, tenant: &str, execution: ExecutionId) -> Permit {
+    /// Waits for a permit.
+    pub(crate) async fn acquire(&self, tenant: &str, execution: ExecutionId) -> Permit {
         loop {
             let (sender, receiver) = oneshot::channel();
-            self.lock().wait((tenant.to_owned(), execution), sender);
+            self.lock().enqueue((tenant.to_owned(), execution), sender);
             self.admit();
-            // Every sender is answered: it is dropped by nobody but a receiver's end.
+            // A sender is dropped unused only if its receiver is gone, so this always receives a permit.
             if let Ok(permit) = receiver.await {
                 return permit;
             }
         }
     }
 
-    /// How many operations run, and how many wait for their turn.
+    /// Returns the numbers of running and waiting operations.
     pub(crate) fn load(&self) -> (usize, usize) {
-        let turns = self.lock();
+        let queue = self.lock();
         (
-            turns.running.values().sum(),
-            turns.waiting.iter().map(|(_, waiters)| waiters.len()).sum(),
+            queue.running.values().sum(),
+            queue.waiting.iter().map(|(_, waiters)| waiters.len()).sum(),
         )
     }
 
-    fn lock(&self) -> MutexGuard<'_, OperationTurns> {
-        self.turns.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, OperationQueue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn admit(&self) {
         loop {
-            let Some((holder, waiter)) = self.lock().next() else {
+            let Some((holder, waiter)) = self.lock().admit_next() else {
                 return;
             };
             let permit = Permit {
                 admission: self.clone(),
                 holder: Some(holder),
             };
-            // Not by dropping it, which admits the next: thousands give up at a cancel, and the stack is not as deep.
-            if let Err(mut unwanted) = waiter.send(permit)
-                && let Some(holder) = unwanted.holder.take()
+            // Dropping the unused permit would call `admit` recursively. A cancellation can abandon thousands of
+            // waiters, which would overflow the stack.
+            if let Err(mut unused) = waiter.send(permit)
+                && let Some(holder) = unused.holder.take()
             {
-                self.lock().end(&holder);
+                self.lock().release(&holder);
             }
         }
     }
@@ -138,7 +158,7 @@ impl Admission {
 impl Drop for Permit {
     fn drop(&mut self) {
         if let Some(holder) = self.holder.take() {
-            self.admission.lock().end(&holder);
+            self.admission.lock().release(&holder);
             self.admission.admit();
         }
     }
@@ -149,44 +169,54 @@ mod tests {
     use super::*;
 
     #[test]
-    fn turns_go_round_and_leave_room() {
-        let (mut turns, a, b) = (Turns::new(4), ("tenant", 'a'), ("tenant", 'b'));
-        (0..10).for_each(|n| turns.wait(a, n));
-        let first: Vec<_> = std::iter::from_fn(|| turns.next()).collect();
-        assert_eq!(first, [(a, 0), (a, 1), (a, 2)], "a quarter is left");
-        turns.wait(b, 100);
-        turns.wait(b, 101);
-        assert_eq!(turns.next(), Some((b, 100)));
-        assert_eq!(turns.next(), None);
-        turns.end(&a);
-        assert_eq!(turns.next(), Some((a, 3)), "it has waited longer");
-        turns.end(&a);
-        assert_eq!(turns.next(), Some((b, 101)));
+    fn executions_are_served_round_robin_and_leave_slots_free() {
+        let (mut queue, a, b) = (FairQueue::new(4), ("tenant", 'a'), ("tenant", 'b'));
+        (0..10).for_each(|n| queue.enqueue(a, n));
+        let first: Vec<_> = std::iter::from_fn(|| queue.admit_next()).collect();
+        assert_eq!(first, [(a, 0), (a, 1), (a, 2)], "a quarter of the slots stays free");
+        queue.enqueue(b, 100);
+        queue.enqueue(b, 101);
+        assert_eq!(queue.admit_next(), Some((b, 100)));
+        assert_eq!(queue.admit_next(), None);
+        queue.release(&a);
+        assert_eq!(queue.admit_next(), Some((a, 3)), "execution a has waited longer");
+        queue.release(&a);
+        assert_eq!(queue.admit_next(), Some((b, 101)));
     }
 
     #[test]
     fn a_tenant_does_not_wait_behind_the_many_executions_of_another() {
-        let mut turns = Turns::new(4);
-        (0..80).for_each(|execution| turns.wait(("busy", execution), ()));
-        (0..80).for_each(|_| turns.wait(("modest", 100), ()));
-        let tenants: Vec<_> = std::iter::from_fn(|| turns.next())
+        let mut queue = FairQueue::new(4);
+        (0..80).for_each(|execution| queue.enqueue(("busy", execution), ()));
+        (0..80).for_each(|_| queue.enqueue(("modest", 100), ()));
+        let tenants: Vec<_> = std::iter::from_fn(|| queue.admit_next())
             .map(|((tenant, _), ())| tenant)
             .collect();
         assert_eq!(tenants, ["busy", "modest", "busy", "modest"]);
     }
 
+    #[test]
+    fn a_tenant_runs_its_guarantee_while_others_hold_every_slot() {
+        let mut queue = FairQueue::new(16);
+        let mut start = |tenant| {
+            (0..40).for_each(|execution| queue.enqueue((tenant, execution), ()));
+            std::iter::from_fn(|| queue.admit_next()).count()
+        };
+        assert_eq!([start("sleeping"), start("second"), start("third")], [16, 4, 4]);
+    }
+
     #[tokio::test]
-    async fn whoever_gives_up_leaves_its_turn_to_the_next() {
+    async fn abandoned_waiters_pass_their_permit_on() {
         let admission = Admission::new(1);
         let id = |n: u128| ExecutionId(uuid::Uuid::from_u128(n));
-        let held = admission.enter("tenant", id(1)).await;
+        let held = admission.acquire("tenant", id(1)).await;
         for _ in 0..50_000 {
-            let mut impatient = Box::pin(admission.enter("tenant", id(2)));
-            assert!(futures::poll!(&mut impatient).is_pending());
+            let mut abandoned = Box::pin(admission.acquire("tenant", id(2)));
+            assert!(futures::poll!(&mut abandoned).is_pending());
         }
-        let mut patient = Box::pin(admission.enter("tenant", id(3)));
-        assert!(futures::poll!(&mut patient).is_pending());
+        let mut waiting = Box::pin(admission.acquire("tenant", id(3)));
+        assert!(futures::poll!(&mut waiting).is_pending());
         drop(held);
-        drop(patient.await);
+        drop(waiting.await);
     }
 }

@@ -1,34 +1,35 @@
-//! Making a deployment's plan is pure, and can't look into the record: what its inputs name is taken to be there, and noted for who can.
+//! Deployment planning cannot query the database. It assumes that the resources named by inputs exist, and collects
+//! these references so that the caller can verify them.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
 
-use conclave_blueprint::deployment::{Search, Surroundings};
-use conclave_blueprint::{Fault, Value as PlanValue};
+use conclave_blueprint::deployment::{EntitySearch, ManagerLookup};
+use conclave_blueprint::{BlueprintError, Value as PlanValue};
 use serde_json::{Map, Value};
 
-use crate::parameters::fits_by_name;
+use crate::parameters::meets_name_constraints;
 
-/// What the value of an input has to be the name of.
+/// An input value that must name an existing resource.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Named {
+pub struct InputReference {
     /// The input's type, such as `deployment_id`.
     pub kind: String,
-    /// The value.
     pub value: Value,
-    /// Arguments by operator.
+    /// Constraint arguments by operator.
     pub constraints: Map<String, Value>,
 }
 
-/// The surroundings of a plan. By default all secrets are there, as for a deployment that has been made.
+/// Environment for planning a deployment. By default every secret is assumed to exist, which suits a deployment that
+/// has already been created.
 #[derive(Default)]
 pub struct Assumptions {
     secrets: Option<HashSet<String>>,
-    named: RefCell<Vec<Named>>,
+    references: RefCell<Vec<InputReference>>,
 }
 
 impl Assumptions {
-    /// With the secrets that a user sees: a deployment that needs another one is refused.
+    /// Uses the secrets that are visible to a user. A deployment that needs any other secret is rejected.
     pub fn with_secrets(names: HashSet<String>) -> Self {
         Self {
             secrets: Some(names),
@@ -36,23 +37,23 @@ impl Assumptions {
         }
     }
 
-    /// What has been taken to be there.
-    pub fn into_named(self) -> Vec<Named> {
-        self.named.into_inner()
+    /// Returns the references that were assumed to exist.
+    pub fn into_references(self) -> Vec<InputReference> {
+        self.references.into_inner()
     }
 }
 
-impl Surroundings for Assumptions {
-    fn has_secret(&self, key: &str) -> Result<Option<bool>, Fault> {
+impl ManagerLookup for Assumptions {
+    fn has_secret(&self, key: &str) -> Result<Option<bool>, BlueprintError> {
         Ok(Some(self.secrets.as_ref().is_none_or(|names| names.contains(key))))
     }
 
-    fn search(&self) -> Option<&dyn Search> {
+    fn search(&self) -> Option<&dyn EntitySearch> {
         Some(self)
     }
 }
 
-impl Search for Assumptions {
+impl EntitySearch for Assumptions {
     fn has_deployment(&self) -> bool {
         false
     }
@@ -61,16 +62,21 @@ impl Search for Assumptions {
         true
     }
 
-    fn finds(&self, kind: &str, value: &PlanValue, constraints: &[(&str, &PlanValue)]) -> Result<bool, Fault> {
-        let is_elsewhere = ["blueprint_id", "deployment_id", "secret_key"].contains(&kind)
+    fn entity_exists(
+        &self,
+        kind: &str,
+        value: &PlanValue,
+        constraints: &[(&str, &PlanValue)],
+    ) -> Result<bool, BlueprintError> {
+        let is_external = ["blueprint_id", "deployment_id", "secret_key"].contains(&kind)
             || constraints.iter().any(|(operator, _)| *operator == "deployment_id");
-        if !is_elsewhere {
-            return Ok(fits_by_name(value, constraints));
+        if !is_external {
+            return Ok(meets_name_constraints(value, constraints));
         }
         let constraints = constraints
             .iter()
             .map(|(operator, argument)| ((*operator).to_owned(), argument.to_json()));
-        self.named.borrow_mut().push(Named {
+        self.references.borrow_mut().push(InputReference {
             kind: kind.to_owned(),
             value: value.to_json(),
             constraints: constraints.collect(),

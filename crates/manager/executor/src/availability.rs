@@ -1,15 +1,16 @@
-//! The `availability_rules` of a blueprint's own workflows. Built-in ones are always available, as they were in release 1.
+//! Evaluates the `availability_rules` of a blueprint's custom workflows. Built-in workflows are always available, as in
+//! release 1.
 
 use conclave_store::{Store, StoreError};
 use serde_json::Value;
 
 use crate::parameters::BUILTIN;
 
-/// The rule that keeps a workflow from starting on a deployment now, if there is one.
+/// Returns the rule that currently prevents a workflow from starting on a deployment, if any.
 ///
 /// # Errors
-/// When the record cannot be read.
-pub async fn broken_rule(
+/// Fails if the database cannot be read.
+pub async fn violated_availability_rule(
     store: &Store,
     tenant: &str,
     deployment: &str,
@@ -20,21 +21,21 @@ pub async fn broken_rule(
         return Ok(None);
     }
     let (active, types) = store.deployment_outline(tenant, deployment).await?;
-    let broken = broken(rules, &active, &types);
-    Ok(broken.map(|rule| format!("{rule}: {}", rules[rule])))
+    let violated = violated(rules, &active, &types);
+    Ok(violated.map(|rule| format!("{rule}: {}", rules[rule])))
 }
 
-fn broken(rules: &Value, active: &str, types: &[String]) -> Option<&'static str> {
+fn violated(rules: &Value, active: &str, types: &[String]) -> Option<&'static str> {
     let lists = [
         ("node_instances_active", &[active.to_owned()][..]),
         ("node_types_required", types),
     ];
-    let is_broken = |(rule, facts): &(&str, &[String])| {
+    let is_violated = |(rule, facts): &(&str, &[String])| {
         let listed = rules[*rule].as_array().filter(|listed| !listed.is_empty());
         listed.is_some_and(|listed| !facts.iter().any(|fact| listed.iter().any(|one| one == fact)))
     };
     let off = (rules["available"] == false).then_some("available");
-    off.or(lists.into_iter().find(is_broken).map(|(rule, _)| rule))
+    off.or(lists.into_iter().find(is_violated).map(|(rule, _)| rule))
 }
 
 #[cfg(test)]
@@ -43,19 +44,21 @@ mod tests {
 
     #[test]
     fn each_rule_needs_one_of_its_values() {
-        let broken = |rules| super::broken(&rules, "partial", &["Root".into(), "Bed".into()]);
+        let violated = |rules| super::violated(&rules, "partial", &["Root".into(), "Bed".into()]);
         assert_eq!(
-            broken(json!({"available": null, "node_instances_active": ["all", "partial"], "node_types_required": []})),
+            violated(
+                json!({"available": null, "node_instances_active": ["all", "partial"], "node_types_required": []})
+            ),
             None
         );
-        assert_eq!(broken(json!({"node_types_required": ["Pond", "Bed"]})), None);
-        assert_eq!(broken(json!({"available": false})), Some("available"));
+        assert_eq!(violated(json!({"node_types_required": ["Pond", "Bed"]})), None);
+        assert_eq!(violated(json!({"available": false})), Some("available"));
         assert_eq!(
-            broken(json!({"node_instances_active": ["none"]})),
+            violated(json!({"node_instances_active": ["none"]})),
             Some("node_instances_active")
         );
         assert_eq!(
-            broken(json!({"node_types_required": ["Pond"]})),
+            violated(json!({"node_types_required": ["Pond"]})),
             Some("node_types_required")
         );
     }

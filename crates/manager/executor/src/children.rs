@@ -1,67 +1,67 @@
-//! Uninstalling the deployments that another one is the parent of, before that one.
+//! Uninstalls the child deployments of a deployment before the deployment itself.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use conclave_store::{Reader, StoreError};
+use conclave_store::{StoreError, TenantUser};
 use conclave_types::ExecutionStatus;
-use conclave_workflow::{Phase, Verdict};
+use conclave_workflow::{GraphOutcome, Phase};
 use serde_json::{Map, json};
 
 use crate::error::StartError;
-use crate::groups::GroupOrder;
-use crate::run::{Run, Stop};
+use crate::groups::ExecutionGroupRequest;
+use crate::run::{Run, StopReason};
 
-/// Between two looks at how far they are.
-const PAUSE: Duration = Duration::from_secs(1);
-/// So many are uninstalled at once.
+/// Interval for polling the progress of the child executions.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of child deployments that are uninstalled concurrently.
 const CONCURRENCY: i32 = 5;
 
 impl Run {
-    /// Uninstalls them by a group of executions, which has the id of this one: whoever takes this one over finds it. Each does the same with its own.
-    pub(crate) async fn uninstall_children(&mut self) -> Result<Phase, Stop> {
+    /// Uninstalls the child deployments with an execution group. The group has this execution's ID, so a manager that
+    /// takes over finds it. Each child uninstalls its own children in the same way.
+    pub(crate) async fn uninstall_children(&mut self) -> Result<Phase, StopReason> {
         let group = self.claim.id.0;
-        let progress = self.patiently(|| self.store().execution_group_progress(group)).await?;
+        let progress = self.retry(|| self.store().execution_group_progress(group)).await?;
         match progress {
             None => self.start_children().await?,
-            // Whoever resumes this one resumes those that have failed.
-            Some(progress) if progress.is_over && self.claim.resume => {
+            // Resuming this execution also resumes the failed child executions.
+            Some(progress) if progress.is_finished && self.claim.resume => {
                 let tenant = self.claim.tenant.clone();
-                self.patiently(|| self.executor.group_resume(&tenant, group, false))
-                    .await?;
+                self.retry(|| self.executor.group_resume(&tenant, group, false)).await?;
             }
             Some(_) => {}
         }
-        let verdict = loop {
-            let progress = self.patiently(|| self.store().execution_group_progress(group)).await?;
+        let outcome = loop {
+            let progress = self.retry(|| self.store().execution_group_progress(group)).await?;
             match progress {
-                Some(progress) if !progress.is_over => {}
+                Some(progress) if !progress.is_finished => {}
                 Some(progress) if !progress.failures.is_empty() => {
-                    let why = progress.failures.join("; ");
-                    break Verdict::Failed(format!("failed to uninstall child deployments: {why}"));
+                    let reasons = progress.failures.join("; ");
+                    break GraphOutcome::Failed(format!("failed to uninstall child deployments: {reasons}"));
                 }
-                _ => break Verdict::Succeeded,
+                _ => break GraphOutcome::Succeeded,
             }
-            self.pause().await?;
+            self.wait_for_next_poll().await?;
         };
         Ok(Phase {
             name: "children".into(),
-            verdict,
-            passed_over: BTreeSet::new(),
+            outcome,
+            ignored_failures: BTreeSet::new(),
             instances: BTreeSet::new(),
             difference: None,
         })
     }
 
-    async fn start_children(&self) -> Result<(), Stop> {
+    async fn start_children(&self) -> Result<(), StopReason> {
         let claim = &self.claim;
-        let (creator, deployments) = self.patiently(|| self.store().children_of(claim)).await?;
+        let (creator, deployments) = self.retry(|| self.store().children_of(claim)).await?;
         if deployments.is_empty() {
             return Ok(());
         }
         let parameters = json!({"recursive": true, "ignore_failure": claim.parameters["ignore_failure"]});
-        let order = GroupOrder {
-            owner: Reader {
+        let request = ExecutionGroupRequest {
+            owner: TenantUser {
                 tenant: claim.tenant.clone(),
                 user: claim.creator.clone(),
             },
@@ -71,44 +71,44 @@ impl Run {
             deployments,
             default_parameters: parameters.as_object().cloned().unwrap_or_default(),
             parameters: Map::new(),
-            // Blueprints with older types do not declare both.
+            // Blueprints with older type definitions do not declare both parameters.
             allow_custom_parameters: true,
             force: false,
             concurrency: CONCURRENCY,
         };
         let start = || async {
-            // An answer may have been lost.
+            // An earlier attempt may have created the group although its response was lost.
             if self.store().execution_group_progress(claim.id.0).await?.is_some() {
                 return Ok(());
             }
-            let prepared = match self.executor.group_prepare(&order).await {
+            let prepared = match self.executor.group_prepare(&request).await {
                 Ok(prepared) => prepared,
                 Err(StartError::Store(error)) => return Err(error),
                 Err(error) => return Err(StoreError::Conflict(error.to_string())),
             };
-            self.executor.group_create(claim.id.0, &order, prepared).await
+            self.executor.group_create(claim.id.0, &request, prepared).await
         };
-        self.patiently(start).await
+        self.retry(start).await
     }
 
-    /// Waits a little. Whoever ends this execution ends theirs.
-    async fn pause(&mut self) -> Result<(), Stop> {
+    /// Waits until the next poll. If this execution is cancelled, cancels the child executions too.
+    async fn wait_for_next_poll(&mut self) -> Result<(), StopReason> {
         tokio::select! {
-            () = self.stop.requested() => return Err(Stop::Stopping),
-            () = self.news.notified() => {}
-            () = tokio::time::sleep(PAUSE) => {}
+            () = self.stop.requested() => return Err(StopReason::Stopping),
+            () = self.changed.notified() => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
-        let heeded = self.heed(false).await;
-        if let Err(Stop::Cancelled(status)) = &heeded {
+        let checked = self.check_cancellation(false).await;
+        if let Err(StopReason::Cancelled(status)) = &checked {
             let action = match status {
                 ExecutionStatus::Cancelling => "cancel",
                 ExecutionStatus::ForceCancelling => "force-cancel",
                 _ => "kill",
             };
             let (tenant, group) = (self.claim.tenant.clone(), self.claim.id.0);
-            self.patiently(|| self.executor.group_cancel(&tenant, group, action))
+            self.retry(|| self.executor.group_cancel(&tenant, group, action))
                 .await?;
         }
-        heeded
+        checked
     }
 }

@@ -1,70 +1,68 @@
-//! Starting, cancelling and resuming executions on a user's word (docs/reference/rest-api.md#executions).
+//! Starts, cancels and resumes executions on a user's request (docs/reference/rest-api.md#executions).
 
 use conclave_auth::{new_secret, secret_hash};
 use conclave_blueprint::Value as PlanValue;
-use conclave_blueprint::functions::{EvaluationContext, holds_calls};
-use conclave_store::{DeploymentRows, NewExecution, Reader};
+use conclave_blueprint::functions::{EvaluationContext, contains_calls};
+use conclave_store::{DeploymentRows, NewExecution, TenantUser};
 use conclave_types::{ExecutionId, ExecutionStatus};
 use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
-use crate::availability::broken_rule;
+use crate::availability::violated_availability_rule;
 use crate::data::{DataError, DeploymentData, Evaluated};
 use crate::error::StartError;
 use crate::handle::Executor;
-use crate::parameters::{self, Chosen};
+use crate::parameters::{self, ResolvedParameter};
 
-/// A wish to run a workflow.
+/// A request to run a workflow.
 #[derive(Debug, Clone)]
-pub struct NewRequest {
-    /// Its tenant.
+pub struct StartExecutionRequest {
     pub tenant: String,
-    /// The deployment's id.
+    /// The deployment's ID.
     pub deployment: String,
     /// The workflow's name.
     pub workflow: String,
-    /// As given.
+    /// The parameters as the user passed them.
     pub parameters: Map<String, Value>,
-    /// The user's row.
+    /// The user's database ID.
     pub creator: i32,
-    /// The user's name: functions in parameters read what he sees.
+    /// The user's name. Functions in the parameters can read only what is visible to this user.
     pub username: String,
-    /// Whether nothing is really done.
     pub is_dry_run: bool,
     /// Whether parameters that the workflow does not declare are allowed.
     pub allow_custom_parameters: bool,
-    /// Whether another active execution is no obstacle.
+    /// Whether to start even if another execution is active.
     pub force: bool,
-    /// Whether it waits for another active execution, in place of being refused.
+    /// Whether to queue behind another active execution instead of being rejected.
     pub queue: bool,
-    /// Not before this time.
+    /// The earliest start time.
     pub scheduled_for: Option<jiff::Timestamp>,
-    /// Seconds.
+    /// Seconds for which independent tasks continue after a failure.
     pub wait_after_fail: i32,
 }
 
 impl Executor {
-    /// Creates an execution; some manager runs it from then on, whatever happens to this one.
+    /// Creates an execution. Once it is stored, some manager runs it even if this one fails.
     ///
     /// # Errors
-    /// See [`StartError`]; nothing is stored then.
-    pub async fn create(&self, request: NewRequest) -> Result<ExecutionId, StartError> {
+    /// See [`StartError`]. Nothing is stored on error.
+    pub async fn create(&self, request: StartExecutionRequest) -> Result<ExecutionId, StartError> {
         let new = self.prepare(request).await?;
         self.store().execution_create(&new).await?;
         Ok(new.id)
     }
 
-    /// The execution that is wanted, with its parameters checked and evaluated. Nothing is stored.
+    /// Builds the requested execution, with its parameters validated and evaluated. Nothing is stored.
     ///
     /// # Errors
-    /// When the workflow or its parameters are not as the deployment has them.
-    pub async fn prepare(&self, request: NewRequest) -> Result<NewExecution, StartError> {
+    /// Fails if the workflow or its parameters do not match what the deployment declares.
+    pub async fn prepare(&self, request: StartExecutionRequest) -> Result<NewExecution, StartError> {
         let parameters = self.parameters(&request).await?;
         Ok(new_execution(request, parameters))
     }
 
-    async fn parameters(&self, request: &NewRequest) -> Result<Map<String, Value>, StartError> {
+    async fn parameters(&self, request: &StartExecutionRequest) -> Result<Map<String, Value>, StartError> {
         let (tenant, deployment, workflow) = (&request.tenant, &request.deployment, &request.workflow);
         let mut rows = DeploymentRows {
             deployment: self.store().deployment_get(tenant, deployment).await?,
@@ -80,7 +78,8 @@ impl Executor {
             });
         }
         if !request.force
-            && let Some(rule) = broken_rule(self.store(), tenant, deployment, &workflows[workflow]).await?
+            && let Some(rule) =
+                violated_availability_rule(self.store(), tenant, deployment, &workflows[workflow]).await?
         {
             return Err(StartError::Unavailable {
                 workflow: workflow.clone(),
@@ -88,14 +87,14 @@ impl Executor {
             });
         }
         let declared = parameters::declared(workflow, &rows);
-        let (given, allow_custom) = (request.parameters.clone(), request.allow_custom_parameters);
-        let written = parameters::choose(workflow, &declared, given, allow_custom)?;
-        let reader = Reader {
+        let (supplied, allow_custom) = (request.parameters.clone(), request.allow_custom_parameters);
+        let raw = parameters::merge_with_defaults(workflow, &declared, supplied, allow_custom)?;
+        let reader = TenantUser {
             tenant: tenant.clone(),
             user: request.username.clone(),
         };
-        let chosen = self.evaluate(reader, deployment, written).await?;
-        if parameters::needs_nodes(&declared, &chosen) {
+        let resolved = self.evaluate(reader, deployment, raw).await?;
+        if parameters::needs_nodes(&declared, &resolved) {
             rows = self.store().deployment_rows_get(tenant, deployment).await?;
         }
         let data_types = if parameters::needs_data_types(&declared) {
@@ -103,53 +102,49 @@ impl Executor {
         } else {
             Value::Null
         };
-        parameters::check(workflow, &rows, &PlanValue::from(&data_types), chosen)
+        parameters::check(workflow, &rows, &PlanValue::from(&data_types), resolved)
     }
 
-    /// The parameters with their functions evaluated, as a user sees them. Most have none, and need no look at the deployment.
+    /// Evaluates the functions in the parameters with the visibility of `reader`. Most parameters contain no functions,
+    /// so the deployment is loaded only on demand.
     async fn evaluate(
         &self,
-        reader: Reader,
+        reader: TenantUser,
         deployment: &str,
-        written: Map<String, Value>,
-    ) -> Result<Vec<(String, Chosen)>, StartError> {
+        raw: Map<String, Value>,
+    ) -> Result<Vec<(String, ResolvedParameter)>, StartError> {
         let options = &self.inner.options;
         let data = OnceCell::new();
         let load = || DeploymentData::load(&options.store, &options.secrets, reader.clone(), deployment);
-        let mut chosen = Vec::new();
-        for (name, value) in written {
-            let evaluated = if holds_calls(&PlanValue::from(&value)) {
+        let mut resolved = Vec::new();
+        for (name, value) in raw {
+            let evaluated = if contains_calls(&PlanValue::from(&value)) {
                 let data = data.get_or_try_init(load).await?;
                 data.evaluate_with_secrets(&value, &EvaluationContext::default()).await
             } else {
                 Ok(Evaluated {
                     value: value.clone(),
                     secrets: Vec::new(),
+                    is_protected: false,
                 })
             };
             let evaluated = evaluated.map_err(|error| match error {
-                DataError::Value(fault) => StartError::Parameters(format!("Parameter {name}: {fault}")),
+                DataError::Value(value_error) => StartError::Parameters(format!("Parameter {name}: {value_error}")),
                 DataError::Store(error) => error.into(),
             })?;
-            chosen.push((
-                name,
-                Chosen {
-                    written: value,
-                    evaluated,
-                },
-            ));
+            resolved.push((name, ResolvedParameter { raw: value, evaluated }));
         }
-        Ok(chosen)
+        Ok(resolved)
     }
 
-    /// Asks for the end of an execution; its operations are ended too.
+    /// Requests the cancellation of an execution and its operations.
     ///
     /// # Errors
-    /// [`StartError::Illegal`] when its status does not allow that.
+    /// [`StartError::Illegal`] if the execution's status does not allow it.
     pub async fn cancel(&self, tenant: &str, id: ExecutionId, action: &str) -> Result<(), StartError> {
-        let (from, to) = cancellation(action);
+        let (from, to) = cancel_transition(action);
         let row = self.store().execution_get(tenant, id).await?;
-        // Nobody runs it yet: there is nothing to end.
+        // No manager runs the execution yet, so it can be marked as cancelled immediately.
         let waiting = [ExecutionStatus::Scheduled, ExecutionStatus::Queued];
         if self
             .store()
@@ -167,10 +162,10 @@ impl Executor {
         Ok(())
     }
 
-    /// Lets a failed or cancelled execution go on where it ended.
+    /// Resumes a failed or cancelled execution from where it stopped.
     ///
     /// # Errors
-    /// [`StartError::NotResumable`] when its status does not allow that.
+    /// [`StartError::NotResumable`] if the execution's status does not allow it.
     pub async fn resume(&self, tenant: &str, id: ExecutionId, force: bool) -> Result<(), StartError> {
         let row = self.store().execution_get(tenant, id).await?;
         if !self
@@ -188,8 +183,8 @@ impl Executor {
     }
 }
 
-/// The statuses that a running execution may have for this action, and the one that it gets.
-pub(crate) fn cancellation(action: &str) -> (&'static [ExecutionStatus], ExecutionStatus) {
+/// Returns the statuses in which a running execution accepts a cancel action, and the resulting status.
+pub(crate) fn cancel_transition(action: &str) -> (&'static [ExecutionStatus], ExecutionStatus) {
     use ExecutionStatus::{Cancelling, ForceCancelling, KillCancelling, Pending, Started};
     match action {
         "cancel" => (&[Pending, Started], Cancelling),
@@ -198,8 +193,8 @@ pub(crate) fn cancellation(action: &str) -> (&'static [ExecutionStatus], Executi
     }
 }
 
-/// The execution of a request, with these parameters in place of those that were given.
-pub(crate) fn new_execution(request: NewRequest, parameters: Map<String, Value>) -> NewExecution {
+/// Builds the execution for a request, with `parameters` replacing those of the request.
+pub(crate) fn new_execution(request: StartExecutionRequest, parameters: Map<String, Value>) -> NewExecution {
     NewExecution {
         id: ExecutionId(Uuid::new_v4()),
         tenant: request.tenant,
@@ -210,7 +205,7 @@ pub(crate) fn new_execution(request: NewRequest, parameters: Map<String, Value>)
         is_dry_run: request.is_dry_run,
         allow_custom_parameters: request.allow_custom_parameters,
         force: request.force,
-        ignore_users: request.force,
+        ignore_dependents: request.force,
         queue: request.queue,
         scheduled_for: request.scheduled_for,
         group: None,

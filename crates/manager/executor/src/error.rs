@@ -1,27 +1,26 @@
-//! Why what a user wants is not done.
+//! Errors of requests to start, cancel or resume an execution, or to update a deployment.
 
-use conclave_blueprint::Fault;
+use conclave_blueprint::BlueprintError;
 use conclave_store::StoreError;
 
-/// Why an execution was not started, cancelled or resumed.
+/// Error from starting, cancelling or resuming an execution.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The deployment has no such workflow.
     #[error("Workflow {workflow} does not exist in deployment {deployment}; existing workflows: {known}")]
     UnknownWorkflow {
-        /// As asked for.
+        /// The requested workflow.
         workflow: String,
-        /// Of which deployment.
         deployment: String,
-        /// What there is.
+        /// The deployment's workflows, separated by commas.
         known: String,
     },
-    /// One of the workflow's `availability_rules` does not hold.
+    /// One of the workflow's `availability_rules` is violated.
     #[error("workflow {workflow} is not available because of its rule {rule}; use --force to start it anyway")]
     Unavailable {
-        /// As asked for.
+        /// The requested workflow.
         workflow: String,
-        /// As it is written.
+        /// The rule as written in the blueprint.
         rule: String,
     },
     /// Parameters are missing, unknown or of the wrong type.
@@ -30,13 +29,13 @@ pub enum StartError {
     /// Another execution of the deployment is active.
     #[error("{0}")]
     Running(String),
-    /// The action does not fit the execution's status.
+    /// The execution's status does not allow the action.
     #[error("{0}")]
     Illegal(String),
-    /// The execution cannot be resumed as it is.
+    /// The execution's status does not allow resuming it.
     #[error("{0}")]
     NotResumable(String),
-    /// The record.
+    /// A database error.
     #[error(transparent)]
     Store(StoreError),
 }
@@ -50,32 +49,32 @@ impl From<StoreError> for StartError {
     }
 }
 
-/// Why a deployment is not changed.
+/// Error from updating or modifying a deployment.
 #[derive(Debug, thiserror::Error)]
 pub enum UpdateError {
-    /// The new blueprint differs in what no update changes.
+    /// The new blueprint contains changes that an update cannot apply.
     #[error(
         "Cannot update: unsupported steps found: {0}. An update cannot change a node's type or container, a \
          relationship's properties, or a group's members: remove the item in one update and add it again in another"
     )]
     Unsupported(String),
-    /// The new blueprint and the inputs make no deployment.
+    /// The new blueprint and the inputs do not form a valid deployment.
     #[error("{0}")]
-    Fault(Fault),
-    /// The record does not hold what it should.
+    Validation(BlueprintError),
+    /// An internal error, such as malformed data in the database.
     #[error("{0}")]
-    Defect(String),
-    /// The record.
+    Internal(String),
+    /// A database error.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-impl From<Fault> for UpdateError {
-    fn from(fault: Fault) -> Self {
-        Self::Fault(fault)
+impl From<BlueprintError> for UpdateError {
+    fn from(fault: BlueprintError) -> Self {
+        Self::Validation(fault)
     }
 }
 
-pub(crate) fn defect(error: impl std::fmt::Display) -> UpdateError {
-    UpdateError::Defect(error.to_string())
+pub(crate) fn internal_error(error: impl std::fmt::Display) -> UpdateError {
+    UpdateError::Internal(error.to_string())
 }

@@ -1,12 +1,12 @@
-//! Events of executions, as they stand in the record.
+//! Builds the execution events that are stored in the database.
 
 use conclave_runtime::clock;
 use conclave_store::ClaimedExecution;
 use conclave_types::{EventKind, EventRecord};
-use conclave_workflow::Note;
+use conclave_workflow::TaskEvent;
 use uuid::Uuid;
 
-/// An event of the execution as a whole.
+/// Builds an event for the execution itself.
 pub(crate) fn workflow_event(
     claim: &ClaimedExecution,
     manager: &str,
@@ -23,17 +23,17 @@ pub(crate) fn workflow_event(
     }
 }
 
-/// An event of a task.
-pub(crate) fn event(claim: &ClaimedExecution, manager: &str, note: &Note) -> EventRecord {
-    let (instance, node) = note.instance.clone().unzip();
-    let (source, target) = note.ends.clone().unzip();
+/// Builds an event for a task.
+pub(crate) fn task_event(claim: &ClaimedExecution, manager: &str, event: &TaskEvent) -> EventRecord {
+    let (instance, node) = event.instance.clone().unzip();
+    let (source, target) = event.relationship.clone().unzip();
     EventRecord {
-        operation: note.operation.clone(),
+        operation: event.operation.clone(),
         node_instance_id: instance,
         node_name: node,
         source_id: source,
         target_id: target,
-        error_causes: note.causes.clone(),
-        ..workflow_event(claim, manager, note.event_type, note.message.clone())
+        error_causes: event.causes.clone(),
+        ..workflow_event(claim, manager, event.event_type, event.message.clone())
     }
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use conclave_auth::secret_hash;
 use conclave_store::{ClaimedExecution, Store};
 use conclave_workdirs::{Owner, Writer};
 use futures::future::BoxFuture;
@@ -11,7 +10,7 @@ use futures::future::BoxFuture;
 enum Authority {
     /// This manager owns the execution in the claim's epoch.
     Execution(Box<ClaimedExecution>),
-    /// This manager has taken the task with this token hash. The task survives a change of the execution's owner.
+    /// This node runs the task with this token hash. The task survives a change of the execution's owner.
     RemoteTask(String),
 }
 
@@ -20,15 +19,18 @@ struct OperationWriter {
     authority: Authority,
 }
 
-/// Returns the owner for an operation, or for workflow code, of an execution that this manager has claimed.
+/// Returns the owner for workflow code, or for an agent step, of an execution that this manager has claimed.
 pub(crate) fn of_execution(store: &Store, claim: &ClaimedExecution) -> Owner {
-    let takeover = (claim.owner_epoch > 1).then(|| format!("{} {}", claim.id, claim.owner_epoch));
-    owner(store, Authority::Execution(Box::new(claim.clone())), takeover)
+    owner(store, Authority::Execution(Box::new(claim.clone())), takeover(claim))
 }
 
-/// Returns the owner for an operation that this manager runs for another one.
-pub(crate) fn of_remote_task(store: &Store, token: &str) -> Owner {
-    owner(store, Authority::RemoteTask(secret_hash(token)), None)
+/// Returns the owner for an operation that has a remote task.
+pub(crate) fn of_remote_task(store: &Store, claim: Option<&ClaimedExecution>, token_hash: String) -> Owner {
+    owner(store, Authority::RemoteTask(token_hash), claim.and_then(takeover))
+}
+
+fn takeover(claim: &ClaimedExecution) -> Option<String> {
+    (claim.owner_epoch > 1).then(|| format!("{} {}", claim.id, claim.owner_epoch))
 }
 
 fn owner(store: &Store, authority: Authority, takeover: Option<String>) -> Owner {

@@ -1,49 +1,52 @@
-//! The graphs of a run, between the engine and the record.
+//! Loads and stores the task graphs of a run, converting between the engine's types and the database's.
 
 use conclave_runtime::compute;
-use conclave_store::{Finding, InstanceChange, JsonText, Progress, StoreError, StoredOperation, Transition};
+use conclave_store::{
+    InstanceChange, InstanceCheckResult, JsonText, Progress, StoreError, StoredOperation, Transition,
+};
 use conclave_types::GraphId;
 use conclave_workflow::{Graph, Phase, Program, Step, Task, Topology};
 use uuid::Uuid;
 
-use crate::events::event;
-use crate::run::{RandomIds, Run, Stop};
+use crate::events::task_event;
+use crate::run::{RandomIds, Run, StopReason};
 
 impl Run {
-    /// The deployment as it is now.
-    pub(crate) async fn topology(&self) -> Result<Topology, Stop> {
-        let [nodes, instances] = self.patiently(|| self.store().topology_get(&self.claim)).await?;
-        let read = |texts: Vec<JsonText>| {
-            let values = texts.into_iter().map(|JsonText(text)| serde_json::from_str(&text));
+    /// Loads the deployment's current nodes and instances.
+    pub(crate) async fn topology(&self) -> Result<Topology, StopReason> {
+        let [nodes, instances] = self.retry(|| self.store().topology_get(&self.claim)).await?;
+        let read = |rows: Vec<JsonText>| {
+            let values = rows.into_iter().map(|JsonText(text)| serde_json::from_str(&text));
             let values: Result<Vec<_>, _> = values.collect();
-            values.map_err(|error| Stop::Impossible(format!("its deployment cannot be read: {error}")))
+            values.map_err(|error| StopReason::Fatal(format!("its deployment cannot be read: {error}")))
         };
         compute(move || Ok(Topology::new(read(nodes)?, read(instances)?))).await?
     }
 
-    /// The stored graph, with why it has failed if it has; or a new one.
+    /// Returns the stored graph with its failure reason, if it has failed. Plans and stores a new graph if there is
+    /// none.
     pub(crate) async fn graph(
         &self,
         program: &Program,
         name: &str,
-        past: &[Phase],
-    ) -> Result<(GraphId, Graph, Option<String>), Stop> {
-        if let Some(stored) = self.patiently(|| self.store().graph_get(self.claim.id, name)).await? {
+        completed: &[Phase],
+    ) -> Result<(GraphId, Graph, Option<String>), StopReason> {
+        if let Some(stored) = self.retry(|| self.store().graph_get(self.claim.id, name)).await? {
             let tasks = stored.operations.into_iter().map(load).collect::<Result<_, _>>()?;
             return Ok((stored.id, Graph { tasks }, stored.failure));
         }
         let claim = &self.claim;
         let topology = self.topology().await?;
-        let turns_back = program.turns_back(past);
-        let (program, past) = (program.clone(), past.to_vec());
-        // The larger the deployment, the longer it takes: not on a thread that others wait for.
-        let (graph, failure) = match compute(move || program.graph(&past, &topology, &mut RandomIds)).await? {
+        let rolls_back = program.rolls_back_on_cancel(completed);
+        let (program, completed) = (program.clone(), completed.to_vec());
+        // Planning time grows with the deployment's size, so planning must not block an async worker thread.
+        let (graph, failure) = match compute(move || program.graph(&completed, &topology, &mut RandomIds)).await? {
             Ok(graph) => (graph, None),
-            Err(error) if turns_back => (Graph::default(), Some(error.to_string())),
-            Err(error) => return Err(Stop::Impossible(error.to_string())),
+            Err(error) if rolls_back => (Graph::default(), Some(error.to_string())),
+            Err(error) => return Err(StopReason::Fatal(error.to_string())),
         };
         let id = GraphId(Uuid::now_v7());
-        self.patiently(|| {
+        self.retry(|| {
             self.store()
                 .graph_create(claim, id, name, graph.tasks.iter().map(store), failure.as_deref())
         })
@@ -51,13 +54,13 @@ impl Run {
         Ok((id, graph, failure))
     }
 
-    pub(crate) async fn record(&self, graph: GraphId, step: &Step) -> Result<(), Stop> {
+    pub(crate) async fn commit_step(&self, graph: GraphId, step: &Step) -> Result<(), StopReason> {
         let progress = self.progress(step)?;
-        self.patiently(|| self.store().progress_commit(&self.claim, graph, &progress))
+        self.retry(|| self.store().progress_commit(&self.claim, graph, &progress))
             .await
     }
 
-    pub(crate) fn progress(&self, step: &Step) -> Result<Progress, Stop> {
+    pub(crate) fn progress(&self, step: &Step) -> Result<Progress, StopReason> {
         Ok(Progress {
             transitions: step
                 .changes
@@ -78,20 +81,20 @@ impl Run {
                     state: change.state.clone(),
                 })
                 .collect(),
-            findings: step
-                .found
+            check_results: step
+                .check_results
                 .iter()
-                .map(|found| Finding {
-                    instance: found.place.instance.clone(),
-                    path: found.place.path.clone(),
-                    value: found.value.clone(),
+                .map(|check| InstanceCheckResult {
+                    instance: check.location.instance.clone(),
+                    path: check.location.path.clone(),
+                    value: check.value.clone(),
                 })
                 .collect(),
             events: {
-                let manager = &self.executor.inner.options.me;
-                step.notes
+                let manager = &self.executor.inner.options.manager_name;
+                step.events
                     .iter()
-                    .map(|note| event(&self.claim, manager, note))
+                    .map(|engine_event| task_event(&self.claim, manager, engine_event))
                     .collect()
             },
         })
@@ -112,8 +115,8 @@ fn store(task: &Task) -> Result<StoredOperation, StoreError> {
     })
 }
 
-fn load(stored: StoredOperation) -> Result<Task, Stop> {
+fn load(stored: StoredOperation) -> Result<Task, StopReason> {
     let id = stored.id;
     Task::from_stored(id, stored.state, stored.dependencies, stored.parameters, stored.failure)
-        .map_err(|error| Stop::Impossible(format!("task {id} of the stored graph cannot be read: {error}")))
+        .map_err(|error| StopReason::Fatal(format!("task {id} of the stored graph cannot be read: {error}")))
 }

@@ -1,54 +1,54 @@
-//! Starting, cancelling and resuming a workflow on many deployments.
+//! Starts, cancels and resumes execution groups, which run one workflow on many deployments.
 
 use conclave_auth::{new_secret, secret_hash};
-use conclave_store::{GroupPart, NewExecution, NewExecutionGroup, Reader, StoreError};
+use conclave_store::{GroupExecution, NewExecution, NewExecutionGroup, StoreError, TenantUser};
 use futures::{StreamExt, TryStreamExt};
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
-use crate::create::{NewRequest, cancellation, new_execution};
+use crate::create::{StartExecutionRequest, cancel_transition, new_execution};
 use crate::error::StartError;
 use crate::handle::Executor;
 
-/// Deployments that are looked at side by side.
-const TOGETHER: usize = 8;
+/// Number of deployments whose executions are prepared concurrently.
+const PREPARE_CONCURRENCY: usize = 8;
 
-/// A wish to run a workflow on many deployments.
+/// A request to run a workflow on many deployments.
 #[derive(Debug, Clone)]
-pub struct GroupOrder {
-    /// Who wants it, in which tenant.
-    pub owner: Reader,
-    /// The user's row.
+pub struct ExecutionGroupRequest {
+    /// The requesting user and the tenant.
+    pub owner: TenantUser,
+    /// The user's database ID.
     pub creator: i32,
     /// The workflow's name.
     pub workflow: String,
-    /// All of this group of deployments.
+    /// A deployment group whose members are all included.
     pub deployment_group: Option<String>,
-    /// Deployments by their ids.
+    /// Deployment IDs.
     pub deployments: Vec<String>,
-    /// Parameters for all.
+    /// Parameters for all deployments.
     pub default_parameters: Map<String, Value>,
-    /// By deployment, before those for all.
+    /// Parameters by deployment ID. They override `default_parameters`.
     pub parameters: Map<String, Value>,
     /// Whether parameters that a workflow does not declare are allowed.
     pub allow_custom_parameters: bool,
-    /// Whether other active executions are no obstacle.
+    /// Whether to start even if other executions are active.
     pub force: bool,
-    /// How many run at once; none begins while it is 0.
+    /// Maximum number of concurrent executions. None starts while it is 0.
     pub concurrency: i32,
 }
 
-impl GroupOrder {
-    /// What the execution of one deployment is given.
+impl ExecutionGroupRequest {
+    /// Returns the parameters for one deployment's execution.
     pub fn parameters_of(&self, deployment: &str) -> Map<String, Value> {
-        let own = self.parameters.get(deployment).and_then(Value::as_object);
+        let overrides = self.parameters.get(deployment).and_then(Value::as_object);
         let mut parameters = self.default_parameters.clone();
-        parameters.extend(own.cloned().unwrap_or_default());
+        parameters.extend(overrides.cloned().unwrap_or_default());
         parameters
     }
 
-    fn request(&self, deployment: String) -> NewRequest {
-        NewRequest {
+    fn execution_request(&self, deployment: String) -> StartExecutionRequest {
+        StartExecutionRequest {
             tenant: self.owner.tenant.clone(),
             workflow: self.workflow.clone(),
             parameters: self.parameters_of(&deployment),
@@ -65,59 +65,72 @@ impl GroupOrder {
     }
 }
 
-/// An execution, and why it cannot run.
+/// An execution, with the reason why it cannot run, if any.
 type Prepared = (NewExecution, Option<StartError>);
 
-fn part(group: Uuid, execution: NewExecution, refusal: Option<String>) -> GroupPart {
+fn group_member(group: Uuid, execution: NewExecution, rejection: Option<String>) -> GroupExecution {
     let execution = NewExecution {
         group: Some(group),
         ..execution
     };
-    GroupPart { execution, refusal }
+    GroupExecution { execution, rejection }
 }
 
 impl Executor {
-    /// Creates an execution for each deployment. One that cannot run there has failed from the beginning.
+    /// Creates an execution for each deployment. An execution that cannot run on its deployment is created as failed.
     ///
     /// # Errors
-    /// When it can run on none of them; nothing is stored then.
-    pub async fn group_start(&self, order: &GroupOrder) -> Result<Uuid, StartError> {
-        let prepared = self.group_prepare(order).await?;
-        if prepared.iter().all(|(_, refusal)| refusal.is_some()) {
-            let first = prepared.into_iter().find_map(|(_, refusal)| refusal);
+    /// Fails if the workflow cannot run on any of the deployments. Nothing is stored then.
+    pub async fn group_start(&self, group_request: &ExecutionGroupRequest) -> Result<Uuid, StartError> {
+        let prepared = self.group_prepare(group_request).await?;
+        if prepared.iter().all(|(_, rejection)| rejection.is_some()) {
+            let first = prepared.into_iter().find_map(|(_, rejection)| rejection);
             return Err(first.unwrap_or_else(|| StartError::Illegal("there are no deployments to run it on".into())));
         }
         let id = Uuid::new_v4();
-        self.group_create(id, order, prepared).await?;
+        self.group_create(id, group_request, prepared).await?;
         Ok(id)
     }
 
-    /// The executions for the deployments of an order, and why some cannot run.
-    pub(crate) async fn group_prepare(&self, order: &GroupOrder) -> Result<Vec<Prepared>, StartError> {
-        let prepared = self.group_deployments(order).await?.into_iter().map(|deployment| {
-            let request = order.request(deployment);
-            async {
-                match self.prepare(request.clone()).await {
-                    Ok(execution) => Ok((execution, None)),
-                    Err(StartError::Store(error)) => Err(StartError::Store(error)),
-                    Err(refusal) => {
-                        let given = request.parameters.clone();
-                        Ok((new_execution(request, given), Some(refusal)))
+    /// Builds an execution for each deployment of a request, with the reason if it cannot run.
+    pub(crate) async fn group_prepare(
+        &self,
+        group_request: &ExecutionGroupRequest,
+    ) -> Result<Vec<Prepared>, StartError> {
+        let prepared = self
+            .group_deployments(group_request)
+            .await?
+            .into_iter()
+            .map(|deployment| {
+                let request = group_request.execution_request(deployment);
+                async {
+                    match self.prepare(request.clone()).await {
+                        Ok(execution) => Ok((execution, None)),
+                        Err(StartError::Store(error)) => Err(StartError::Store(error)),
+                        Err(rejection) => {
+                            let supplied = request.parameters.clone();
+                            Ok((new_execution(request, supplied), Some(rejection)))
+                        }
                     }
                 }
-            }
-        });
-        futures::stream::iter(prepared).buffered(TOGETHER).try_collect().await
+            });
+        futures::stream::iter(prepared)
+            .buffered(PREPARE_CONCURRENCY)
+            .try_collect()
+            .await
     }
 
-    /// The deployments that an order is about, by id.
+    /// Returns the sorted IDs of the deployments that a request covers.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] for the group.
-    pub async fn group_deployments(&self, order: &GroupOrder) -> Result<Vec<String>, StoreError> {
-        let mut deployments = order.deployments.clone();
-        if let Some(group) = &order.deployment_group {
-            let members = self.store().deployment_group_members(&order.owner, group).await?;
+    /// [`StoreError::NotFound`] if the deployment group does not exist.
+    pub async fn group_deployments(&self, group_request: &ExecutionGroupRequest) -> Result<Vec<String>, StoreError> {
+        let mut deployments = group_request.deployments.clone();
+        if let Some(group) = &group_request.deployment_group {
+            let members = self
+                .store()
+                .deployment_group_members(&group_request.owner, group)
+                .await?;
             deployments.extend(members.into_iter().map(|member| member.deployment));
         }
         deployments.sort_unstable();
@@ -125,71 +138,71 @@ impl Executor {
         Ok(deployments)
     }
 
-    /// A group without executions: who makes them names it.
+    /// Creates an empty execution group. The caller adds executions by creating them with the group's ID.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] for the group of deployments.
-    pub async fn group_open(&self, order: &GroupOrder) -> Result<Uuid, StoreError> {
+    /// [`StoreError::NotFound`] if the deployment group does not exist.
+    pub async fn group_create_empty(&self, group_request: &ExecutionGroupRequest) -> Result<Uuid, StoreError> {
         let id = Uuid::new_v4();
-        self.group_create(id, order, Vec::new()).await?;
+        self.group_create(id, group_request, Vec::new()).await?;
         Ok(id)
     }
 
     pub(crate) async fn group_create(
         &self,
         id: Uuid,
-        order: &GroupOrder,
+        group_request: &ExecutionGroupRequest,
         prepared: Vec<Prepared>,
     ) -> Result<(), StoreError> {
-        let parts = prepared
-            .into_iter()
-            .map(|(execution, refusal)| part(id, execution, refusal.map(|refusal| refusal.to_string())));
+        let members = prepared.into_iter().map(|(execution, rejection)| {
+            group_member(id, execution, rejection.map(|rejection| rejection.to_string()))
+        });
         let new = NewExecutionGroup {
             id,
-            tenant: order.owner.tenant.clone(),
-            creator: order.creator,
-            workflow: order.workflow.clone(),
-            deployment_group: order.deployment_group.clone(),
-            concurrency: order.concurrency,
+            tenant: group_request.owner.tenant.clone(),
+            creator: group_request.creator,
+            workflow: group_request.workflow.clone(),
+            deployment_group: group_request.deployment_group.clone(),
+            concurrency: group_request.concurrency,
         };
-        self.store().execution_group_create(&new, parts.collect()).await
+        self.store().execution_group_create(&new, members.collect()).await
     }
 
-    /// Adds executions to a group that have failed from the beginning: by deployment, why.
+    /// Adds already failed executions to a group. `rejected` holds pairs of deployment ID and reason.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] for a deployment.
-    pub async fn group_refuse(
+    /// [`StoreError::NotFound`] if a deployment does not exist.
+    pub async fn group_add_rejected(
         &self,
         id: Uuid,
-        order: &GroupOrder,
-        refused: Vec<(String, String)>,
+        group_request: &ExecutionGroupRequest,
+        rejected: Vec<(String, String)>,
     ) -> Result<(), StoreError> {
-        let parts = refused.into_iter().map(|(deployment, why)| {
-            let request = order.request(deployment);
-            let given = request.parameters.clone();
-            part(id, new_execution(request, given), Some(why))
+        let members = rejected.into_iter().map(|(deployment, reason)| {
+            let request = group_request.execution_request(deployment);
+            let supplied = request.parameters.clone();
+            group_member(id, new_execution(request, supplied), Some(reason))
         });
-        self.store().execution_group_extend(parts.collect()).await
+        self.store().execution_group_extend(members.collect()).await
     }
 
-    /// Asks for the end of all executions of a group.
+    /// Requests the cancellation of all executions of a group.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
+    /// [`StoreError::NotFound`] if the group does not exist.
     pub async fn group_cancel(&self, tenant: &str, id: Uuid, action: &str) -> Result<(), StoreError> {
-        let (from, to) = cancellation(action);
+        let (from, to) = cancel_transition(action);
         self.store().execution_group_cancel(tenant, id, from, to).await
     }
 
-    /// Lets those of a group go on that have failed or were cancelled, a few at a time as before.
+    /// Resumes a group's failed and cancelled executions, within the group's concurrency limit.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
+    /// [`StoreError::NotFound`] if the group does not exist.
     pub async fn group_resume(&self, tenant: &str, id: Uuid, force: bool) -> Result<(), StoreError> {
         for execution in self.store().execution_group_unfinished(tenant, id).await? {
             let token = secret_hash(&new_secret(32));
-            // One that somebody else has resumed meanwhile runs as well.
+            // The result is ignored: an execution that was resumed concurrently runs as well.
             self.store().execution_resume(execution, &token, force).await?;
         }
         Ok(())

@@ -1,46 +1,48 @@
-//! What all parts of the executor share.
+//! The executor's handle, options and shared state.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use conclave_events::EventOutlet;
-use conclave_operations::Dispatcher;
+use conclave_events::EventSink;
 use conclave_secrets::Secrets;
 use conclave_store::Store;
 use conclave_types::ExecutionId;
+use conclave_worker::ManagementWorker;
 use conclave_workflow::Settings;
 use tokio::sync::{Notify, watch};
 
 use crate::admission::Admission;
-use crate::outside::Resources;
-use crate::workflow_record::WorkflowRecord;
+use crate::resources::Resources;
+use crate::workflow_recorder::WorkflowRecorder;
 
-/// What the executor needs.
+/// Configuration and dependencies of the executor.
 pub struct ExecutorOptions {
     /// This manager's name.
-    pub me: String,
-    /// Defaults of retries.
+    pub manager_name: String,
+    /// Default retry settings.
     pub settings: Settings,
-    /// How many operations run at once.
+    /// Maximum number of concurrent operations.
     pub concurrent_operations: usize,
-    /// Whether central operations go to all managers.
+    /// Whether central operations are distributed across all managers.
     pub spread_operations: bool,
-    /// The agents.
-    pub fleet: Arc<conclave_fleet::Fleet>,
-    /// The record.
+    /// Installs agents and sends messages to them.
+    pub agent_manager: Arc<conclave_agent_manager::AgentManager>,
     pub store: Store,
-    /// What functions may read.
+    /// Secrets for intrinsic functions.
     pub secrets: Secrets,
-    /// Runs operations.
-    pub runner: Dispatcher,
+    /// Runs central operations and the code of custom workflows.
+    pub worker: ManagementWorker,
     /// Replicates the directories that operations run in.
     pub workdirs: conclave_workdirs::Workdirs,
-    /// Where log lines go.
-    pub logs: EventOutlet,
-    /// Where scripts come from.
+    /// Sink for log lines.
+    pub logs: EventSink,
+    /// Source of scripts and other resource files.
     pub resources: Arc<dyn Resources>,
-    /// Names of the managers that are alive, this one among them.
+    /// The names of the live managers, including this one.
     pub live: watch::Receiver<Vec<String>>,
+    /// The names of the managers that must not get new work.
+    pub drained: watch::Receiver<Vec<String>>,
 }
 
 /// Runs executions. Cheap to clone.
@@ -52,27 +54,65 @@ pub struct Executor {
 pub(crate) struct Inner {
     pub(crate) options: ExecutorOptions,
     pub(crate) admission: Admission,
+    pub(crate) tasks: conclave_runtime::Tasks,
+    /// The number of operations in the worker that an earlier manager process started.
+    pub(crate) inherited: AtomicUsize,
     pub(crate) started: std::time::Instant,
-    /// Operations whose remote task has changed.
-    pub(crate) remote_news: tokio::sync::broadcast::Sender<conclave_types::OperationId>,
+    /// Broadcasts the IDs of operations whose remote task has changed.
+    pub(crate) remote_task_changes: tokio::sync::broadcast::Sender<conclave_types::OperationId>,
     pub(crate) wake: Notify,
-    pub(crate) plugins_news: Notify,
-    /// What this manager runs, each with what tells it that somebody has changed its execution.
+    pub(crate) plugins_update_wake: Notify,
+    /// The executions that this manager runs, each with a notifier that fires when the execution is changed externally.
     pub(crate) running: Mutex<HashMap<ExecutionId, Arc<Notify>>>,
-    /// The records of workflows of plugins that this manager runs.
-    pub(crate) records: Mutex<HashMap<ExecutionId, WorkflowRecord>>,
+    /// The recorders of the plugin workflows that this manager runs.
+    pub(crate) recorders: Mutex<HashMap<ExecutionId, WorkflowRecorder>>,
 }
 
 impl Executor {
-    /// How many executions and operations this manager runs, and how many of those wait for their turn.
-    pub fn figures(&self) -> serde_json::Value {
+    /// Returns the numbers of running executions, running operations and waiting operations on this manager, and
+    /// whether it is drained.
+    pub fn stats(&self) -> serde_json::Value {
         let (operations, waiting) = self.inner.admission.load();
-        serde_json::json!({"running": self.lock_running().len(), "operations": operations, "waiting": waiting})
+        let operations = operations + self.inner.inherited.load(Ordering::Relaxed);
+        serde_json::json!({
+            "running": self.lock_running().len(), "operations": operations, "waiting": waiting, "drained": self.is_drained(),
+        })
     }
 
-    /// Something of an update of plugins may be to be done.
+    /// Returns whether this manager must not get new work.
+    pub fn is_drained(&self) -> bool {
+        let options = &self.inner.options;
+        options.drained.borrow().contains(&options.manager_name)
+    }
+
+    /// Resolves when this manager is drained.
+    pub(crate) async fn drained(&self) {
+        let options = &self.inner.options;
+        if options
+            .drained
+            .clone()
+            .wait_for(|drained| drained.contains(&options.manager_name))
+            .await
+            .is_err()
+        {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Returns the live managers that may get new work.
+    pub(crate) fn available(&self, live: &[String]) -> Vec<String> {
+        let drained = self.inner.options.drained.borrow();
+        live.iter().filter(|name| !drained.contains(name)).cloned().collect()
+    }
+
+    /// Returns the handle of this node's management worker.
+    pub fn worker(&self) -> &ManagementWorker {
+        &self.inner.options.worker
+    }
+
+    /// Wakes the loop that advances plugin updates.
     pub fn wake_plugins_updates(&self) {
-        self.inner.plugins_news.notify_one();
+        self.inner.plugins_update_wake.notify_one();
     }
 
     pub(crate) fn store(&self) -> &Store {
@@ -83,12 +123,12 @@ impl Executor {
         self.inner.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn lock_records(&self) -> std::sync::MutexGuard<'_, HashMap<ExecutionId, WorkflowRecord>> {
-        self.inner.records.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn lock_recorders(&self) -> std::sync::MutexGuard<'_, HashMap<ExecutionId, WorkflowRecorder>> {
+        self.inner.recorders.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The record of an execution whose workflow is the code of a plugin, and is run by this manager.
-    pub fn workflow_record(&self, execution: ExecutionId) -> Option<WorkflowRecord> {
-        self.lock_records().get(&execution).cloned()
+    /// Returns the recorder of an execution if this manager runs it as a plugin workflow.
+    pub fn workflow_recorder(&self, execution: ExecutionId) -> Option<WorkflowRecorder> {
+        self.lock_recorders().get(&execution).cloned()
     }
 }

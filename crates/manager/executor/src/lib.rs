@@ -1,15 +1,16 @@
-//! Runs executions: claims them, drives the pure engine, records every step, runs operations.
+//! Runs executions: claims them, drives the workflow engine, records every step and runs the operations.
 //!
-//! Which manager runs an execution is the hash ring's choice over the live managers; the claim in the record, with its
-//! epoch, makes it exclusive. A manager that dies leaves its executions to the others, which go on from the record. A manager
-//! that only seemed dead finds its writes refused and stops.
+//! A hash ring over the live managers chooses the manager for each execution. The claim in the database, with its
+//! epoch, makes the ownership exclusive. When a manager dies, the others resume its executions from the database. If
+//! the manager only appeared to be dead, the database rejects its writes and it stops running those executions.
 //!
-//! It knows nothing of HTTP, Raft or file replication: live managers, files and logs come through what [`Executor::start`] is
-//! given.
+//! This crate does not depend on HTTP, Raft or file replication. It gets the live managers, the files and the log sink
+//! from the options passed to [`Executor::start`].
 
 mod admission;
 mod assumptions;
 mod availability;
+mod central;
 mod children;
 mod create;
 mod data;
@@ -19,33 +20,38 @@ mod file_owner;
 mod graphs;
 mod groups;
 mod handle;
-mod library;
+mod library_tasks;
+mod log_filter;
 mod modification;
 mod operation;
-mod outside;
 mod owners;
 mod parameters;
+mod permissions;
 mod plugin_workflow;
 mod remote;
+mod resources;
 mod ring;
 mod rows;
 mod run;
 mod schedules;
+mod secret_mask;
 mod services;
 mod supervisor;
 mod update;
-mod workflow_record;
+mod workflow_recorder;
 
-pub use assumptions::{Assumptions, Named};
-pub use availability::broken_rule;
-pub use create::NewRequest;
-pub use data::{DataError, DeploymentData, Section};
+pub use assumptions::{Assumptions, InputReference};
+pub use availability::violated_availability_rule;
+pub use create::StartExecutionRequest;
+pub use data::{Audience, DataError, DeploymentData, Section};
 pub use error::{StartError, UpdateError};
-pub use groups::GroupOrder;
+pub use groups::ExecutionGroupRequest;
 pub use handle::{Executor, ExecutorOptions};
-pub use library::OperationUpdate;
-pub use outside::Resources;
+pub use library_tasks::OperationUpdate;
+pub use log_filter::LogFilter;
+pub use resources::Resources;
 pub use ring::Ring;
-pub use rows::{RepeatedSuffix, new_dependencies, new_instances, new_node};
-pub use update::{Outlook, UpdateOrder};
-pub use workflow_record::{RecordError, WorkflowRecord};
+pub use rows::{ReplayableSuffix, new_dependencies, new_instances, new_node};
+pub use secret_mask::mask_in_log;
+pub use update::{UpdateDeploymentRequest, UpdatePlan};
+pub use workflow_recorder::{RecordError, WorkflowRecorder};

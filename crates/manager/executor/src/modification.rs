@@ -1,55 +1,52 @@
-//! Changes of a deployment's instances: for the workflows that scale, and for clients.
+//! Deployment modifications, which add or remove node instances. The scale workflows and API clients use them.
 
 use std::collections::{BTreeSet, HashMap};
 
 use conclave_blueprint::deployment::{DeploymentRequest, deployment_plan};
-use conclave_blueprint::modification::{Changes, Modification, Situation, modify};
+use conclave_blueprint::modification::{Changes, Modification, ModificationInput, modify};
 use conclave_blueprint::topology::Instance;
 use conclave_blueprint::{Map, Plan, Value as PlanValue};
-use conclave_store::{DeploymentRows, NewInstance, NewModification, Own};
-use conclave_workflow::{Effect, Phase, Program, Scaling, Topology, Verdict};
+use conclave_store::{DeploymentRows, NewInstance, NewModification, WritableResource};
+use conclave_workflow::{Effect, GraphOutcome, Phase, Program, Scaling, Topology};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::Executor;
 use crate::assumptions::Assumptions;
-use crate::error::{UpdateError, defect};
+use crate::error::{UpdateError, internal_error};
 use crate::rows::{RandomSuffix, new_instances};
-use crate::run::{Run, Stop};
+use crate::run::{Run, StopReason};
 
-fn impossible(error: impl std::fmt::Display) -> Stop {
-    Stop::Impossible(error.to_string())
+fn fatal(error: impl std::fmt::Display) -> StopReason {
+    StopReason::Fatal(error.to_string())
 }
 
 impl Run {
-    /// Carries out an effect. It was carried out before when an earlier owner came as far.
-    pub(crate) async fn effect(&mut self, program: &Program, effect: Effect) -> Result<Phase, Stop> {
+    /// Applies an effect. This is idempotent, because an earlier owner of the execution may already have applied it.
+    pub(crate) async fn effect(&mut self, program: &Program, effect: Effect) -> Result<Phase, StopReason> {
         if effect == Effect::UninstallChildren {
             return self.uninstall_children().await;
         }
         let (store, claim) = (self.store(), &self.claim);
         match effect {
             Effect::StartModification => {
-                if self.patiently(|| store.modification_get(claim)).await?.is_none() {
+                if self.retry(|| store.modification_get(claim)).await?.is_none() {
                     let new = self.new_modification(program).await?;
-                    self.patiently(|| store.modification_start(claim, &new)).await?;
+                    self.retry(|| store.modification_start(claim, &new)).await?;
                 }
             }
-            Effect::FinishModification => self.patiently(|| store.modification_end(claim, true)).await?,
-            Effect::RollBackModification => self.patiently(|| store.modification_end(claim, false)).await?,
-            _ => return self.update(effect).await,
+            Effect::FinishModification => self.retry(|| store.modification_end(claim, true)).await?,
+            Effect::RollBackModification => self.retry(|| store.modification_end(claim, false)).await?,
+            _ => return self.apply_update_effect(effect).await,
         }
-        let lists = self
-            .patiently(|| store.modification_get(claim))
-            .await?
-            .unwrap_or_default();
+        let lists = self.retry(|| store.modification_get(claim)).await?.unwrap_or_default();
         let both = ["added_and_related", "removed_and_related"].into_iter();
         let instances = both.flat_map(|list| lists[list].as_array().into_iter().flatten());
         let marked = instances.filter(|instance| !instance["modification"].is_null());
         Ok(Phase {
             name: format!("{effect:?}"),
-            verdict: Verdict::Succeeded,
-            passed_over: BTreeSet::new(),
+            outcome: GraphOutcome::Succeeded,
+            ignored_failures: BTreeSet::new(),
             instances: marked
                 .filter_map(|instance| instance["id"].as_str())
                 .map(str::to_owned)
@@ -58,31 +55,32 @@ impl Run {
         })
     }
 
-    async fn new_modification(&self, program: &Program) -> Result<NewModification, Stop> {
+    async fn new_modification(&self, program: &Program) -> Result<NewModification, StopReason> {
         let (store, claim) = (self.store(), &self.claim);
         let rows = self
-            .patiently(|| store.deployment_rows_get(&claim.tenant, &claim.deployment))
+            .retry(|| store.deployment_rows_get(&claim.tenant, &claim.deployment))
             .await?;
         let stored = self
-            .patiently(|| store.blueprint_plan_get(&claim.tenant, &claim.blueprint))
+            .retry(|| store.blueprint_plan_get(&claim.tenant, &claim.blueprint))
             .await?;
         let topology = Topology::new(rows.nodes.clone(), rows.instances.clone());
-        let wanted = program
+        let scaling = program
             .scaling(&topology, &rows.deployment["scaling_groups"])
-            .map_err(impossible)?;
-        let planning = plan(rows, stored, as_asked(&wanted), json!({}));
-        planning.await.map_err(impossible)
+            .map_err(fatal)?;
+        let planning = plan(rows, stored, to_nodes_param(&scaling), json!({}));
+        planning.await.map_err(fatal)
     }
 }
 
 impl Executor {
-    /// Begins a modification that a client asks for, as `nodes` says; with `context` the client knows it again. Answers its id.
+    /// Starts a modification for an API client and returns its ID. `nodes` specifies the instance counts, and `context`
+    /// lets the client recognize the modification later.
     ///
     /// # Errors
-    /// When the deployment has no such nodes or groups, or another modification of it has not ended.
+    /// Fails if the deployment has no such nodes or groups, or if another modification of it is in progress.
     pub async fn modification_create(
         &self,
-        deployment: &Own,
+        deployment: &WritableResource,
         creator: i32,
         nodes: Value,
         context: Value,
@@ -96,8 +94,8 @@ impl Executor {
     }
 }
 
-/// A scaling in the words of clients.
-fn as_asked(scaling: &Scaling) -> Value {
+/// Converts a scaling request to the `nodes` format that API clients use.
+fn to_nodes_param(scaling: &Scaling) -> Value {
     json!({&scaling.entity: {
         "instances": scaling.instances, "removed_ids_include_hint": scaling.include, "removed_ids_exclude_hint": scaling.exclude,
     }})
@@ -109,25 +107,25 @@ async fn plan(
     nodes: Value,
     context: Value,
 ) -> Result<NewModification, UpdateError> {
-    // The larger the deployment, the longer it takes: not on a thread that others wait for.
+    // Planning time grows with the deployment's size, so planning must not block an async worker thread.
     let planning = conclave_runtime::compute(move || modification(&rows, &stored, nodes, context));
-    planning.await.map_err(defect)?
+    planning.await.map_err(internal_error)?
 }
 
-/// The deployment's templates, with the numbers of instances that are stored.
+/// Returns the deployment's plan with the instance counts that are stored in the database.
 fn current_plan(rows: &DeploymentRows, stored: &Value) -> Result<Plan, UpdateError> {
-    let given = rows.deployment["inputs"].as_object().into_iter().flatten();
+    let inputs = rows.deployment["inputs"].as_object().into_iter().flatten();
     let request = DeploymentRequest {
-        inputs: given
+        inputs: inputs
             .map(|(name, value)| (name.as_str(), PlanValue::from(value)))
             .collect(),
         runtime_only: rows.deployment["runtime_only_evaluation"] == Value::Bool(true),
         auto_correct: false,
         taken_ids: Vec::new(),
     };
-    let plan = Plan::from_json(stored).map_err(defect)?;
-    let made = deployment_plan(&plan, &request, &Assumptions::default(), &mut RandomSuffix)?;
-    let mut plan = made.plan;
+    let plan = Plan::from_json(stored).map_err(internal_error)?;
+    let created = deployment_plan(&plan, &request, &Assumptions::default(), &mut RandomSuffix)?;
+    let mut plan = created.plan;
     let by_id: HashMap<_, _> = rows
         .nodes
         .iter()
@@ -161,17 +159,17 @@ fn modification(
         .cloned()
         .map(serde_json::from_value)
         .collect::<Result<_, _>>()
-        .map_err(defect)?;
-    let asked = PlanValue::from(&nodes).as_map().cloned().unwrap_or_default();
-    let changes = Changes::from_values(&asked)?;
-    let situation = Situation {
+        .map_err(internal_error)?;
+    let requested = PlanValue::from(&nodes).as_map().cloned().unwrap_or_default();
+    let changes = Changes::from_values(&requested)?;
+    let situation = ModificationInput {
         nodes: &plan.nodes,
         previous_nodes: &plan.nodes,
         scaling_groups: &plan.scaling_groups,
         instances: &instances,
     };
     let modification = modify(&situation, &changes, &mut RandomSuffix)?;
-    let mut lists = serde_json::to_value(&modification).map_err(defect)?;
+    let mut lists = serde_json::to_value(&modification).map_err(internal_error)?;
     lists["before_modification"] = rows.instances.clone().into();
     let planned = changes.0.iter().map(|(name, change)| {
         let count = i32::try_from(change.instances).unwrap_or(i32::MAX);
@@ -181,14 +179,14 @@ fn modification(
         modified_nodes: nodes,
         context,
         node_instances: lists,
-        added: added(rows, &modification),
-        related: related(&modification, &instances)?,
+        added: added_instance_rows(rows, &modification),
+        related: changed_relationships(&modification, &instances)?,
         planned: planned.collect(),
     })
 }
 
-/// The new instances, numbered after those that there are.
-pub(crate) fn added(rows: &DeploymentRows, modification: &Modification) -> Vec<NewInstance> {
+/// Returns the rows of the added instances. Their indexes continue after those of the existing instances.
+pub(crate) fn added_instance_rows(rows: &DeploymentRows, modification: &Modification) -> Vec<NewInstance> {
     let mut highest: HashMap<&str, i64> = HashMap::new();
     for row in &rows.instances {
         let node = highest.entry(row["node_id"].as_str().unwrap_or_default()).or_default();
@@ -198,14 +196,17 @@ pub(crate) fn added(rows: &DeploymentRows, modification: &Modification) -> Vec<N
         .into_iter()
         .map(|(node, index)| (node, PlanValue::Int(index)))
         .collect();
-    let new = modification.added_and_related.iter().filter(|one| one.mark.is_some());
+    let new = modification.added_and_related.iter().filter(|one| one.kind.is_some());
     let new: Vec<Instance> = new.map(|one| one.instance.clone()).collect();
     new_instances(&new, &highest)
 }
 
-/// Instances that stay, where their relationships are others now.
-fn related(modification: &Modification, before: &[Instance]) -> Result<Vec<(String, Value)>, UpdateError> {
-    let after = modification.started(before);
+/// Returns the existing instances whose relationships change, with their new relationships.
+fn changed_relationships(
+    modification: &Modification,
+    before: &[Instance],
+) -> Result<Vec<(String, Value)>, UpdateError> {
+    let after = modification.instances_after_start(before);
     let changed = before
         .iter()
         .zip(&after)
@@ -214,7 +215,7 @@ fn related(modification: &Modification, before: &[Instance]) -> Result<Vec<(Stri
         .map(|(_, new)| {
             Ok((
                 new.id.to_string(),
-                serde_json::to_value(&new.relationships).map_err(defect)?,
+                serde_json::to_value(&new.relationships).map_err(internal_error)?,
             ))
         })
         .collect()

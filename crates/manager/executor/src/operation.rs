@@ -1,37 +1,62 @@
-//! One attempt at an operation: who runs it, and its run on this manager.
+//! Runs one attempt at an operation on a manager or an agent.
 
 use std::sync::Arc;
 
-use conclave_fleet::Step;
+use conclave_agent_manager::AgentLifecycleStep;
 use conclave_operations::{OperationCall, OperationError, Outcome};
 use conclave_runtime::Shutdown;
-use conclave_store::{ClaimedExecution, Reader};
+use conclave_store::{ClaimedExecution, retry_on_unavailable};
 use conclave_types::OperationId;
 use conclave_workdirs::Owner;
 use conclave_workflow::{OperationTask, Placement};
 use serde_json::Value;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, oneshot};
 
 use crate::data::{DataError, DeploymentData};
-use crate::file_owner;
 use crate::handle::Executor;
-use crate::services::{Services, patiently};
+use crate::secret_mask::SecretMask;
+use crate::services::Services;
 
-/// What an operation is run with.
+/// One attempt at an operation, with everything needed to run it.
 #[derive(Clone)]
 pub(crate) struct Attempt {
     pub(crate) executor: Executor,
     pub(crate) claim: ClaimedExecution,
-    /// For what its plugin asks of the REST API.
+    /// The execution token that the plugin uses for the REST API.
     pub(crate) token: String,
-    /// Shared by the operations of the run.
+    /// Cached deployment data, shared by the operations of the run.
     pub(crate) data: Arc<OnceCell<DeploymentData>>,
     pub(crate) id: OperationId,
     pub(crate) task: OperationTask,
-    /// Whether an earlier owner of the execution had begun it, and may have done something of it.
+    /// Whether an earlier owner of the execution started this attempt, which may therefore be partly done.
     pub(crate) is_resumed: bool,
-    /// Whether this manager has taken it as a remote task, instead of running it as the execution's owner.
-    pub(crate) is_remote: bool,
+    /// Fires when the execution passes to another owner. A stop request then leaves the operation running.
+    pub(crate) handover: Shutdown,
+}
+
+/// The result of an attempt.
+pub(crate) struct AttemptResult {
+    pub(crate) outcome: Outcome,
+    pub(crate) receipt: Receipt,
+}
+
+/// Confirms that an outcome is in the database. If it is dropped instead, the outcome is saved for the next owner.
+pub(crate) struct Receipt(pub(crate) Option<oneshot::Sender<()>>);
+
+impl Receipt {
+    pub(crate) fn confirm(self) {
+        if let Some(stored) = self.0 {
+            // If this manager is stopping, the worker delivers the outcome again, which changes nothing.
+            let _stopping = stored.send(());
+        }
+    }
+}
+
+impl From<Outcome> for AttemptResult {
+    fn from(outcome: Outcome) -> Self {
+        let receipt = Receipt(None);
+        Self { outcome, receipt }
+    }
 }
 
 impl From<DataError> for OperationError {
@@ -44,85 +69,77 @@ impl From<DataError> for OperationError {
 }
 
 impl Attempt {
-    /// Has it run where it belongs, until its end or until it is told to stop.
-    pub(crate) async fn run(&self, stop: Shutdown) -> Outcome {
-        // Thousands may wait for their turn: boxes keep them small until then.
-        match &self.task.placement {
-            Placement::Host(host) => Box::pin(self.run_on_host(host, &stop)).await,
-            Placement::Central if self.executor.inner.options.spread_operations => {
-                Box::pin(self.run_on_ring(stop)).await
+    /// Runs the operation on its manager or agent until it finishes or `stop` fires. Secrets are masked in its error.
+    pub(crate) async fn run(&self, stop: Shutdown) -> AttemptResult {
+        let mut result = self.run_at_placement(stop.clone()).await;
+        if let Outcome::Failed(error) = &mut result.outcome {
+            let options = &self.executor.inner.options;
+            let load = || SecretMask::load(&options.store, &options.secrets, self.claim.id);
+            match stop.run_until(Box::pin(retry_on_unavailable(load))).await {
+                Some(Ok(mask)) => mask.iter().for_each(|mask| mask.apply_to_error(error)),
+                Some(Err(reason)) => {
+                    let message =
+                        format!("the operation failed, and its error could not be checked for secrets: {reason}");
+                    *error = OperationError::new(error.kind, &error.type_name, message);
+                }
+                // Dropping the receipt saves the outcome for the next owner.
+                None => return Outcome::Cancelled.into(),
             }
-            Placement::Central => self.run_here(stop).await,
+        }
+        result
+    }
+
+    async fn run_at_placement(&self, stop: Shutdown) -> AttemptResult {
+        // Thousands of attempts may be waiting for a slot. Boxing keeps their futures small until they run.
+        match (
+            &self.task.placement,
+            AgentLifecycleStep::from_function(&self.task.function),
+        ) {
+            (Placement::Host(host), _) => Box::pin(self.run_on_host(host, &stop)).await.into(),
+            (Placement::Central, Some(step)) => {
+                let owner = crate::file_owner::of_execution(self.executor.store(), &self.claim);
+                Box::pin(self.run_agent_step(step, owner, &stop)).await.into()
+            }
+            (Placement::Central, None) => self.run_central(&stop).await,
         }
     }
 
-    /// Runs it on this manager, when it has its turn.
-    pub(crate) async fn run_here(&self, stop: Shutdown) -> Outcome {
-        let step = Step::of(&self.task.function);
-        let Some(turn) = stop
-            .run_until(self.executor.inner.admission.enter(&self.claim.tenant, self.claim.id))
+    /// Installs, starts or removes a host's agent. These steps are safe to repeat, and run in the manager.
+    pub(crate) async fn run_agent_step(&self, step: AgentLifecycleStep, owner: Owner, stop: &Shutdown) -> Outcome {
+        let inner = &self.executor.inner;
+        let Some(permit) = stop
+            .run_until(inner.admission.acquire(&self.claim.tenant, self.claim.id))
             .await
         else {
             return Outcome::Cancelled;
         };
-        // To wait for a host that boots takes nothing of this manager.
-        let _turn = (step != Some(Step::Start)).then_some(turn);
-        Box::pin(self.carry_out(step, stop)).await
-    }
-
-    async fn carry_out(&self, step: Option<Step>, stop: Shutdown) -> Outcome {
-        let options = &self.executor.inner.options;
-        let call = match stop.run_until(patiently(|| self.call())).await {
+        // Waiting for a host to boot does not occupy a slot.
+        let _permit = (step != AgentLifecycleStep::Start).then_some(permit);
+        let call = match stop.run_until(retry_on_unavailable(|| self.call())).await {
             None => return Outcome::Cancelled,
             Some(Err(error)) => return Outcome::Failed(error.into()),
             Some(Ok(call)) => call,
         };
-        let (context, services) = (call.context.clone(), Arc::new(self.services()));
-        let operation = self.run_call(step, call, Arc::clone(&services), stop.clone());
-        let owner = self.file_owner();
+        let (options, services) = (&inner.options, self.services());
+        let operation = async {
+            match stop
+                .run_until(Box::pin(options.agent_manager.run_lifecycle_step(
+                    step,
+                    &call,
+                    &services,
+                    &options.worker,
+                )))
+                .await
+            {
+                None => Outcome::Cancelled,
+                Some(Err(error)) => Outcome::Failed(error.into()),
+                Some(Ok(())) => Outcome::Succeeded(Value::Null),
+            }
+        };
         options
             .workdirs
-            .run(&context, &owner, &*services, &stop, operation)
+            .run(&call.context, &owner, &services, stop, operation)
             .await
-    }
-
-    fn file_owner(&self) -> Owner {
-        let store = self.executor.store();
-        let mut owner = match self.is_remote {
-            true => file_owner::of_remote_task(store, &self.token),
-            false => file_owner::of_execution(store, &self.claim),
-        };
-        // Another manager may still be running it, even in this epoch of the execution.
-        if self.is_resumed {
-            owner.takeover = Some(uuid::Uuid::new_v4().to_string());
-        }
-        owner
-    }
-
-    async fn run_call(
-        &self,
-        step: Option<Step>,
-        call: OperationCall,
-        services: Arc<Services>,
-        stop: Shutdown,
-    ) -> Outcome {
-        let options = &self.executor.inner.options;
-        let Some(step) = step else {
-            return options.runner.run(call, services, stop).await;
-        };
-        match stop
-            .run_until(Box::pin(options.fleet.operate(
-                step,
-                &call,
-                &*services,
-                &options.runner,
-            )))
-            .await
-        {
-            None => Outcome::Cancelled,
-            Some(Err(error)) => Outcome::Failed(error.into()),
-            Some(Ok(())) => Outcome::Succeeded(Value::Null),
-        }
     }
 
     pub(crate) fn services(&self) -> Services {
@@ -131,11 +148,7 @@ impl Attempt {
 
     pub(crate) async fn data(&self) -> Result<&DeploymentData, DataError> {
         let options = &self.executor.inner.options;
-        let reader = || Reader {
-            tenant: self.claim.tenant.clone(),
-            user: self.claim.creator.clone(),
-        };
-        let load = || DeploymentData::load(&options.store, &options.secrets, reader(), &self.claim.deployment);
+        let load = || DeploymentData::of_execution(&options.store, &options.secrets, &self.claim);
         Ok(self.data.get_or_try_init(load).await?)
     }
 

@@ -1,9 +1,10 @@
-//! The parameters of an execution: what is given over what the workflow declares, functions evaluated, in the declared types.
+//! Resolves an execution's parameters: merges the supplied values over the declared defaults, converts the evaluated
+//! values to their declared types and validates them.
 
-use conclave_blueprint::deployment::{Search, check_value};
-use conclave_blueprint::functions::masked;
+use conclave_blueprint::deployment::{EntitySearch, check_value};
+use conclave_blueprint::functions::redact_secrets;
 use conclave_blueprint::schema::{DataTypes, complete, is_primitive};
-use conclave_blueprint::{Fault, Map as PlanMap, Value as PlanValue};
+use conclave_blueprint::{BlueprintError, Map as PlanMap, Value as PlanValue};
 use conclave_store::DeploymentRows;
 use serde_json::{Map, Value};
 
@@ -13,20 +14,21 @@ use crate::error::StartError;
 /// The plugin of the built-in workflows.
 pub(crate) const BUILTIN: &str = "default_workflows";
 
-/// What is declared of a workflow's parameters, by name.
+/// Returns the schemas of a workflow's declared parameters, by name.
 pub(crate) fn declared(workflow: &str, rows: &DeploymentRows) -> Map<String, Value> {
     let declared = rows.deployment["workflows"][workflow]["parameters"].as_object();
     declared.cloned().unwrap_or_default()
 }
 
-/// Defaults under what is given, as they are written. Unknown names are refused unless they were allowed.
-pub(crate) fn choose(
+/// Merges the supplied parameters over the defaults without evaluating them. Unknown names are rejected unless
+/// `allow_custom` is set.
+pub(crate) fn merge_with_defaults(
     workflow: &str,
     declared: &Map<String, Value>,
-    mut given: Map<String, Value>,
+    mut supplied: Map<String, Value>,
     allow_custom: bool,
 ) -> Result<Map<String, Value>, StartError> {
-    let unknown: Vec<&str> = given
+    let unknown: Vec<&str> = supplied
         .keys()
         .map(String::as_str)
         .filter(|name| !declared.contains_key(*name))
@@ -38,98 +40,101 @@ pub(crate) fn choose(
             unknown.join(", ")
         )));
     }
-    let mut chosen = Map::new();
+    let mut resolved = Map::new();
     for (name, schema) in declared {
-        let value = given.shift_remove(name).or_else(|| schema.get("default").cloned());
-        chosen.extend(value.map(|value| (name.clone(), value)));
+        let value = supplied.shift_remove(name).or_else(|| schema.get("default").cloned());
+        resolved.extend(value.map(|value| (name.clone(), value)));
     }
-    chosen.extend(given);
-    Ok(chosen)
+    resolved.extend(supplied);
+    Ok(resolved)
 }
 
-/// Whether a parameter has a type that the blueprint defines.
+/// Returns whether any parameter has a data type that the blueprint defines.
 pub(crate) fn needs_data_types(declared: &Map<String, Value>) -> bool {
     let mut types = declared.values().filter_map(|schema| schema["type"].as_str());
     types.any(|name| !is_primitive(name))
 }
 
-/// Whether a parameter names a node, an instance or something of theirs: there may be many, and most workflows ask for none.
-pub(crate) fn needs_nodes(declared: &Map<String, Value>, chosen: &[(String, Chosen)]) -> bool {
+/// Returns whether any parameter names a node, node type, operation or instance. A deployment may have many nodes, and
+/// most workflows do not need them loaded.
+pub(crate) fn needs_nodes(declared: &Map<String, Value>, resolved: &[(String, ResolvedParameter)]) -> bool {
     const TYPES: [&str; 4] = ["node_id", "node_type", "operation_name", "node_instance"];
-    let is_one = |schema: &Value, key: &str| schema[key].as_str().is_some_and(|name| TYPES.contains(&name));
+    let is_node_reference = |schema: &Value, key: &str| schema[key].as_str().is_some_and(|name| TYPES.contains(&name));
     let is_empty = |value: &Value| value.is_null() || value.as_array().is_some_and(Vec::is_empty);
-    let given = chosen.iter().filter(|(_, chosen)| !is_empty(&chosen.evaluated.value));
-    let mut schemas = given.filter_map(|(name, _)| declared.get(name));
-    schemas.any(|schema| is_one(schema, "type") || is_one(schema, "item_type"))
+    let supplied = resolved
+        .iter()
+        .filter(|(_, resolved)| !is_empty(&resolved.evaluated.value));
+    let mut schemas = supplied.filter_map(|(name, _)| declared.get(name));
+    schemas.any(|schema| is_node_reference(schema, "type") || is_node_reference(schema, "item_type"))
 }
 
-/// A parameter's value, as it is written and with its functions evaluated.
-pub(crate) struct Chosen {
-    pub(crate) written: Value,
+/// A parameter's value, before and after its functions are evaluated.
+pub(crate) struct ResolvedParameter {
+    pub(crate) raw: Value,
     pub(crate) evaluated: Evaluated,
 }
 
-/// The values that the record keeps: in their types, with nothing missing. Where a secret is in a value, it keeps the functions as they are
-/// written, and each operation reads it anew.
+/// Validates the parameters and returns the values to store, complete and in their declared types. A value that
+/// contains a secret is stored with its functions unevaluated, and each operation evaluates it again.
 pub(crate) fn check(
     workflow: &str,
     rows: &DeploymentRows,
     data_types: &PlanValue,
-    mut chosen: Vec<(String, Chosen)>,
+    mut resolved: Vec<(String, ResolvedParameter)>,
 ) -> Result<Map<String, Value>, StartError> {
     let declared = declared(workflow, rows);
     let is_builtin = rows.deployment["workflows"][workflow]["plugin"] == BUILTIN;
     let types = DataTypes::new(data_types.as_map().unwrap_or(&PlanMap::new()));
-    let (mut kept, mut wrong) = (Map::new(), Vec::new());
+    let (mut stored, mut errors) = (Map::new(), Vec::new());
     let required = |schema: &Value| schema.get("required") != Some(&Value::Bool(false));
     let missing =
-        |(name, schema): &(&String, &Value)| required(schema) && !chosen.iter().any(|(known, _)| known == *name);
+        |(name, schema): &(&String, &Value)| required(schema) && !resolved.iter().any(|(known, _)| known == *name);
     let missing: Vec<&str> = declared.iter().filter(missing).map(|(name, _)| name.as_str()).collect();
     if !missing.is_empty() {
-        wrong.push(format!(
+        errors.push(format!(
             "Workflow \"{workflow}\" must be provided with the following parameters to execute: {}",
             missing.join(", ")
         ));
     }
-    for (name, Chosen { written, evaluated }) in chosen.drain(..) {
-        let Evaluated { value, secrets } = evaluated;
+    for (name, ResolvedParameter { raw, evaluated }) in resolved.drain(..) {
+        let Evaluated { value, secrets, .. } = evaluated;
         let value = match declared.get(&name) {
-            Some(schema) => match in_type(&name, schema, &value, rows, &types) {
+            Some(schema) => match convert_and_validate(&name, schema, &value, rows, &types) {
                 Ok(value) => value,
-                Err(why) => {
-                    wrong.push(masked(&why, &secrets));
+                Err(reason) => {
+                    errors.push(redact_secrets(&reason, &secrets));
                     continue;
                 }
             },
             None => value,
         };
         if secrets.is_empty() {
-            kept.insert(name, value);
+            stored.insert(name, value);
         } else if is_builtin && !value.is_object() {
-            wrong.push(format!(
+            errors.push(format!(
                 "Parameter {name} contains a secret, which this workflow would expose: secrets are only allowed \
                  inside the inputs of an operation"
             ));
         } else {
-            kept.insert(name, written);
+            stored.insert(name, raw);
         }
     }
-    if wrong.is_empty() {
-        Ok(kept)
+    if errors.is_empty() {
+        Ok(stored)
     } else {
-        Err(StartError::Parameters(wrong.join("\n")))
+        Err(StartError::Parameters(errors.join("\n")))
     }
 }
 
-/// A value in its declared type, which its constraints allow.
-fn in_type(
+/// Converts a value to its declared type and checks its constraints.
+fn convert_and_validate(
     name: &str,
     schema: &Value,
     value: &Value,
     rows: &DeploymentRows,
     types: &DataTypes,
 ) -> Result<Value, String> {
-    let Some(value) = typed(value, schema) else {
+    let Some(value) = to_declared_type(value, schema) else {
         return Err(format!("Parameter {name} must be of type {}", type_name(schema)));
     };
     if value.is_null() {
@@ -137,19 +142,29 @@ fn in_type(
     }
     let plan_value = PlanValue::from(&value);
     let constraints = PlanValue::from(schema);
-    let search = Deployment(rows);
+    let search = DeploymentSearch(rows);
     check_value(
         name,
         constraints.as_map().unwrap_or(&PlanMap::new()),
         &plan_value,
         Some(&search),
     )
-    .map_err(|fault| format!("Parameter {name} does not meet its constraints: {}", fault.message))?;
+    .map_err(|validation_error| {
+        format!(
+            "Parameter {name} does not meet its constraints: {}",
+            validation_error.message
+        )
+    })?;
     match schema["type"].as_str().filter(|type_name| !is_primitive(type_name)) {
         None => Ok(value),
         Some(data_type) => complete(&plan_value, Some(data_type), types, name)
             .map(|value| value.to_json())
-            .map_err(|fault| format!("Parameter {name} is not a valid {data_type}: {}", fault.message)),
+            .map_err(|validation_error| {
+                format!(
+                    "Parameter {name} is not a valid {data_type}: {}",
+                    validation_error.message
+                )
+            }),
     }
 }
 
@@ -161,9 +176,10 @@ fn type_name(schema: &Value) -> String {
     }
 }
 
-/// The value in its declared type; none when it has no such form. Clients send everything as texts, too.
-fn typed(value: &Value, schema: &Value) -> Option<Value> {
-    // A null says that there is none, which is for the workflow to judge where it is allowed at all.
+/// Converts a value to its declared type, or returns `None` if that is impossible. Clients may send any value as a
+/// string.
+fn to_declared_type(value: &Value, schema: &Value) -> Option<Value> {
+    // Null means "no value". Where the schema allows it, the workflow decides how to handle it.
     let may_be_null = schema.get("default") == Some(&Value::Null) || schema["required"] == Value::Bool(false);
     if value.is_null() && may_be_null {
         return Some(Value::Null);
@@ -171,27 +187,27 @@ fn typed(value: &Value, schema: &Value) -> Option<Value> {
     let item_type = schema["item_type"].as_str();
     let read = |text: &str| conclave_yaml::to_json(text).ok();
     match (schema["type"].as_str(), value) {
-        (Some("list"), Value::Array(items)) => items.iter().map(|item| converted(item, item_type)).collect(),
+        (Some("list"), Value::Array(items)) => items.iter().map(|item| convert_single(item, item_type)).collect(),
         (Some("list"), Value::String(text)) if text.trim_start().starts_with('[') => {
-            typed(&read(text).filter(Value::is_array)?, schema)
+            to_declared_type(&read(text).filter(Value::is_array)?, schema)
         }
         // `-p node_ids=vm` means a list of one.
-        (Some("list"), Value::String(_)) => Some(Value::Array(vec![converted(value, item_type)?])),
+        (Some("list"), Value::String(_)) => Some(Value::Array(vec![convert_single(value, item_type)?])),
         (Some("list"), _) => None,
-        // What is neither a scalar nor a list is a mapping: a dict, or a type of the blueprint.
+        // A type that is neither a scalar nor a list is a mapping: either a dict or a data type of the blueprint.
         (Some(name), Value::String(text)) if name == "dict" || !is_primitive(name) => {
             read(text).filter(Value::is_object)
         }
-        (single, _) => converted(value, single),
+        (single, _) => convert_single(value, single),
     }
 }
 
-fn converted(value: &Value, type_name: Option<&str>) -> Option<Value> {
+fn convert_single(value: &Value, type_name: Option<&str>) -> Option<Value> {
     let fits = |fits: bool| fits.then(|| value.clone());
     match (type_name, value) {
         (Some("integer"), Value::String(text)) => text.trim().parse::<i64>().ok().map(Value::from),
         (Some("integer"), Value::Number(number)) => match number.as_f64() {
-            // A client that knows only one kind of number sends 2.0.
+            // A client with only one number type sends 2.0 for 2.
             Some(float) if number.is_f64() => {
                 (float.fract() == 0.0 && float.abs() < 9e15).then(|| Value::from(float as i64))
             }
@@ -216,10 +232,10 @@ fn converted(value: &Value, type_name: Option<&str>) -> Option<Value> {
     }
 }
 
-/// The search for parameters that name something in the deployment.
-struct Deployment<'r>(&'r DeploymentRows);
+/// Looks up parameter values that name an entity in the deployment.
+struct DeploymentSearch<'r>(&'r DeploymentRows);
 
-impl Deployment<'_> {
+impl DeploymentSearch<'_> {
     fn has(&self, type_name: &str, name: &str) -> bool {
         let Self(rows) = self;
         let any_node = |test: &dyn Fn(&Value) -> bool| rows.nodes.iter().any(test);
@@ -232,13 +248,13 @@ impl Deployment<'_> {
             "operation_name" => any_node(&|node| node["operations"].get(name).is_some()),
             "node_instance" => rows.instances.iter().any(|instance| instance["id"] == name),
             "scaling_group" => rows.deployment["scaling_groups"].get(name).is_some(),
-            // Blueprints, deployments, secrets and the like are looked for by the workflow that needs them.
+            // Blueprints, deployments, secrets and similar resources are looked up by the workflow that needs them.
             _ => true,
         }
     }
 }
 
-impl Search for Deployment<'_> {
+impl EntitySearch for DeploymentSearch<'_> {
     fn has_deployment(&self) -> bool {
         true
     }
@@ -247,15 +263,20 @@ impl Search for Deployment<'_> {
         true
     }
 
-    fn finds(&self, type_name: &str, value: &PlanValue, constraints: &[(&str, &PlanValue)]) -> Result<bool, Fault> {
+    fn entity_exists(
+        &self,
+        type_name: &str,
+        value: &PlanValue,
+        constraints: &[(&str, &PlanValue)],
+    ) -> Result<bool, BlueprintError> {
         let Some(name) = value.as_str() else { return Ok(false) };
-        let elsewhere = constraints.iter().any(|(operator, _)| *operator == "deployment_id");
-        Ok((elsewhere || self.has(type_name, name)) && fits_by_name(value, constraints))
+        let is_external = constraints.iter().any(|(operator, _)| *operator == "deployment_id");
+        Ok((is_external || self.has(type_name, name)) && meets_name_constraints(value, constraints))
     }
 }
 
-/// Whether a name meets those constraints that ask for nothing but itself.
-pub(crate) fn fits_by_name(value: &PlanValue, constraints: &[(&str, &PlanValue)]) -> bool {
+/// Returns whether a name meets the constraints that can be checked without a lookup.
+pub(crate) fn meets_name_constraints(value: &PlanValue, constraints: &[(&str, &PlanValue)]) -> bool {
     let Some(name) = value.as_str() else { return false };
     let meets = |(operator, argument): &(&str, &PlanValue)| match *operator {
         "valid_values" => argument.as_list().is_some_and(|values| values.contains(value)),
@@ -281,7 +302,7 @@ mod tests {
 
     use super::*;
 
-    fn merged(given: Value) -> Result<Value, String> {
+    fn merged(supplied: Value) -> Result<Value, String> {
         let parameters = json!({
             "scalable_entity_name": {},
             "delta": {"type": "integer", "default": 1},
@@ -299,27 +320,22 @@ mod tests {
             instances: vec![],
             deployment: json!({"workflows": {"scale": {"parameters": parameters}}}),
         };
-        let given = given.as_object().unwrap().clone();
+        let supplied = supplied.as_object().unwrap().clone();
         let declared = declared("scale", &rows);
-        let outcome = choose("scale", &declared, given, false).and_then(|chosen| {
+        let outcome = merge_with_defaults("scale", &declared, supplied, false).and_then(|resolved| {
             let plain = |(name, value): (String, Value)| {
                 let evaluated = Evaluated {
                     value: value.clone(),
                     secrets: Vec::new(),
+                    is_protected: false,
                 };
-                (
-                    name,
-                    Chosen {
-                        written: value,
-                        evaluated,
-                    },
-                )
+                (name, ResolvedParameter { raw: value, evaluated })
             };
             check(
                 "scale",
                 &rows,
                 &PlanValue::from(&data_types),
-                chosen.into_iter().map(plain).collect(),
+                resolved.into_iter().map(plain).collect(),
             )
         });
         match outcome {
@@ -329,12 +345,12 @@ mod tests {
     }
 
     #[test]
-    fn texts_become_the_declared_types() {
-        let given = json!({
+    fn strings_are_converted_to_the_declared_types() {
+        let supplied = json!({
             "scalable_entity_name": "bed", "delta": "+1", "ratio": "0.5", "ignore_failure": "True", "node_ids": "bed",
             "operation": "i.dig", "tags": "{team: roses}", "plot": "{\"width\": 3}",
         });
-        let merged = merged(given).unwrap();
+        let merged = merged(supplied).unwrap();
         assert_eq!(
             merged,
             json!({
@@ -345,42 +361,45 @@ mod tests {
     }
 
     #[test]
-    fn a_list_may_come_as_a_text() {
+    fn list_is_parsed_from_a_string() {
         let merged = merged(json!({"scalable_entity_name": "bed", "node_ids": "[bed, bed]"})).unwrap();
         assert_eq!(merged["node_ids"], json!(["bed", "bed"]));
     }
 
     #[test]
-    fn what_does_not_fit_is_named() {
-        let refused = |more: Value| {
-            let mut given = json!({"scalable_entity_name": "bed"});
-            given.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-            merged(given).unwrap_err()
+    fn errors_name_the_invalid_parameter() {
+        let rejected = |more: Value| {
+            let mut supplied = json!({"scalable_entity_name": "bed"});
+            supplied
+                .as_object_mut()
+                .unwrap()
+                .extend(more.as_object().unwrap().clone());
+            merged(supplied).unwrap_err()
         };
         assert_eq!(
-            refused(json!({"delta": "one"})),
+            rejected(json!({"delta": "one"})),
             "Parameter delta must be of type integer"
         );
         assert_eq!(
-            refused(json!({"delta": true})),
+            rejected(json!({"delta": true})),
             "Parameter delta must be of type integer"
         );
         assert_eq!(
-            refused(json!({"delta": 1.5})),
+            rejected(json!({"delta": 1.5})),
             "Parameter delta must be of type integer"
         );
         assert_eq!(
-            refused(json!({"node_ids": 3})),
+            rejected(json!({"node_ids": 3})),
             "Parameter node_ids must be of type list of node_id"
         );
-        assert!(refused(json!({"ignore_failure": "yes"})).contains("ignore_failure must be of type boolean"));
-        assert!(refused(json!({"ratio": 2})).contains("Parameter ratio does not meet its constraints"));
-        assert!(refused(json!({"size": "xl"})).contains("Parameter size does not meet its constraints"));
-        assert!(refused(json!({"node_ids": ["path"]})).contains("'path'"));
-        assert!(refused(json!({"operation": "i.fill"})).contains("'i.fill'"));
-        assert!(refused(json!({"tags": "roses"})).contains("tags must be of type dict"));
-        assert!(refused(json!({"plot": {"height": 3}})).contains("Parameter plot is not a valid garden.Plot"));
-        assert!(refused(json!({"colour": 1})).contains("parameters declared: colour"));
+        assert!(rejected(json!({"ignore_failure": "yes"})).contains("ignore_failure must be of type boolean"));
+        assert!(rejected(json!({"ratio": 2})).contains("Parameter ratio does not meet its constraints"));
+        assert!(rejected(json!({"size": "xl"})).contains("Parameter size does not meet its constraints"));
+        assert!(rejected(json!({"node_ids": ["path"]})).contains("'path'"));
+        assert!(rejected(json!({"operation": "i.fill"})).contains("'i.fill'"));
+        assert!(rejected(json!({"tags": "roses"})).contains("tags must be of type dict"));
+        assert!(rejected(json!({"plot": {"height": 3}})).contains("Parameter plot is not a valid garden.Plot"));
+        assert!(rejected(json!({"colour": 1})).contains("parameters declared: colour"));
         assert!(
             merged(json!({}))
                 .unwrap_err()

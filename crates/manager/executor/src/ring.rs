@@ -1,41 +1,43 @@
-//! Which manager an execution belongs to.
+//! Assigns executions to managers by consistent hashing.
 
-use conclave_store::FreeExecution;
+use conclave_store::ClaimableExecution;
 use conclave_types::ExecutionId;
 use hashring::HashRing;
 
-/// The ring has no virtual nodes of its own: each manager stands on it this often, so that shares are even.
-const PLACES: u32 = 128;
+/// Number of virtual nodes per manager, which evens out the shares. `HashRing` has no virtual nodes built in.
+const VIRTUAL_NODES: u32 = 128;
 
-/// Whether `me`, which does not run it, is to claim an execution. What it owns already comes from an earlier process of its name, or
-/// from a claim whose answer was lost: to all others it is in good hands.
-pub(crate) fn is_for(free: &FreeExecution, me: &str, live: &[String]) -> bool {
-    free.owner.as_deref() == Some(me) || is_mine(free.id, me, live)
+/// Returns whether manager `me` should claim an execution that it is not running.
+///
+/// The execution may already name `me` as its owner, after a restart or after a claim whose response was lost. In that
+/// case `me` must claim it, because the other managers assume that it is running.
+pub(crate) fn should_claim(free: &ClaimableExecution, me: &str, live: &[String]) -> bool {
+    free.owner.as_deref() == Some(me) || is_assigned_to(free.id, me, live)
 }
 
 /// Whether `me` is the ring's choice for `id` among `live`.
-fn is_mine(id: ExecutionId, me: &str, live: &[String]) -> bool {
-    Ring::of(live).first(&id.0.as_u128()) == Some(me)
+fn is_assigned_to(id: ExecutionId, me: &str, live: &[String]) -> bool {
+    Ring::of(live).owner_of(&id.0.as_u128()) == Some(me)
 }
 
-/// Shares things out among managers. When one leaves, only its own move.
+/// Consistent hash ring of managers. When a manager leaves, only its own keys move.
 pub struct Ring<'m>(HashRing<(&'m str, u32)>);
 
 impl<'m> Ring<'m> {
-    /// That of these managers.
+    /// Builds the ring for these managers.
     pub fn of(managers: impl IntoIterator<Item = &'m String>) -> Self {
         let mut ring = HashRing::new();
         ring.batch_add(
             managers
                 .into_iter()
-                .flat_map(|name| (0..PLACES).map(|place| (name.as_str(), place)))
+                .flat_map(|name| (0..VIRTUAL_NODES).map(|replica| (name.as_str(), replica)))
                 .collect(),
         );
         Self(ring)
     }
 
-    /// Whose something is; nobody's when there are no managers.
-    pub fn first(&self, key: &impl std::hash::Hash) -> Option<&'m str> {
+    /// Returns the manager for a key, or `None` if there are no managers.
+    pub fn owner_of(&self, key: &impl std::hash::Hash) -> Option<&'m str> {
         self.0.get(key).map(|(manager, _)| *manager)
     }
 }
@@ -47,14 +49,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_execution_has_one_home_and_shares_are_even() {
+    fn every_execution_has_one_owner_and_shares_are_even() {
         let live: Vec<String> = (1..=3).map(|n| format!("node{n}")).collect();
         let mut shares = [0; 3];
         for n in 0..3000u128 {
             let id = ExecutionId(Uuid::from_u128(n * 7919));
-            let homes: Vec<usize> = (0..3).filter(|index| is_mine(id, &live[*index], &live)).collect();
-            assert_eq!(homes.len(), 1);
-            shares[homes[0]] += 1;
+            let owners: Vec<usize> = (0..3)
+                .filter(|index| is_assigned_to(id, &live[*index], &live))
+                .collect();
+            assert_eq!(owners.len(), 1);
+            shares[owners[0]] += 1;
         }
         assert!(shares.iter().all(|share| (600..1500).contains(share)), "{shares:?}");
     }
@@ -67,25 +71,25 @@ mod tests {
             let id = ExecutionId(Uuid::from_u128(n * 104_729));
             for me in &two {
                 assert!(
-                    !is_mine(id, me, &three) || is_mine(id, me, &two),
-                    "a live manager keeps its own"
+                    !is_assigned_to(id, me, &three) || is_assigned_to(id, me, &two),
+                    "a live manager keeps its executions"
                 );
             }
         }
     }
 
     #[test]
-    fn whoever_claimed_an_execution_without_knowing_takes_it_up() {
+    fn manager_reclaims_execution_after_a_lost_claim_response() {
         let live: Vec<String> = (1..=3).map(|n| format!("node{n}")).collect();
         for n in 0..20u128 {
-            let mut free = FreeExecution {
+            let mut free = ClaimableExecution {
                 id: ExecutionId(Uuid::from_u128(n * 7919)),
                 owner_epoch: 1,
                 owner: Some("node2".into()),
             };
-            assert!(is_for(&free, "node2", &live));
+            assert!(should_claim(&free, "node2", &live));
             free.owner = Some("node4".into());
-            assert_eq!(live.iter().filter(|me| is_for(&free, me, &live)).count(), 1);
+            assert_eq!(live.iter().filter(|me| should_claim(&free, me, &live)).count(), 1);
         }
     }
 }

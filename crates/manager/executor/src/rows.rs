@@ -1,6 +1,6 @@
-//! From a plan to the rows of a deployment.
+//! Converts a deployment plan to database rows.
 
-use conclave_blueprint::deployment::{Dependency, indexes};
+use conclave_blueprint::deployment::{Dependency, assign_indexes};
 use conclave_blueprint::plan::Node;
 use conclave_blueprint::topology::{IdSource, Instance};
 use conclave_blueprint::{Map, Value as PlanValue};
@@ -8,7 +8,7 @@ use conclave_store::{NewDependency, NewInstance, NewNode};
 use rand::Rng;
 use serde_json::{Value, json};
 
-/// Makes the ends of ids: six letters and digits.
+/// Generates random ID suffixes of six letters and digits.
 pub(crate) struct RandomSuffix;
 
 impl IdSource for RandomSuffix {
@@ -21,35 +21,36 @@ impl IdSource for RandomSuffix {
     }
 }
 
-/// The same ends each time that it is rewound: who makes ids again because a few were taken gets few new ones.
+/// Generates random ID suffixes, and replays them after a rewind. A caller that regenerates IDs because a few were
+/// taken therefore gets only a few new ones.
 #[derive(Default)]
-pub struct RepeatedSuffix {
-    drawn: Vec<String>,
+pub struct ReplayableSuffix {
+    generated: Vec<String>,
     next: usize,
 }
 
-impl RepeatedSuffix {
-    /// Begins again with the first one.
-    pub fn rewound(&mut self) -> &mut Self {
+impl ReplayableSuffix {
+    /// Restarts from the first suffix.
+    pub fn rewind(&mut self) -> &mut Self {
         self.next = 0;
         self
     }
 }
 
-impl IdSource for RepeatedSuffix {
+impl IdSource for ReplayableSuffix {
     fn suffix(&mut self) -> String {
-        if self.next == self.drawn.len() {
-            self.drawn.push(RandomSuffix.suffix());
+        if self.next == self.generated.len() {
+            self.generated.push(RandomSuffix.suffix());
         }
         self.next += 1;
-        self.drawn[self.next - 1].clone()
+        self.generated[self.next - 1].clone()
     }
 }
 
-/// The rows of new instances, numbered within each node after the `highest` that there is.
+/// Returns the rows for new instances. Within each node, the indexes continue after the one in `highest`.
 pub fn new_instances(instances: &[Instance], highest: &Map) -> Vec<NewInstance> {
     let list = |value: Result<Value, serde_json::Error>| value.unwrap_or_else(|_| json!([]));
-    indexes(instances, highest)
+    assign_indexes(instances, highest)
         .map(|(instance, index)| NewInstance {
             id: instance.id.to_string(),
             node_id: instance.node_id.to_string(),
@@ -61,7 +62,8 @@ pub fn new_instances(instances: &[Instance], highest: &Map) -> Vec<NewInstance> 
         .collect()
 }
 
-/// One for each place in the plan and each deployment that it names; a function that will name it stays with its context.
+/// Returns one dependency row for each function in the plan and each deployment that it names. If the target is not
+/// known yet, the row keeps the function and its context.
 pub fn new_dependencies(dependencies: &[Dependency]) -> Vec<NewDependency> {
     let mut found: Vec<NewDependency> = Vec::new();
     for dependency in dependencies {
@@ -84,7 +86,7 @@ pub fn new_dependencies(dependencies: &[Dependency]) -> Vec<NewDependency> {
     found
 }
 
-/// The row of a node.
+/// Returns the row for a node.
 pub fn new_node(node: &Node) -> NewNode {
     let number = |key: &str, default: i32| {
         let number = node.scalable().get(key).and_then(PlanValue::as_i64);
@@ -107,7 +109,7 @@ pub fn new_node(node: &Node) -> NewNode {
         relationships: relationships.collect(),
         plugins: json!(node.plugins),
         plugins_to_install: json!(node.plugins_to_install),
-        numbers: [
+        instance_counts: [
             number("current_instances", 1),
             number("planned_instances", 1),
             number("default_instances", 1),

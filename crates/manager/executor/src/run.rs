@@ -1,14 +1,14 @@
-//! One execution, from claim to end.
+//! Runs one execution, from its claim to its final status.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_operations::{ErrorKind, OperationError, Outcome};
-use conclave_runtime::{Backoff, Shutdown, ShutdownTrigger, TaskFailed, Tasks, clock, compute};
+use conclave_runtime::{Shutdown, ShutdownTrigger, TaskFailed, Tasks, clock, compute};
 use conclave_store::{ClaimedExecution, Store, StoreError};
 use conclave_types::{EventRecord, ExecutionStatus, GraphId, OperationId};
 use conclave_workflow::{
-    Engine, Failure, FailureKind, IdSource, Next, Phase, Program, Settings, Verdict, WorkflowCall,
+    Engine, Failure, FailureKind, GraphOutcome, IdSource, NextAction, Phase, Program, Settings, WorkflowCall,
 };
 use serde_json::Value;
 use tokio::sync::{Notify, OnceCell, mpsc};
@@ -17,60 +17,68 @@ use uuid::Uuid;
 use crate::data::DeploymentData;
 use crate::events::workflow_event;
 use crate::handle::Executor;
-use crate::operation::Attempt;
+use crate::operation::{Attempt, AttemptResult, Receipt};
+use crate::permissions::permission_denial;
+use crate::secret_mask::masked;
 
-/// A blueprint may have one of its own by this name: what the record knows an update of is ours.
+/// Name of the deployment update workflow. A blueprint may define a workflow with the same name, so an execution is a
+/// deployment update only if the database has an update for it.
 pub(crate) const UPDATE: &str = "update";
-/// Catches a cancel whose announcement was lost.
-pub(crate) const STATUS_POLL: Duration = Duration::from_secs(5);
-/// Ends of operations that wait to be recorded.
-const ENDS: usize = 256;
-/// While more operations than this are under way, one that has ended waits so long for others: a step costs the record as much as ten of them.
-const MANY: usize = 16;
-const LINGER: Duration = Duration::from_millis(20);
-/// Operations that are told to end get 5 s, and some more to say what came of them.
-const OPERATIONS_END: Duration = Duration::from_secs(10);
+/// Interval for polling the execution's status, in case the notification of a cancellation is lost.
+pub(crate) const STATUS_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Capacity of the channel for operation results that are waiting to be recorded.
+const RESULT_CHANNEL_CAPACITY: usize = 256;
+/// While more operations than this are running, a result waits for `BATCH_DELAY` so that it is recorded in a batch. One
+/// step costs the database as much as ten results.
+const BATCH_THRESHOLD: usize = 16;
+const BATCH_DELAY: Duration = Duration::from_millis(20);
+/// Timeout for stopping operations. They get 5 s to exit, plus some time to report their outcome.
+const OPERATION_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long the record may take when this manager is about to stop.
-const LAST_WORDS: Duration = Duration::from_secs(3);
+/// An execution fails when it loses this many owners in a row, each within the window.
+const MAX_TAKEOVERS: i32 = 5;
+const TAKEOVER_WINDOW: Duration = Duration::from_secs(120);
 
-/// Operations that have ended, on their way from their tasks to the run.
-type Ends = (
-    mpsc::Sender<(OperationId, Outcome)>,
-    mpsc::Receiver<(OperationId, Outcome)>,
+/// Timeout for the last database write when the run is about to stop.
+const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Channel that carries results from the operations' tasks to the run.
+type ResultChannel = (
+    mpsc::Sender<(OperationId, AttemptResult)>,
+    mpsc::Receiver<(OperationId, AttemptResult)>,
 );
 
-/// Why a run stopped before its end.
-pub(crate) enum Stop {
-    /// Another manager owns the execution, or it is gone.
+/// The reason why a run stopped early.
+pub(crate) enum StopReason {
+    /// Another manager owns the execution, or the execution was deleted.
     Fenced,
-    /// This manager stops.
+    /// This manager is stopping or is drained.
     Stopping,
-    /// A user wants it to end, in this way.
+    /// A user cancelled the execution. The status gives the kind of cancellation.
     Cancelled(ExecutionStatus),
     /// The execution cannot be run at all.
-    Impossible(String),
+    Fatal(String),
 }
 
-impl Stop {
-    /// Whether a user does not want to wait for the operations.
+impl StopReason {
+    /// Returns whether this is a force-cancel or a kill, which does not wait for the operations.
     pub(crate) fn is_forced(&self) -> bool {
         matches!(self, Self::Cancelled(status) if *status != ExecutionStatus::Cancelling)
     }
 }
 
-impl From<StoreError> for Stop {
+impl From<StoreError> for StopReason {
     fn from(error: StoreError) -> Self {
         match error {
             StoreError::Fenced(_) | StoreError::NotFound(_) => Self::Fenced,
-            other => Self::Impossible(other.to_string()),
+            other => Self::Fatal(other.to_string()),
         }
     }
 }
 
-impl From<TaskFailed> for Stop {
+impl From<TaskFailed> for StopReason {
     fn from(error: TaskFailed) -> Self {
-        Self::Impossible(error.to_string())
+        Self::Fatal(error.to_string())
     }
 }
 
@@ -78,7 +86,7 @@ pub(crate) struct RandomIds;
 
 impl IdSource for RandomIds {
     fn next(&mut self) -> OperationId {
-        // They grow with time, so that a graph has its part of the index to itself.
+        // Time-ordered IDs keep the rows of a graph adjacent in the database index.
         OperationId(Uuid::now_v7())
     }
 }
@@ -86,17 +94,21 @@ impl IdSource for RandomIds {
 pub(crate) struct Run {
     pub(crate) executor: Executor,
     pub(crate) claim: ClaimedExecution,
-    /// For what its operations ask of the REST API.
+    /// The execution token that operations use for the REST API.
     pub(crate) token: String,
-    /// What its operations see of the deployment; read by the first of them.
+    /// Cached deployment data for the operations. The first operation loads it.
     pub(crate) data: Arc<OnceCell<DeploymentData>>,
-    /// Wakes the run when its execution was changed by somebody else.
-    pub(crate) news: Arc<Notify>,
+    /// Wakes the run when its execution is changed externally.
+    pub(crate) changed: Arc<Notify>,
     pub(crate) stop: Shutdown,
-    /// Ends the operations of this run.
+    /// Cancels the operations of this run.
     operations: ShutdownTrigger,
+    /// Fires when the execution passes to another owner, which continues with its running operations.
+    pub(crate) handover: ShutdownTrigger,
     pub(crate) tasks: Tasks,
-    ends: Ends,
+    results: ResultChannel,
+    /// Receipts for the outcomes that the engine has received but that are not in the database yet.
+    receipts: Vec<Receipt>,
 }
 
 fn now_ms() -> i64 {
@@ -108,7 +120,7 @@ impl Run {
         executor: Executor,
         claim: ClaimedExecution,
         token: String,
-        news: Arc<Notify>,
+        changed: Arc<Notify>,
         stop: Shutdown,
     ) -> Self {
         let tasks = Tasks::new(format!("execution {}", claim.id));
@@ -117,11 +129,13 @@ impl Run {
             claim,
             token,
             data: Arc::default(),
-            news,
+            changed,
+            handover: stop.child(),
+            receipts: Vec::new(),
             stop,
             operations: ShutdownTrigger::new(),
             tasks,
-            ends: mpsc::channel(ENDS),
+            results: mpsc::channel(RESULT_CHANNEL_CAPACITY),
         }
     }
 
@@ -129,17 +143,24 @@ impl Run {
         self.executor.store()
     }
 
-    pub(crate) async fn run(mut self) {
-        let outcome = self.advance().await;
+    /// Runs the execution. `is_orphaned` means that its previous owner did not release it.
+    pub(crate) async fn run(mut self, is_orphaned: bool) {
+        let outcome = match self.check_runnable(is_orphaned).await {
+            Ok(()) => self.advance().await,
+            rejected => rejected,
+        };
+        if let Err(why) = &outcome {
+            self.prepare_handover(why);
+        }
         let ended = match outcome {
             Ok(()) => Ok(()),
-            Err(Stop::Fenced) => {
+            Err(StopReason::Fenced) => {
                 tracing::info!(execution = %self.claim.id, "another manager has taken over the execution");
                 Ok(())
             }
-            Err(Stop::Stopping) => Err(Stop::Stopping),
-            Err(Stop::Cancelled(_)) => self.finish(ExecutionStatus::Cancelled, None).await,
-            Err(Stop::Impossible(why)) => {
+            Err(StopReason::Stopping) => Err(StopReason::Stopping),
+            Err(StopReason::Cancelled(_)) => self.finish(ExecutionStatus::Cancelled, None).await,
+            Err(StopReason::Fatal(why)) => {
                 tracing::warn!(execution = %self.claim.id, why, "failed to run an execution");
                 self.finish(ExecutionStatus::Failed, Some(why)).await
             }
@@ -147,8 +168,16 @@ impl Run {
         if ended.is_err() {
             self.release().await;
         }
+        self.receipts.clear();
         self.operations.fire();
-        self.tasks.stop(OPERATIONS_END).await;
+        self.tasks.stop(OPERATION_STOP_TIMEOUT).await;
+    }
+
+    /// Keeps the operations running if another owner will continue the execution.
+    pub(crate) fn prepare_handover(&self, reason: &StopReason) {
+        if matches!(reason, StopReason::Fenced | StopReason::Stopping) {
+            self.handover.fire();
+        }
     }
 
     async fn release(&self) {
@@ -157,31 +186,51 @@ impl Run {
         }
     }
 
-    /// See [`patiently`].
-    pub(crate) async fn patiently<T, F, Fut>(&self, work: F) -> Result<T, Stop>
+    /// See [`retry_until_stopped`].
+    pub(crate) async fn retry<T, F, Fut>(&self, work: F) -> Result<T, StopReason>
     where
         F: Fn() -> Fut,
         Fut: Future<Output = Result<T, StoreError>>,
     {
-        patiently(&self.stop, work).await
+        retry_until_stopped(&self.stop, work).await
     }
 
-    async fn advance(&mut self) -> Result<(), Stop> {
+    /// Rejects an execution that seems to crash its managers, or whose creator lost access while it was waiting.
+    async fn check_runnable(&self, is_orphaned: bool) -> Result<(), StopReason> {
+        let (store, claim) = (self.store(), &self.claim);
+        let count = || store.execution_takeover_add(claim.id, TAKEOVER_WINDOW, MAX_TAKEOVERS);
+        if is_orphaned && self.retry(count).await? >= MAX_TAKEOVERS {
+            return Err(StopReason::Fatal(format!(
+                "the execution's manager failed {MAX_TAKEOVERS} times in a row before any operation finished, so the \
+                 execution may be the cause; check the managers' logs before you resume it"
+            )));
+        }
+        // Every tenant role has this permission. The permission to start the workflow was checked with the request.
+        let find_rejection = || permission_denial(store, &claim.creator, &claim.tenant, "execution_get");
+        if claim.status == ExecutionStatus::Pending
+            && let Some(reason) = self.retry(find_rejection).await?
+        {
+            return Err(StopReason::Fatal(reason));
+        }
+        Ok(())
+    }
+
+    async fn advance(&mut self) -> Result<(), StopReason> {
         let update = match self.claim.workflow.as_str() {
-            UPDATE => self.patiently(|| self.store().update_of(&self.claim)).await?,
+            UPDATE => self.retry(|| self.store().update_for_execution(&self.claim)).await?,
             _ => None,
         };
-        let has_changed = update.as_ref().is_some_and(|update| update.difference.is_some());
+        let has_changed_deployment = update.as_ref().is_some_and(|update| update.difference.is_some());
         let status = self.claim.status;
-        if status.is_cancelling() && !(status == ExecutionStatus::Cancelling && has_changed) {
-            return Err(Stop::Cancelled(status));
+        if status.is_cancelling() && !(status == ExecutionStatus::Cancelling && has_changed_deployment) {
+            return Err(StopReason::Cancelled(status));
         }
         if update.is_some() {
             return self.run_program(Program::update(self.claim.parameters.clone())).await;
         }
         let claim = &self.claim;
         let declared = self
-            .patiently(|| {
+            .retry(|| {
                 self.store()
                     .workflow_get(&claim.tenant, &claim.deployment, &claim.workflow)
             })
@@ -197,113 +246,129 @@ impl Run {
         }
         match Program::find(call) {
             Some(program) => self.run_program(program).await,
-            None => Err(Stop::Impossible(format!(
+            None => Err(StopReason::Fatal(format!(
                 "workflow {} maps to the function {}, which this manager does not provide",
                 claim.workflow, declared.function
             ))),
         }
     }
 
-    /// Runs a built-in workflow phase by phase. What an earlier owner has done of it is found in the record.
-    async fn run_program(&mut self, program: Program) -> Result<(), Stop> {
+    /// Runs a built-in workflow phase by phase. The progress of an earlier owner is loaded from the database.
+    async fn run_program(&mut self, program: Program) -> Result<(), StopReason> {
         self.begin().await?;
-        let mut past = Vec::new();
+        let mut completed = Vec::new();
         loop {
-            match program.next(&past) {
-                Next::Graph(name) => past.push(self.phase(&program, name, &past).await?),
-                Next::Effect(effect) => {
-                    past.push(self.effect(&program, effect).await?);
-                    self.look_again().await?;
+            match program.next(&completed) {
+                NextAction::Graph(name) => completed.push(self.phase(&program, name, &completed).await?),
+                NextAction::Effect(effect) => {
+                    completed.push(self.effect(&program, effect).await?);
+                    self.reload_deployment().await?;
                 }
-                Next::End(Verdict::Succeeded) => return self.finish(ExecutionStatus::Terminated, None).await,
-                Next::End(Verdict::Failed(why)) if self.claim.status.is_cancelling() => {
-                    return self.finish(ExecutionStatus::Cancelled, Some(why)).await;
+                NextAction::End(GraphOutcome::Succeeded) => {
+                    return self.finish(ExecutionStatus::Terminated, None).await;
                 }
-                Next::End(Verdict::Failed(why)) => return self.finish(ExecutionStatus::Failed, Some(why)).await,
+                NextAction::End(GraphOutcome::Failed(reason)) if self.claim.status.is_cancelling() => {
+                    return self.finish(ExecutionStatus::Cancelled, Some(reason)).await;
+                }
+                NextAction::End(GraphOutcome::Failed(reason)) => {
+                    return self.finish(ExecutionStatus::Failed, Some(reason)).await;
+                }
             }
         }
     }
 
-    /// After a change of the deployment operations see the new one.
-    async fn look_again(&mut self) -> Result<(), Stop> {
-        let blueprints = self.patiently(|| self.store().blueprints_owned(&self.claim)).await?;
+    /// Reloads the blueprint IDs and clears the cached deployment data, so that operations see a changed deployment.
+    async fn reload_deployment(&mut self) -> Result<(), StopReason> {
+        let blueprints = self.retry(|| self.store().blueprints_owned(&self.claim)).await?;
         (self.claim.blueprint, self.claim.former_blueprint) = blueprints;
         self.data = Arc::default();
         Ok(())
     }
 
-    async fn begin(&self) -> Result<(), Stop> {
+    async fn begin(&self) -> Result<(), StopReason> {
         let verb = if self.claim.owner_epoch > 1 {
             "Resuming"
         } else {
             "Starting"
         };
-        let text = format!("{verb} '{}' workflow execution{}", self.claim.workflow, self.dry());
+        let text = format!(
+            "{verb} '{}' workflow execution{}",
+            self.claim.workflow,
+            self.dry_run_suffix()
+        );
         let events = [self.workflow_event("workflow_started", text)];
-        self.patiently(|| self.store().execution_begin(&self.claim, &events))
-            .await
+        self.retry(|| self.store().execution_begin(&self.claim, &events)).await
     }
 
-    fn dry(&self) -> &'static str {
+    fn dry_run_suffix(&self) -> &'static str {
         if self.claim.is_dry_run { " (dry run)" } else { "" }
     }
 
     pub(crate) fn settings(&self) -> Settings {
-        let (set, own) = (&self.claim.settings, &self.executor.inner.options.settings);
+        let (overrides, defaults) = (&self.claim.settings, &self.executor.inner.options.settings);
         Settings {
             wait_after_fail: f64::from(self.claim.wait_after_fail),
             is_dry_run: self.claim.is_dry_run,
-            max_retries: set["task_retries"].as_i64().unwrap_or(own.max_retries),
-            retry_interval: set["task_retry_interval"].as_f64().unwrap_or(own.retry_interval),
-            lifecycle_retries: set["subgraph_retries"].as_i64().unwrap_or(own.lifecycle_retries),
+            max_retries: overrides["task_retries"].as_i64().unwrap_or(defaults.max_retries),
+            retry_interval: overrides["task_retry_interval"]
+                .as_f64()
+                .unwrap_or(defaults.retry_interval),
+            lifecycle_retries: overrides["subgraph_retries"]
+                .as_i64()
+                .unwrap_or(defaults.lifecycle_retries),
         }
     }
 
-    /// Runs one graph to its end.
-    async fn phase(&mut self, program: &Program, name: String, past: &[Phase]) -> Result<Phase, Stop> {
-        let (id, graph, failure) = self.graph(program, &name, past).await?;
+    /// Runs one graph to completion.
+    async fn phase(&mut self, program: &Program, name: String, completed: &[Phase]) -> Result<Phase, StopReason> {
+        let (id, graph, failure) = self.graph(program, &name, completed).await?;
         let settings = self.settings();
         let (instances, mut engine) = compute(move || (graph.instances(), Engine::new(graph, settings))).await?;
-        let ended = |verdict: Verdict, engine: &Engine| Phase {
+        let make_phase = |outcome: GraphOutcome, engine: &Engine| Phase {
             name: name.clone(),
-            verdict,
+            outcome,
             instances: instances.clone(),
-            passed_over: engine.passed_over().clone(),
+            ignored_failures: engine.ignored_failures().clone(),
             difference: None,
         };
-        if let Some(why) = failure {
-            return Ok(ended(Verdict::Failed(why), &engine));
+        if let Some(reason) = failure {
+            return Ok(make_phase(GraphOutcome::Failed(reason), &engine));
         }
         if engine.needs_topology() {
             engine.set_topology(self.topology().await?, &mut RandomIds);
         }
-        // Whoever cancels a workflow that goes back first has cancelled the phase, and the next one is the first of the way back.
-        let (turns_back, only_force) = (program.turns_back(past), program.is_going_back(past));
+        // If the workflow rolls back on cancellation, cancelling only fails the current phase. The next phase starts
+        // the rollback.
+        let (rolls_back_on_cancel, only_force) = (
+            program.rolls_back_on_cancel(completed),
+            program.is_rolling_back(completed),
+        );
         let cancelled = || "cancelled by a user".to_owned();
-        if turns_back && self.claim.status.is_cancelling() && engine.verdict(now_ms()).is_none() {
+        if rolls_back_on_cancel && self.claim.status.is_cancelling() && engine.outcome(now_ms()).is_none() {
             self.fail_graph(id, &cancelled()).await?;
-            return Ok(ended(Verdict::Failed(cancelled()), &engine));
+            return Ok(make_phase(GraphOutcome::Failed(cancelled()), &engine));
         }
         loop {
             let step = engine.advance(now_ms(), &mut RandomIds);
             if !step.is_empty() {
-                if let Err(stop) = self.record(id, &step).await {
-                    self.end_operations(&stop).await;
+                if let Err(stop) = self.commit_step(id, &step).await {
+                    self.stop_operations(&stop).await;
                     return Err(stop);
                 }
+                self.receipts.drain(..).for_each(Receipt::confirm);
                 step.started.iter().for_each(|id| self.dispatch(&engine, *id));
                 continue;
             }
-            if let Some(verdict) = engine.verdict(now_ms()) {
-                if let Verdict::Failed(why) = &verdict {
-                    self.fail_graph(id, why).await?;
+            if let Some(outcome) = engine.outcome(now_ms()) {
+                if let GraphOutcome::Failed(reason) = &outcome {
+                    self.fail_graph(id, reason).await?;
                 }
-                return Ok(ended(verdict, &engine));
+                return Ok(make_phase(outcome, &engine));
             }
             if let Err(stop) = self.wait(&mut engine, only_force).await {
-                let phase = ended(Verdict::Failed(cancelled()), &engine);
+                let phase = make_phase(GraphOutcome::Failed(cancelled()), &engine);
                 self.wind_down(id, engine, &stop).await;
-                if !turns_back || !matches!(stop, Stop::Cancelled(ExecutionStatus::Cancelling)) {
+                if !rolls_back_on_cancel || !matches!(stop, StopReason::Cancelled(ExecutionStatus::Cancelling)) {
                     return Err(stop);
                 }
                 self.operations = ShutdownTrigger::new();
@@ -314,58 +379,65 @@ impl Run {
         }
     }
 
-    /// Whoever takes the execution over does not go on with the graph either.
-    async fn fail_graph(&self, id: GraphId, why: &str) -> Result<(), Stop> {
-        self.patiently(|| self.store().graph_fail(&self.claim, id, why)).await
+    /// Marks the graph as failed, so that a manager that takes over does not resume it.
+    async fn fail_graph(&self, id: GraphId, reason: &str) -> Result<(), StopReason> {
+        self.retry(|| self.store().graph_fail(&self.claim, id, reason)).await
     }
 
-    /// Ends the operations. Whoever forces the end of an execution does not wait for that; everybody else does, for the next owner may
-    /// repeat them.
-    async fn end_operations(&self, why: &Stop) {
+    /// Cancels the operations or leaves them to the next owner. Only a forced cancellation does not wait for that.
+    async fn stop_operations(&self, reason: &StopReason) {
+        self.prepare_handover(reason);
         self.operations.fire();
-        if !why.is_forced() {
-            self.tasks.stop(OPERATIONS_END).await;
+        if !reason.is_forced() {
+            self.tasks.stop(OPERATION_STOP_TIMEOUT).await;
         }
     }
 
-    /// Ends the operations, and records what still came of them.
-    async fn wind_down(&mut self, graph: GraphId, mut engine: Engine, why: &Stop) {
-        self.end_operations(why).await;
-        if why.is_forced() {
+    /// Stops the operations and records the results that they still report.
+    async fn wind_down(&mut self, graph: GraphId, mut engine: Engine, reason: &StopReason) {
+        self.stop_operations(reason).await;
+        if reason.is_forced() {
             return;
         }
-        self.take_ends(&mut engine).await;
+        self.collect_results(&mut engine).await;
         let step = engine.stop(now_ms(), &mut RandomIds);
-        if step.is_empty() || matches!(why, Stop::Fenced) {
+        if step.is_empty() || matches!(reason, StopReason::Fenced) {
             return;
         }
         let recorded = match self.progress(&step) {
             Ok(progress) => {
-                tokio::time::timeout(LAST_WORDS, self.store().progress_commit(&self.claim, graph, &progress)).await
+                tokio::time::timeout(
+                    FINAL_COMMIT_TIMEOUT,
+                    self.store().progress_commit(&self.claim, graph, &progress),
+                )
+                .await
             }
             Err(_unreadable) => return,
         };
-        if !matches!(recorded, Ok(Ok(()))) {
-            tracing::info!(execution = %self.claim.id, "failed to record the results of the last operations; they will run again if the execution is resumed");
+        if matches!(recorded, Ok(Ok(()))) {
+            self.receipts.drain(..).for_each(Receipt::confirm);
+        } else {
+            tracing::info!(execution = %self.claim.id, "failed to record the results of the last operations; leaving them to the next owner");
         }
     }
 
-    /// Waits for the end of an operation, the time of a delayed one, or news of the execution.
-    async fn wait(&mut self, engine: &mut Engine, only_force: bool) -> Result<(), Stop> {
+    /// Waits until an operation finishes, a delayed operation is due, or the execution changes.
+    async fn wait(&mut self, engine: &mut Engine, only_force: bool) -> Result<(), StopReason> {
         let delay = engine
             .next_wake_ms()
             .map(|at| Duration::from_millis((at - now_ms()).max(0) as u64));
-        let pause = delay.unwrap_or(STATUS_POLL).min(STATUS_POLL);
+        let pause = delay.unwrap_or(STATUS_POLL_INTERVAL).min(STATUS_POLL_INTERVAL);
         tokio::select! {
-            () = self.stop.requested() => return Err(Stop::Stopping),
-            () = self.news.notified() => {}
-            Some((id, outcome)) = self.ends.1.recv() => {
-                take_end(engine, id, outcome);
-                // Each operation that is under way holds a sender.
-                if self.ends.0.strong_count() > MANY {
-                    self.stop.sleep(LINGER).await;
+            () = self.stop.requested() => return Err(StopReason::Stopping),
+            () = self.executor.drained() => return Err(StopReason::Stopping),
+            () = self.changed.notified() => {}
+            Some((id, ended)) = self.results.1.recv() => {
+                self.receipts.push(apply_result(engine, id, ended));
+                // Each running operation holds a sender.
+                if self.results.0.strong_count() > BATCH_THRESHOLD {
+                    self.stop.sleep(BATCH_DELAY).await;
                 }
-                self.take_ends(engine).await;
+                self.collect_results(engine).await;
                 return Ok(());
             }
             () = tokio::time::sleep(pause) => {
@@ -374,30 +446,29 @@ impl Run {
                 }
             }
         }
-        self.heed(only_force).await
+        self.check_cancellation(only_force).await
     }
 
-    /// Takes the operations that have ended, to be recorded together, and after their lines: whoever follows the execution page by page finds none
-    /// of these inserted before what he has read.
-    async fn take_ends(&mut self, engine: &mut Engine) {
-        while let Ok((id, outcome)) = self.ends.1.try_recv() {
-            take_end(engine, id, outcome);
+    /// Passes all available results to the engine so that they are recorded in one step, and flushes the log lines
+    /// first. A client that pages through the events then never misses a line inserted before what it has already read.
+    async fn collect_results(&mut self, engine: &mut Engine) {
+        while let Ok((id, ended)) = self.results.1.try_recv() {
+            self.receipts.push(apply_result(engine, id, ended));
         }
         self.executor.inner.options.logs.flush().await;
     }
 
-    /// Looks whether somebody wants the end. A cancel without force is only noted when `only_force` ends it.
-    pub(crate) async fn heed(&mut self, only_force: bool) -> Result<(), Stop> {
-        let status = self
-            .patiently(|| self.store().execution_status_owned(&self.claim))
-            .await?;
-        if status.is_end() {
-            return Err(Stop::Fenced);
+    /// Checks whether the execution has been cancelled. With `only_force`, a normal cancellation is noted but does not
+    /// stop the run.
+    pub(crate) async fn check_cancellation(&mut self, only_force: bool) -> Result<(), StopReason> {
+        let status = self.retry(|| self.store().execution_status_owned(&self.claim)).await?;
+        if status.is_final() {
+            return Err(StopReason::Fenced);
         }
         if status.is_cancelling() {
             self.claim.status = status;
             if !(only_force && status == ExecutionStatus::Cancelling) {
-                return Err(Stop::Cancelled(status));
+                return Err(StopReason::Cancelled(status));
             }
         }
         Ok(())
@@ -415,23 +486,26 @@ impl Run {
             id,
             task,
             is_resumed: engine.is_interrupted(id),
-            is_remote: false,
+            handover: self.handover.signal(),
         };
-        let sender = self.ends.0.clone();
+        let sender = self.results.0.clone();
         let stop = self.operations.signal();
         self.tasks.spawn("operation", async move {
-            let outcome = attempt.run(stop).await;
-            if outcome == Outcome::Cancelled {
+            let ended = attempt.run(stop).await;
+            if ended.outcome == Outcome::Cancelled {
                 return;
             }
-            // The run may have ended meanwhile; then nobody records it, and the next owner runs it again.
-            let _ended = sender.send((id, outcome)).await;
+            // The run may have ended meanwhile; dropping the receipt then saves the outcome for the next owner.
+            let _ended = sender.send((id, ended)).await;
         });
     }
 
-    pub(crate) async fn finish(&self, status: ExecutionStatus, error: Option<String>) -> Result<(), Stop> {
-        let workflow = &self.claim.workflow;
-        let (event, how) = match (status, &error) {
+    pub(crate) async fn finish(&self, status: ExecutionStatus, error: Option<String>) -> Result<(), StopReason> {
+        let (workflow, secrets) = (&self.claim.workflow, &self.executor.inner.options.secrets);
+        let error = self
+            .retry(|| masked(self.store(), secrets, self.claim.id, error.as_deref()))
+            .await?;
+        let (event, summary) = match (status, &error) {
             (ExecutionStatus::Terminated, _) => ("workflow_succeeded", "succeeded".to_owned()),
             (ExecutionStatus::Cancelled, _) => ("workflow_cancelled", "cancelled".to_owned()),
             (_, error) => (
@@ -439,14 +513,14 @@ impl Run {
                 format!("failed: {}", error.as_deref().unwrap_or("unknown")),
             ),
         };
-        let text = format!("'{workflow}' workflow execution {how}{}", self.dry());
-        // Whoever sees the end and then reads the events finds all of them.
+        let text = format!("'{workflow}' workflow execution {summary}{}", self.dry_run_suffix());
+        // The logs are flushed first, so a client that sees the final status can read all events.
         let flush = self.executor.inner.options.logs.flush();
         if self.stop.run_until(flush).await.is_none() {
-            return Err(Stop::Stopping);
+            return Err(StopReason::Stopping);
         }
         let events = [self.workflow_event(event, text)];
-        self.patiently(|| {
+        self.retry(|| {
             self.store()
                 .execution_finish(&self.claim, status, error.as_deref(), &events)
         })
@@ -456,39 +530,32 @@ impl Run {
     }
 
     fn workflow_event(&self, event_type: &str, message: String) -> EventRecord {
-        workflow_event(&self.claim, &self.executor.inner.options.me, event_type, message)
+        workflow_event(
+            &self.claim,
+            &self.executor.inner.options.manager_name,
+            event_type,
+            message,
+        )
     }
 }
 
-/// Repeats what the database could not answer. A lost connection while writing is an unknown outcome: the write is
-/// repeated, and every write here is such that a repetition changes nothing or is refused.
-pub(crate) async fn patiently<T, F, Fut>(stop: &Shutdown, work: F) -> Result<T, Stop>
+/// Retries a database request until the run is stopped. Every write of a run is idempotent or rejected when repeated.
+pub(crate) async fn retry_until_stopped<T, F>(stop: &Shutdown, request: impl Fn() -> F) -> Result<T, StopReason>
 where
-    F: Fn() -> Fut,
-    Fut: Future<Output = Result<T, StoreError>>,
+    F: Future<Output = Result<T, StoreError>>,
 {
-    let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
-    loop {
-        let Some(outcome) = stop.run_until(work()).await else {
-            return Err(Stop::Stopping);
-        };
-        match outcome {
-            Err(StoreError::Unavailable(_) | StoreError::UnknownOutcome) => {}
-            other => return other.map_err(Stop::from),
-        }
-        if !stop.sleep(backoff.next_delay()).await {
-            return Err(Stop::Stopping);
-        }
-    }
+    let result = stop.run_until(conclave_store::retry_on_unavailable(request)).await;
+    Ok(result.ok_or(StopReason::Stopping)??)
 }
 
-fn take_end(engine: &mut Engine, id: OperationId, outcome: Outcome) {
-    match outcome {
+fn apply_result(engine: &mut Engine, id: OperationId, ended: AttemptResult) -> Receipt {
+    match ended.outcome {
         Outcome::Succeeded(result) => engine.succeeded(id, result),
         Outcome::Failed(error) => engine.failed(id, failure(&error)),
-        // Only a run that is ending cancels its operations.
+        // Operations are cancelled only when the run is ending.
         Outcome::Cancelled => {}
     }
+    ended.receipt
 }
 
 fn failure(error: &OperationError) -> Failure {

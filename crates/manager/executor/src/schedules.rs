@@ -1,21 +1,23 @@
-//! Starts what schedules say. Every manager looks at all of them; what two decide at once, the record takes once.
+//! Starts scheduled executions. Every manager polls all schedules. If two managers start the same occurrence
+//! concurrently, the database accepts only one.
 
 use conclave_runtime::Shutdown;
-use conclave_schedules::{Due, Look, Timetable, decide};
-use conclave_store::{Occurrence, Reader, ScheduleTerms, StoreError, StoredSchedule};
+use conclave_schedules::{DueAction, DueSchedule, Timetable, decide};
+use conclave_store::{Occurrence, ScheduleSpec, StoreError, StoredSchedule, TenantUser, Transient};
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::create::NewRequest;
+use crate::create::StartExecutionRequest;
 use crate::error::StartError;
 use crate::handle::Executor;
-use crate::supervisor::POLL;
+use crate::permissions::permission_denial;
+use crate::supervisor::POLL_INTERVAL;
 
-/// What an occurrence starts. Where another execution of the deployment is active, it waits for that one.
-fn request(owner: &Reader, creator: i32, deployment: &str, terms: &ScheduleTerms) -> NewRequest {
+/// Builds the request for one occurrence. The execution is queued if another execution of the deployment is active.
+fn request(owner: &TenantUser, creator: i32, deployment: &str, terms: &ScheduleSpec) -> StartExecutionRequest {
     let flag = |name: &str| terms.arguments[name] == Value::Bool(true);
     let wait_after_fail = terms.arguments["wait_after_fail"].as_i64();
-    NewRequest {
+    StartExecutionRequest {
         tenant: owner.tenant.clone(),
         deployment: deployment.to_owned(),
         workflow: terms.workflow.clone(),
@@ -34,27 +36,27 @@ fn request(owner: &Reader, creator: i32, deployment: &str, terms: &ScheduleTerms
 }
 
 impl Executor {
-    /// Whether the workflow of a schedule could be started now. Nothing is stored.
+    /// Checks whether a schedule's workflow could be started now. Nothing is stored.
     ///
     /// # Errors
     /// See [`StartError`].
     pub async fn schedule_check(
         &self,
-        owner: &Reader,
+        owner: &TenantUser,
         creator: i32,
         deployment: &str,
-        terms: &ScheduleTerms,
+        terms: &ScheduleSpec,
     ) -> Result<(), StartError> {
         self.prepare(request(owner, creator, deployment, terms)).await.map(drop)
     }
 
-    /// Looks at schedules until the manager stops.
+    /// Polls the schedules until the manager stops.
     pub(crate) async fn run_schedules(self, shutdown: Shutdown) {
         loop {
             if let Some(Err(error)) = shutdown.run_until(self.schedules_advance()).await {
                 tracing::debug!(%error, "failed to poll schedules");
             }
-            if !shutdown.sleep(POLL).await {
+            if !shutdown.sleep(POLL_INTERVAL).await {
                 return;
             }
         }
@@ -62,9 +64,9 @@ impl Executor {
 
     async fn schedules_advance(&self) -> Result<(), StoreError> {
         for (schedule, now) in self.store().schedules_due().await? {
-            match self.occur(&schedule, now).await {
-                Err(error @ (StoreError::Unavailable(_) | StoreError::UnknownOutcome)) => return Err(error),
-                // It does not hold up the others.
+            match self.start_occurrence(&schedule, now).await {
+                Err(error) if error.is_transient() => return Err(error),
+                // A failing schedule does not block the others.
                 Err(error) => {
                     tracing::warn!(schedule = schedule.id, deployment = schedule.deployment, %error, "failed to evaluate a schedule")
                 }
@@ -74,8 +76,8 @@ impl Executor {
         Ok(())
     }
 
-    async fn occur(&self, schedule: &StoredSchedule, now: Timestamp) -> Result<(), StoreError> {
-        let terms = &schedule.terms;
+    async fn start_occurrence(&self, schedule: &StoredSchedule, now: Timestamp) -> Result<(), StoreError> {
+        let terms = &schedule.spec;
         let missed = async |why: &str, next| {
             tracing::warn!(
                 schedule = schedule.id,
@@ -84,24 +86,24 @@ impl Executor {
                 "failed to start a scheduled execution"
             );
             self.store()
-                .schedule_occur(schedule, Occurrence::Missed(why), next)
+                .schedule_apply_occurrence(schedule, Occurrence::Missed(why), next)
                 .await
                 .map(drop)
         };
-        let timetable = match Timetable::stored(&terms.rule, terms.since, terms.until) {
+        let timetable = match Timetable::from_stored(&terms.rule, terms.since, terms.until) {
             Ok(timetable) => timetable,
             Err(error) => return missed(&error.to_string(), None).await,
         };
-        let decision = decide(&Look {
+        let decision = decide(&DueSchedule {
             timetable: &timetable,
             due: terms.next.unwrap_or(now),
             now,
             slip: terms.slip,
-            is_busy: schedule.latest.is_some_and(|status| !status.is_end()),
+            is_busy: schedule.latest.is_some_and(|status| !status.is_final()),
         });
-        let at = match decision.due {
-            Due::Begins(at) => at,
-            Due::TooLate => {
+        let at = match decision.action {
+            DueAction::Start(at) => at,
+            DueAction::TooLate => {
                 let due = terms.next.unwrap_or(now);
                 return missed(
                     &format!("missed: no manager could start the execution that was due at {due}"),
@@ -109,7 +111,7 @@ impl Executor {
                 )
                 .await;
             }
-            Due::Busy(at) => {
+            DueAction::Busy(at) => {
                 return missed(
                     &format!("skipped at {at}: the previous execution had not finished"),
                     decision.next,
@@ -117,21 +119,28 @@ impl Executor {
                 .await;
             }
         };
-        let begun = match self
+        let owner = &schedule.owner;
+        if let Some(reason) = permission_denial(self.store(), &owner.user, &owner.tenant, "execution_start").await? {
+            return missed(&format!("not started at {at}: {reason}"), decision.next).await;
+        }
+        let started = match self
             .prepare(request(&schedule.owner, schedule.creator, &schedule.deployment, terms))
             .await
         {
             Ok(execution) => {
-                let occurrence = Occurrence::Begins(at, &execution);
-                let begun = self.store().schedule_occur(schedule, occurrence, decision.next).await;
-                begun.map_err(StartError::from)
+                let occurrence = Occurrence::Started(at, &execution);
+                let started = self
+                    .store()
+                    .schedule_apply_occurrence(schedule, occurrence, decision.next)
+                    .await;
+                started.map_err(StartError::from)
             }
             Err(error) => Err(error),
         };
-        match begun {
+        match started {
             Ok(_) => Ok(()),
-            // It is tried again, as long as it is not too late.
-            Err(StartError::Store(error @ (StoreError::Unavailable(_) | StoreError::UnknownOutcome))) => Err(error),
+            // The next poll retries, unless the occurrence is too late by then.
+            Err(StartError::Store(error)) if error.is_transient() => Err(error),
             Err(error) => missed(&format!("not started at {at}: {error}"), decision.next).await,
         }
     }

@@ -1,15 +1,17 @@
-//! What a running operation may ask for.
+//! Services that a running operation can call: logging, resource files and node instances.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_events::EventOutlet;
-use conclave_operations::{End, OperationServices, Origin, ServiceError};
+use conclave_agent_protocol::TaskLogLine;
+use conclave_events::EventSink;
+use conclave_operations::{NodeWithInstance, OperationServices, Origin, ServiceError};
 use conclave_runtime::{Backoff, clock};
-use conclave_store::{ClaimedExecution, InstancePatch, Store, StoreError, StoredBlueprint};
+use conclave_store::{ClaimedExecution, InstancePatch, Store, StoreError, StoredBlueprint, retry_on_unavailable};
 use conclave_types::{EventKind, EventRecord, OperationId};
 use conclave_workdirs::Workdirs;
+use conclave_worker::LocalServices;
 use conclave_workflow::OperationTask;
 use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
@@ -17,14 +19,14 @@ use uuid::Uuid;
 
 use crate::data::{DataError, DeploymentData};
 use crate::handle::Executor;
-use crate::outside::Resources;
+use crate::resources::Resources;
 
 pub(crate) struct Services {
     store: Store,
-    logs: EventOutlet,
+    logs: EventSink,
     resources: Arc<dyn Resources>,
     workdirs: Workdirs,
-    /// Of the deployment; read by now where an operation's call was made from it.
+    /// Cached deployment data. It is already loaded if the operation's call was built from it.
     data: Arc<OnceCell<DeploymentData>>,
     claim: ClaimedExecution,
     id: OperationId,
@@ -32,8 +34,8 @@ pub(crate) struct Services {
     manager: String,
 }
 
-/// An empty name is none: the code of a workflow runs for no instance.
-fn name(text: &str) -> Option<String> {
+/// Returns `None` for an empty name. Workflow code does not run for any node instance.
+fn non_empty(text: &str) -> Option<String> {
     Some(text).filter(|text| !text.is_empty()).map(str::to_owned)
 }
 
@@ -55,13 +57,13 @@ impl Services {
             claim: claim.clone(),
             id,
             task: task.clone(),
-            manager: options.me.clone(),
+            manager: options.manager_name.clone(),
         }
     }
 
-    async fn first_of(&self, places: Vec<String>) -> Result<Option<Bytes>, ServiceError> {
-        for place in places {
-            match self.resources.read(&place).await {
+    async fn read_first_existing(&self, paths: Vec<String>) -> Result<Option<Bytes>, ServiceError> {
+        for path in paths {
+            match self.resources.read(&path).await {
                 Ok(content) => return Ok(Some(content)),
                 Err(ServiceError::NotFound(_)) => {}
                 Err(error) => return Err(error),
@@ -70,64 +72,74 @@ impl Services {
         Ok(None)
     }
 
-    /// A log line of the operation; without a level, an event.
+    /// Builds a log line for the operation, or an event if there is no `level`.
     pub(crate) fn line(&self, level: Option<&str>, text: &str) -> EventRecord {
-        let kind = match level {
+        self.record(TaskLogLine {
+            id: Uuid::now_v7(),
+            level: level.map(str::to_owned),
+            text: text.to_owned(),
+            at: None,
+        })
+    }
+
+    /// Converts a line that a worker sent.
+    pub(crate) fn record(&self, line: TaskLogLine) -> EventRecord {
+        let kind = match line.level {
             Some(level) => EventKind::Log {
                 logger: format!("ctx.{}", self.id),
-                level: level.to_owned(),
+                level,
             },
             None => EventKind::Event {
                 event_type: "plugin_event".into(),
             },
         };
-        let ends = self.task.relationship.as_ref();
+        let side = self.task.relationship.as_ref();
         EventRecord {
-            message: text.to_owned(),
-            operation: name(&self.task.operation),
-            node_name: name(&self.task.node),
-            node_instance_id: name(&self.task.instance),
-            source_id: ends.map(|ends| ends.source.clone()),
-            target_id: ends.map(|ends| ends.target.clone()),
+            message: line.text,
+            operation: non_empty(&self.task.operation),
+            node_name: non_empty(&self.task.node),
+            node_instance_id: non_empty(&self.task.instance),
+            source_id: side.map(|side| side.source.clone()),
+            target_id: side.map(|side| side.target.clone()),
             manager_name: Some(self.manager.clone()),
-            ..EventRecord::new(Uuid::now_v7(), self.claim.id, kind, clock::now())
+            ..EventRecord::new(line.id, self.claim.id, kind, line.at.unwrap_or_else(clock::now))
         }
     }
 }
 
-/// Does what reads the record, again and again while the database is away: its failover costs no attempt.
-pub(crate) async fn patiently<T, F>(work: impl Fn() -> F) -> Result<T, DataError>
-where
-    F: Future<Output = Result<T, DataError>>,
-{
-    let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
-    loop {
-        match work().await {
-            Err(DataError::Store(StoreError::Unavailable(_) | StoreError::UnknownOutcome)) => {}
-            other => return other,
-        }
-        tokio::time::sleep(backoff.next_delay()).await;
-    }
-}
-
-fn unread(error: DataError) -> ServiceError {
+fn to_service_error(error: DataError) -> ServiceError {
     ServiceError::Failed(error.to_string())
 }
 
-/// Where a file may lie: among those of the deployment, in the blueprint's folder, or beside the file that was parsed.
-fn places(claim: &ClaimedExecution, blueprint: &StoredBlueprint, path: &str, origin: Origin) -> Vec<String> {
-    let mut places = Vec::new();
+/// Returns the paths at which a file may be stored: in the deployment's directory, in the blueprint's directory, or
+/// next to the main blueprint file.
+fn candidate_paths(claim: &ClaimedExecution, blueprint: &StoredBlueprint, path: &str, origin: Origin) -> Vec<String> {
+    let mut candidate_paths = Vec::new();
     if origin != Origin::Blueprint {
-        places.push(format!("deployments/{}/{}/{path}", claim.tenant, claim.deployment));
+        candidate_paths.push(format!("deployments/{}/{}/{path}", claim.tenant, claim.deployment));
     }
     if origin != Origin::Deployment {
-        let folder = format!("blueprints/{}/{}", blueprint.tenant, blueprint.id);
-        places.push(format!("{folder}/{path}"));
-        if let Some((beside, _)) = blueprint.main_file_name.rsplit_once('/') {
-            places.push(format!("{folder}/{beside}/{path}"));
+        let dir = format!("blueprints/{}/{}", blueprint.tenant, blueprint.id);
+        candidate_paths.push(format!("{dir}/{path}"));
+        if let Some((main_file_dir, _)) = blueprint.main_file_name.rsplit_once('/') {
+            candidate_paths.push(format!("{dir}/{main_file_dir}/{path}"));
         }
     }
-    places
+    candidate_paths
+}
+
+#[async_trait::async_trait]
+impl LocalServices for Services {
+    async fn queue_lines(&self, lines: Vec<TaskLogLine>) -> u64 {
+        for line in lines {
+            self.logs.send(self.record(line)).await;
+        }
+        self.logs.queued()
+    }
+
+    fn stored_position(&self) -> u64 {
+        self.logs.status().recorded
+    }
 }
 
 #[async_trait::async_trait]
@@ -152,42 +164,50 @@ impl OperationServices for Services {
                 .sync_resources(&self.claim.tenant, &self.claim.deployment)
                 .await;
         }
-        // What is run before the first operation knows no more than this.
+        // Before the first operation has loaded the deployment data, only the claim's blueprint ID is known.
         let claimed = StoredBlueprint {
             tenant: self.claim.tenant.clone(),
             id: self.claim.blueprint.clone(),
             main_file_name: String::new(),
         };
         let blueprint = self.data.get().map_or(&claimed, DeploymentData::blueprint);
-        if let Some(found) = self.first_of(places(&self.claim, blueprint, path, origin)).await? {
+        if let Some(found) = self
+            .read_first_existing(candidate_paths(&self.claim, blueprint, path, origin))
+            .await?
+        {
             return Ok(found);
         }
-        // Files of an imported blueprint, and of parts that are in a name space, carry it in their names.
+        // Files of an imported blueprint, and of namespaced imports, have the namespace as a prefix of their name.
         if let Some((namespace, path)) = path.rsplit_once("--") {
-            let imported = patiently(|| async { Ok(self.store.blueprint_imported(blueprint, namespace).await?) });
-            let imported = imported.await.map_err(unread)?;
-            let places = places(&self.claim, imported.as_ref().unwrap_or(blueprint), path, origin);
-            if let Some(found) = self.first_of(places).await? {
+            let imported = retry_on_unavailable(|| self.store.blueprint_imported(blueprint, namespace));
+            let imported = imported.await.map_err(|error| to_service_error(error.into()))?;
+            let paths = candidate_paths(&self.claim, imported.as_ref().unwrap_or(blueprint), path, origin);
+            if let Some(found) = self.read_first_existing(paths).await? {
                 return Ok(found);
             }
         }
-        // What an update takes away may have files that the new blueprint has no more.
-        if let Some(former) = &self.claim.former_blueprint {
-            let former = StoredBlueprint {
+        // Nodes that an update removes may need files that only the previous blueprint has.
+        if let Some(previous) = &self.claim.former_blueprint {
+            let previous = StoredBlueprint {
                 tenant: self.claim.tenant.clone(),
-                id: former.clone(),
+                id: previous.clone(),
                 main_file_name: String::new(),
             };
-            if let Some(found) = self.first_of(places(&self.claim, &former, path, origin)).await? {
+            if let Some(found) = self
+                .read_first_existing(candidate_paths(&self.claim, &previous, path, origin))
+                .await?
+            {
                 return Ok(found);
             }
         }
         Err(ServiceError::NotFound(path.to_owned()))
     }
 
-    async fn instances(&self, ids: &[String]) -> Result<Vec<End>, ServiceError> {
+    async fn instances(&self, ids: &[String]) -> Result<Vec<NodeWithInstance>, ServiceError> {
         match self.data.get() {
-            Some(data) => patiently(|| data.ends(ids)).await.map_err(unread),
+            Some(data) => retry_on_unavailable(|| data.instances_with_nodes(ids))
+                .await
+                .map_err(to_service_error),
             None => Ok(Vec::new()),
         }
     }
@@ -204,15 +224,16 @@ impl OperationServices for Services {
             ..InstancePatch::default()
         };
         let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
-        let mut attempted = false;
+        let mut unknown_outcomes = 0;
         loop {
-            match self.store.node_instance_update(&self.claim.tenant, id, &patch).await {
+            let update = self
+                .store
+                .node_instance_update_retry(&self.claim.tenant, id, &patch, unknown_outcomes);
+            match update.await {
                 Ok(version) => return Ok(version),
-                Err(StoreError::NotFound(what)) => return Err(ServiceError::NotFound(what)),
-                // Our own write, whose answer was lost, has made the version greater.
-                Err(StoreError::Conflict(_)) if attempted => return Ok(version + 1),
+                Err(StoreError::NotFound(missing)) => return Err(ServiceError::NotFound(missing)),
                 Err(StoreError::Conflict(_)) => return Err(ServiceError::Conflict(id.to_owned())),
-                Err(StoreError::UnknownOutcome) => attempted = true,
+                Err(StoreError::UnknownOutcome) => unknown_outcomes += 1,
                 Err(StoreError::Unavailable(_)) => {}
                 Err(other) => return Err(ServiceError::Failed(other.to_string())),
             }

@@ -1,37 +1,41 @@
-//! Finds executions to run.
+//! Finds and claims executions to run.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use conclave_auth::{new_secret, secret_hash};
 use conclave_runtime::{Backoff, Shutdown, Tasks};
-use conclave_store::{Announcement, StoreError};
+use conclave_store::{StoreError, StoreNotification};
+use conclave_worker::WorkerTask;
 use futures::StreamExt;
 use tokio::sync::Notify;
 
 use crate::admission::Admission;
 use crate::handle::{Executor, ExecutorOptions, Inner};
 use crate::owners::Owners;
-use crate::ring::is_for;
+use crate::ring::should_claim;
 use crate::run::Run;
 
-/// Catches what a lost announcement would leave lying.
-pub(crate) const POLL: Duration = Duration::from_secs(2);
+/// Interval for polling the database, in case a notification is lost.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Executor {
-    /// Starts looking for work.
-    pub fn start(options: ExecutorOptions, tasks: &Tasks) -> Self {
+    /// Continues the `inherited` operations of the node's management workers, and starts polling for work.
+    pub fn start(options: ExecutorOptions, inherited: Vec<WorkerTask>, tasks: &Tasks) -> Self {
         let inner = Arc::new(Inner {
             admission: Admission::new(options.concurrent_operations),
             options,
+            tasks: tasks.clone(),
+            inherited: Default::default(),
             started: Instant::now(),
-            remote_news: tokio::sync::broadcast::Sender::new(1024),
+            remote_task_changes: tokio::sync::broadcast::Sender::new(1024),
             wake: Notify::new(),
-            plugins_news: Notify::new(),
+            plugins_update_wake: Notify::new(),
             running: Mutex::default(),
-            records: Mutex::default(),
+            recorders: Mutex::default(),
         });
         let executor = Self { inner };
+        inherited.into_iter().for_each(|task| executor.inherit(task));
         tasks.spawn("execution announcements", executor.clone().listen(tasks.shutdown()));
         tasks.spawn("updates of plugins", executor.clone().update_plugins(tasks.shutdown()));
         tasks.spawn(
@@ -43,26 +47,26 @@ impl Executor {
         executor
     }
 
-    /// Turns announcements into wake-ups, on a connection of its own that is made anew when it is lost.
+    /// Turns database notifications into wake-ups. It uses a dedicated connection, and reconnects when that is lost.
     async fn listen(self, shutdown: Shutdown) {
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
         while !shutdown.is_requested() {
-            if let Some(Ok(mut announced)) = shutdown.run_until(self.store().listen()).await {
+            if let Some(Ok(mut notifications)) = shutdown.run_until(self.store().listen()).await {
                 backoff.reset();
-                // Whatever was announced while nobody listened is looked for.
+                // Notifications may have been missed while there was no connection, so every consumer is woken.
                 self.inner.wake.notify_one();
-                self.lock_running().values().for_each(|news| news.notify_one());
-                self.inner.options.fleet.wake();
-                while let Some(Some(announcement)) = shutdown.run_until(announced.next()).await {
-                    match announcement {
-                        Announcement::Execution(id) => {
-                            if let Some(news) = self.lock_running().get(&id) {
-                                news.notify_one();
+                self.lock_running().values().for_each(|changed| changed.notify_one());
+                self.inner.options.agent_manager.notify_agents_changed();
+                while let Some(Some(notification)) = shutdown.run_until(notifications.next()).await {
+                    match notification {
+                        StoreNotification::Execution(id) => {
+                            if let Some(changed) = self.lock_running().get(&id) {
+                                changed.notify_one();
                             }
                             self.inner.wake.notify_one();
                         }
-                        Announcement::RemoteTask(id) => drop(self.inner.remote_news.send(id)),
-                        Announcement::Agents => self.inner.options.fleet.wake(),
+                        StoreNotification::RemoteTask(id) => drop(self.inner.remote_task_changes.send(id)),
+                        StoreNotification::Agents => self.inner.options.agent_manager.notify_agents_changed(),
                     }
                 }
             }
@@ -75,33 +79,40 @@ impl Executor {
     async fn supervise(self, tasks: Tasks) {
         let shutdown = tasks.shutdown();
         let mut live = self.inner.options.live.clone();
+        let mut drained = self.inner.options.drained.clone();
         let mut owners = Owners::default();
         while !shutdown.is_requested() {
             let names = live.borrow_and_update().clone();
-            let owned = owners.look(&names, Instant::now());
-            match shutdown.run_until(self.take_work(&names, &owned, &tasks)).await {
+            drained.mark_unchanged();
+            let available = self.available(&names);
+            let owned = owners.update(&names, Instant::now());
+            match shutdown
+                .run_until(self.claim_executions(&available, &owned, &tasks))
+                .await
+            {
                 None => return,
                 Some(Ok(())) => {}
                 Some(Err(error)) => tracing::debug!(%error, "failed to poll for executions"),
             }
             let until = |end: Instant| end.saturating_duration_since(Instant::now());
-            let pause = owners.next_end().map_or(POLL, until).min(POLL);
+            let delay = owners.next_expiry().map_or(POLL_INTERVAL, until).min(POLL_INTERVAL);
             tokio::select! {
                 () = shutdown.requested() => return,
                 () = self.inner.wake.notified() => {}
                 changed = live.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(pause) => {}
+                changed = drained.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep(delay) => {}
             }
         }
     }
 
-    async fn take_work(&self, live: &[String], owners: &[String], tasks: &Tasks) -> Result<(), StoreError> {
-        let me = &self.inner.options.me;
+    async fn claim_executions(&self, live: &[String], owners: &[String], tasks: &Tasks) -> Result<(), StoreError> {
+        let me = &self.inner.options.manager_name;
         self.store().executions_promote().await?;
         let others: Vec<String> = owners.iter().filter(|name| *name != me).cloned().collect();
-        for free in self.store().executions_free(&others).await? {
+        for free in self.store().executions_claimable(&others).await? {
             let (id, epoch) = (free.id, free.owner_epoch);
-            if self.lock_running().contains_key(&id) || !is_for(&free, me, live) {
+            if self.lock_running().contains_key(&id) || !should_claim(&free, me, live) {
                 continue;
             }
             let token = new_secret(32);
@@ -110,13 +121,15 @@ impl Executor {
                 continue;
             };
             tracing::info!(execution = %id, workflow = claim.workflow, epoch = claim.owner_epoch, "execution claimed");
-            let news = Arc::new(Notify::new());
-            self.lock_running().insert(id, Arc::clone(&news));
+            let changed = Arc::new(Notify::new());
+            self.lock_running().insert(id, Arc::clone(&changed));
             let (executor, stop) = (self.clone(), tasks.shutdown());
             tasks.spawn("execution", async move {
-                Run::new(executor.clone(), claim, token, news, stop).run().await;
+                Run::new(executor.clone(), claim, token, changed, stop)
+                    .run(free.owner.is_some())
+                    .await;
                 executor.lock_running().remove(&id);
-                // It may have been resumed while it ended.
+                // The execution may have been resumed while this run was ending.
                 executor.inner.wake.notify_one();
                 executor.wake_plugins_updates();
             });

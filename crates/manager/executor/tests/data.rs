@@ -1,16 +1,16 @@
-//! Functions against a real record: what they read of their own deployment and of others.
+//! Tests intrinsic functions against a real database, reading both their own deployment and others.
 
-#![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use std::sync::{Arc, Mutex};
 
 use conclave_blueprint::functions::EvaluationContext;
 use conclave_executor::{DeploymentData, Section};
 use conclave_net::ClusterKey;
-use conclave_secrets::{Agreement, SecretError, Secrets};
+use conclave_secrets::{SecretError, Secrets, SettingsStore};
 use conclave_store::{
     ClaimedExecution, GroupChange, GroupMembers, InstancePatch, NewBlueprint, NewDeployment, NewInstance, NewNode,
-    Reader, Store, StoreError, Visibility,
+    Store, StoreError, TenantUser, Visibility,
 };
 use conclave_testkit::TestDatabase;
 use conclave_types::{ExecutionId, ExecutionStatus, OperationId};
@@ -20,18 +20,18 @@ use uuid::Uuid;
 
 const TENANT: &str = "default_tenant";
 
-/// What a cluster of one node agrees on.
+/// In-memory replacement for the replicated key state of a single-node cluster.
 #[derive(Default)]
 struct Keys(Mutex<OrdMap<String, Value>>);
 
 #[async_trait::async_trait]
-impl Agreement for Keys {
-    fn known(&self) -> OrdMap<String, Value> {
+impl SettingsStore for Keys {
+    fn local(&self) -> OrdMap<String, Value> {
         self.0.lock().unwrap().clone()
     }
 
     async fn latest(&self) -> Result<OrdMap<String, Value>, SecretError> {
-        Ok(self.known())
+        Ok(self.local())
     }
 
     async fn put(&self, name: String, value: Value) -> Result<(), SecretError> {
@@ -40,7 +40,7 @@ impl Agreement for Keys {
     }
 }
 
-#[allow(clippy::disallowed_methods, reason = "nobody is asked for a permission here")]
+#[allow(clippy::disallowed_methods, reason = "this test setup needs no permission check")]
 fn global() -> Visibility {
     Visibility::global()
 }
@@ -63,7 +63,7 @@ async fn store(server: &TestDatabase) -> Store {
     store
 }
 
-/// A deployment with the node `bed` of three instances, each on the one instance of `host`.
+/// Creates a deployment with three instances of node `bed`, all contained in the single instance of `host`.
 async fn deploy(store: &Store, tenant: &str, id: &str, visibility: Visibility, capabilities: Value) {
     let node = |name: &str, count: i32, relationships: Value| NewNode {
         id: name.into(),
@@ -75,7 +75,7 @@ async fn deploy(store: &Store, tenant: &str, id: &str, visibility: Visibility, c
         relationships,
         plugins: json!([{"name": "tool", "properties": {"wish": {"value": {"get_input": "wish"}}}}]),
         plugins_to_install: json!([]),
-        numbers: [count, count, count, 0, -1],
+        instance_counts: [count, count, count, 0, -1],
     };
     let instance = |node: &str, index: i32, relationships: Value| NewInstance {
         id: format!("{node}_{id}{index}"),
@@ -128,8 +128,8 @@ async fn deploy(store: &Store, tenant: &str, id: &str, visibility: Visibility, c
     store.node_instance_update(tenant, &host, &patch).await.unwrap();
 }
 
-fn reader(tenant: &str, user: &str) -> Reader {
-    Reader {
+fn reader(tenant: &str, user: &str) -> TenantUser {
+    TenantUser {
         tenant: tenant.into(),
         user: user.into(),
     }
@@ -183,7 +183,7 @@ async fn functions_read_their_deployment_and_others() {
             "all": ["green", "green", "green"], "name": "The plant", "depth": 3,
         })
     );
-    // Of the group, `plant` offers nothing.
+    // The group member `plant` has no capabilities.
     let grouped = json!({
         "each": {"get_group_capability": ["all", "soil", "kinds", 0]},
         "by_id": {"get_group_capability": ["all", "deployment_id:soil", "kinds", 0]},
@@ -198,7 +198,7 @@ async fn functions_read_their_deployment_and_others() {
         .unwrap();
     let consumers = env.evaluate(&json!({"get_consumers": "names"}), &none).await;
     assert_eq!(consumers.unwrap(), json!(["The plant"]));
-    for (value, why) in [
+    for (value, expected) in [
         (
             json!({"get_group_capability": ["none", "soil"]}),
             "deployment group 'none'",
@@ -214,16 +214,16 @@ async fn functions_read_their_deployment_and_others() {
         ),
         (json!({"get_secret": "none"}), "'none' was not found"),
     ] {
-        let refused = data.evaluate(&value, &none).await.unwrap_err().to_string();
-        assert!(refused.contains(why), "{refused}");
+        let rejected = data.evaluate(&value, &none).await.unwrap_err().to_string();
+        assert!(rejected.contains(expected), "{rejected}");
     }
     let outputs = data.section(Section::Outputs).await.unwrap();
     assert_eq!(outputs["ip"], "10.0.0.7");
-    // It has three instances: none of them is meant.
+    // The node has three instances, so the reference is ambiguous.
     assert!(outputs["bed"].as_str().unwrap().starts_with("<ERROR"), "{outputs:?}");
     assert!(outputs["lost"].as_str().unwrap().contains("nowhere"), "{outputs:?}");
 
-    // What an operation is told of the plugin, the deployment and the workflow is evaluated as well.
+    // Functions are also evaluated in the plugin, deployment and workflow fields of an operation's context.
     let task = json!({
         "operation": "i.dig", "instance": "host_plant1", "node": "host", "relationship": null, "plugin": "tool", "function": "tool.dig",
         "executor": "central_deployment_agent", "inputs": {}, "has_functions": false, "max_retries": null, "retry_interval": null,
@@ -235,7 +235,7 @@ async fn functions_read_their_deployment_and_others() {
         owner_epoch: 1,
         tenant: TENANT.into(),
         deployment: "plant".into(),
-        deployment_number: 1,
+        deployment_row_id: 1,
         blueprint: "bp".into(),
         former_blueprint: None,
         workflow: "install".into(),
@@ -251,22 +251,22 @@ async fn functions_read_their_deployment_and_others() {
         .call(OperationId(Uuid::now_v7()), &task, &claim, "token")
         .await
         .unwrap();
-    let told = &call.context.fields;
-    assert_eq!(told["plugin"]["properties"]["wish"]["value"], "roses");
-    assert_eq!(told["deployment_resource_tags"], json!({"by": "admin"}));
-    assert_eq!(told["workflow_parameters"], json!({"soil": "clay"}));
+    let fields = &call.context.fields;
+    assert_eq!(fields["plugin"]["properties"]["wish"]["value"], "roses");
+    assert_eq!(fields["deployment_resource_tags"], json!({"by": "admin"}));
+    assert_eq!(fields["workflow_parameters"], json!({"soil": "clay"}));
 
-    // Who may see what.
+    // Deployment visibility depends on the user and the tenant.
     deploy(&store, TENANT, "hidden", Visibility::PRIVATE, json!({})).await;
     deploy(&store, "far", "theirs", Visibility::TENANT, json!({})).await;
     store.user_create("guest", "hash", "default").await.unwrap();
-    for (user, id, sees) in [
+    for (user, id, is_visible) in [
         ("admin", "hidden", true),
         ("guest", "hidden", false),
         ("admin", "theirs", false),
     ] {
-        let found = store.deployment_facts_read(&reader(TENANT, user), id).await;
-        assert_eq!(found.is_ok(), sees, "{user} {id}");
-        assert!(sees || matches!(found, Err(StoreError::NotFound(_))));
+        let found = store.deployment_info_get_visible(&reader(TENANT, user), id).await;
+        assert_eq!(found.is_ok(), is_visible, "{user} {id}");
+        assert!(is_visible || matches!(found, Err(StoreError::NotFound(_))));
     }
 }

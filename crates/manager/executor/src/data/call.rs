@@ -1,16 +1,18 @@
-//! From a task to what its run is told: inputs, nodes and instances.
+//! Builds an operation's call from its task: the inputs, nodes and instances.
 
-use conclave_blueprint::functions::{EvaluationContext, evaluate, evaluate_node, evaluate_node_instance, holds_calls};
-use conclave_blueprint::{Fault, Map as PlanMap, Value as PlanValue};
-use conclave_operations::{End, InstanceView, NodeView, OperationCall, OperationContext, PluginNeed, Subject};
+use conclave_blueprint::functions::{EvaluationContext, contains_calls, evaluate, evaluate_node};
+use conclave_blueprint::{BlueprintError, Map as PlanMap, Value as PlanValue};
+use conclave_operations::{
+    InstanceView, NodeView, NodeWithInstance, OperationCall, OperationContext, PluginSpec, Subject,
+};
 use conclave_store::{ClaimedExecution, InstanceRow};
 use conclave_types::OperationId;
 use conclave_workflow::OperationTask;
 use serde_json::{Map, Value, json};
 
-use super::known::{Known, Node};
+use super::cache::{EvaluationCache, Node};
 
-/// The instances that an operation works on.
+/// Returns the IDs of the instances that an operation works on.
 pub(super) fn instances(task: &OperationTask) -> Vec<String> {
     match &task.relationship {
         None if task.instance.is_empty() => Vec::new(),
@@ -19,27 +21,30 @@ pub(super) fn instances(task: &OperationTask) -> Vec<String> {
     }
 }
 
-/// What an operation's run is told.
+/// Builds the call that is passed to an operation.
 pub(super) fn call(
-    known: &Known<'_>,
+    cache: &EvaluationCache<'_>,
     id: OperationId,
     task: &OperationTask,
     claim: &ClaimedExecution,
     token: &str,
-) -> Result<OperationCall, Fault> {
+) -> Result<OperationCall, BlueprintError> {
     let (subject, context) = match &task.relationship {
         None if task.instance.is_empty() => (Subject::Deployment, EvaluationContext::default()),
         None => {
-            let own = end(known, &task.instance)?;
+            let instance = instance_with_node(cache, &task.instance)?;
             let context = EvaluationContext {
                 self_id: Some(task.instance.clone()),
-                self_node: Some(own.node.id.clone()),
+                self_node: Some(instance.node.id.clone()),
                 ..EvaluationContext::default()
             };
-            (Subject::NodeInstance(Box::new(own)), context)
+            (Subject::NodeInstance(Box::new(instance)), context)
         }
         Some(ends) => {
-            let (source, target) = (end(known, &ends.source)?, end(known, &ends.target)?);
+            let (source, target) = (
+                instance_with_node(cache, &ends.source)?,
+                instance_with_node(cache, &ends.target)?,
+            );
             let context = EvaluationContext {
                 source_id: Some(ends.source.clone()),
                 target_id: Some(ends.target.clone()),
@@ -52,27 +57,27 @@ pub(super) fn call(
         }
     };
     let inputs = if task.has_functions {
-        evaluated(&task.inputs, &context, known)?
+        evaluated(&task.inputs, &context, cache)?
     } else {
         task.inputs.clone()
     };
-    let facts = known.facts;
-    let declared = declared_plugin(known.node_row(&task.node).ok(), &task.plugin);
+    let facts = cache.facts;
+    let declared = declared_plugin(cache.node_row(&task.node).ok(), &task.plugin);
     let plugin = plugin(&declared, task, claim);
     let mut described = plugin.describe();
-    let properties = evaluated(&declared["properties"], &context, known)?;
+    let properties = evaluated(&declared["properties"], &context, cache)?;
     described.insert("properties".into(), properties);
     let fields = json!({
         "task_id": id.to_string(), "task_name": task.function, "execution_id": claim.id.to_string(),
         "workflow_id": claim.workflow, "deployment_id": claim.deployment,
-        // The record keeps the functions where a secret is in a parameter.
-        "workflow_parameters": evaluated(&claim.parameters, &EvaluationContext::default(), known)?,
+        // Parameters that contain a secret are stored with their functions unevaluated.
+        "workflow_parameters": evaluated(&claim.parameters, &EvaluationContext::default(), cache)?,
         "blueprint_id": claim.blueprint, "tenant": {"name": claim.tenant}, "node_id": task.instance,
         "node_name": task.node, "execution_creator_username": claim.creator,
         "operation": {"name": task.operation, "retry_number": task.retry_number, "max_retries": task.max_retries},
         "timeout": task.timeout, "timeout_recoverable": task.timeout_recoverable, "plugin": described,
         "deployment_display_name": facts.display_name, "deployment_creator": facts.owner,
-        "deployment_resource_tags": evaluated(&facts.resource_tags, &EvaluationContext::default(), known)?,
+        "deployment_resource_tags": evaluated(&facts.resource_tags, &EvaluationContext::default(), cache)?,
         "runtime_only_evaluation": facts.runtime_only_evaluation,
     });
     Ok(OperationCall {
@@ -81,7 +86,7 @@ pub(super) fn call(
             task_name: task.function.clone(),
             execution_id: Some(claim.id.to_string()),
             deployment_id: Some(claim.deployment.clone()),
-            deployment_number: Some(claim.deployment_number),
+            deployment_number: Some(claim.deployment_row_id),
             blueprint_id: Some(claim.blueprint.clone()),
             blueprint_tenant: Some(facts.blueprint.tenant.clone()),
             tenant: Some(claim.tenant.clone()),
@@ -109,17 +114,17 @@ fn list(value: &Value) -> Vec<Value> {
     value.as_array().cloned().unwrap_or_default()
 }
 
-/// A stored value, with its functions evaluated.
-fn evaluated(value: &Value, context: &EvaluationContext, known: &Known<'_>) -> Result<Value, Fault> {
+/// Evaluates the functions in a stored value.
+fn evaluated(value: &Value, context: &EvaluationContext, cache: &EvaluationCache<'_>) -> Result<Value, BlueprintError> {
     let parsed = PlanValue::from(value);
-    if !holds_calls(&parsed) {
+    if !contains_calls(&parsed) {
         return Ok(value.clone());
     }
-    known.survey(&parsed, &|call| drop(evaluate(call, context, known)));
-    Ok(evaluate(&parsed, context, known)?.to_json())
+    cache.collect_missing(&parsed, &|call| drop(evaluate(call, context, cache)));
+    Ok(evaluate(&parsed, context, cache)?.to_json())
 }
 
-/// A plugin as its node's plan describes it; null when it does not.
+/// Returns a plugin's declaration in the node's plan, or null if there is none.
 fn declared_plugin(node: Option<&Node>, name: &str) -> Value {
     let plugins = node.and_then(|node| node.row.plugins.as_array());
     let mut plugins = plugins.into_iter().flatten();
@@ -129,9 +134,9 @@ fn declared_plugin(node: Option<&Node>, name: &str) -> Value {
         .unwrap_or_default()
 }
 
-fn plugin(declared: &Value, task: &OperationTask, claim: &ClaimedExecution) -> PluginNeed {
+fn plugin(declared: &Value, task: &OperationTask, claim: &ClaimedExecution) -> PluginSpec {
     let field = |name: &str| declared[name].as_str().map(str::to_owned);
-    PluginNeed {
+    PluginSpec {
         tenant: claim.tenant.clone(),
         deployment: claim.deployment.clone(),
         blueprint: claim.blueprint.clone(),
@@ -143,16 +148,19 @@ fn plugin(declared: &Value, task: &OperationTask, claim: &ClaimedExecution) -> P
     }
 }
 
-pub(super) fn end(known: &Known<'_>, instance_id: &str) -> Result<End, Fault> {
-    let row = known.row(instance_id)?;
-    let node = known.node_row(&row.node_id)?;
+pub(super) fn instance_with_node(
+    cache: &EvaluationCache<'_>,
+    instance_id: &str,
+) -> Result<NodeWithInstance, BlueprintError> {
+    let row = cache.row(instance_id)?;
+    let node = cache.node_row(&row.node_id)?;
     let hierarchy = node.row.type_hierarchy.as_array().into_iter().flatten();
-    Ok(End {
+    Ok(NodeWithInstance {
         node: NodeView {
             id: node.row.id.clone(),
             type_name: node.row.type_name.clone(),
             type_hierarchy: hierarchy.filter_map(Value::as_str).map(str::to_owned).collect(),
-            properties: properties(known, node, row)?,
+            properties: properties(cache, node, row)?,
             number_of_instances: u32::try_from(node.row.number_of_instances).unwrap_or(1),
         },
         instance: InstanceView {
@@ -160,8 +168,8 @@ pub(super) fn end(known: &Known<'_>, instance_id: &str) -> Result<End, Fault> {
             version: row.version,
             index: row.index,
             host_id: row.host_id.clone(),
-            host_ip: host_ip(known, row)?,
-            runtime_properties: runtime_properties(known, row)?,
+            host_ip: host_ip(cache, row)?,
+            runtime_properties: cache.evaluated_runtime_properties(&row.runtime_properties, &self_context(row))?,
             system_properties: object(row.system_properties.clone()),
             relationships: list(&row.relationships),
             scaling_groups: list(&row.scaling_groups),
@@ -169,8 +177,8 @@ pub(super) fn end(known: &Known<'_>, instance_id: &str) -> Result<End, Fault> {
     })
 }
 
-/// SELF as functions in properties mean it.
-fn itself(row: &InstanceRow) -> EvaluationContext {
+/// Returns the context in which `SELF` refers to this instance.
+fn self_context(row: &InstanceRow) -> EvaluationContext {
     EvaluationContext {
         self_id: Some(row.id.clone()),
         self_node: Some(row.node_id.clone()),
@@ -178,50 +186,40 @@ fn itself(row: &InstanceRow) -> EvaluationContext {
     }
 }
 
-fn properties(known: &Known<'_>, node: &Node, row: &InstanceRow) -> Result<Map<String, Value>, Fault> {
+fn properties(
+    cache: &EvaluationCache<'_>,
+    node: &Node,
+    row: &InstanceRow,
+) -> Result<Map<String, Value>, BlueprintError> {
     if !node.has_functions {
         return Ok(object(node.row.properties.clone()));
     }
     let properties = PlanValue::from(node.stored.properties.clone());
-    let context = itself(row);
-    known.survey(&properties, &|call| drop(evaluate(call, &context, known)));
-    let mut record = PlanMap::new();
-    record.insert("id", &node.stored.id);
-    record.insert("name", &node.stored.id);
-    record.insert("properties", properties);
-    let evaluated = evaluate_node(&record, Some(&row.id), known)?;
+    let context = self_context(row);
+    cache.collect_missing(&properties, &|call| drop(evaluate(call, &context, cache)));
+    let mut node_map = PlanMap::new();
+    node_map.insert("id", &node.stored.id);
+    node_map.insert("name", &node.stored.id);
+    node_map.insert("properties", properties);
+    let evaluated = evaluate_node(&node_map, Some(&row.id), cache)?;
     Ok(evaluated
         .get("properties")
         .map(|properties| object(properties.to_json()))
         .unwrap_or_default())
 }
 
-fn runtime_properties(known: &Known<'_>, row: &InstanceRow) -> Result<Map<String, Value>, Fault> {
-    let properties = PlanValue::from(&row.runtime_properties);
-    if !holds_calls(&properties) {
-        return Ok(object(row.runtime_properties.clone()));
-    }
-    let mut record = PlanMap::new();
-    record.insert("id", row.id.as_str());
-    record.insert("runtime_properties", properties);
-    let evaluated = evaluate_node_instance(&record, known)?;
-    Ok(evaluated
-        .get("runtime_properties")
-        .map(|properties| object(properties.to_json()))
-        .unwrap_or_default())
-}
-
-/// The address of the instance's host, if it is on one that has an address: what was stored when it started, else its node's property.
-fn host_ip(known: &Known<'_>, row: &InstanceRow) -> Result<Option<String>, Fault> {
+/// Returns the address of the instance's host, if it has one. The `ip` runtime property that was stored when the host
+/// started takes precedence over the node's property.
+fn host_ip(cache: &EvaluationCache<'_>, row: &InstanceRow) -> Result<Option<String>, BlueprintError> {
     let Some(host) = &row.host_id else { return Ok(None) };
-    let Ok(host) = known.row(host) else { return Ok(None) };
+    let Ok(host) = cache.row(host) else { return Ok(None) };
     if let Some(ip) = host.runtime_properties["ip"].as_str().filter(|ip| !ip.is_empty()) {
         return Ok(Some(ip.to_owned()));
     }
-    let node = known.node_row(&host.node_id)?;
+    let node = cache.node_row(&host.node_id)?;
     let Some(ip) = node.stored.properties.get("ip") else {
         return Ok(None);
     };
-    let ip = evaluate(ip, &itself(host), known)?;
+    let ip = evaluate(ip, &self_context(host), cache)?;
     Ok(ip.as_str().filter(|ip| !ip.is_empty()).map(str::to_owned))
 }

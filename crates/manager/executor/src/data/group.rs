@@ -1,22 +1,25 @@
-//! `get_group_capability`: what the deployments of a group offer.
+//! Implements `get_group_capability`, which reads capabilities from the deployments of a group.
 
-use conclave_blueprint::functions::into_capability;
-use conclave_blueprint::{Class, Fault, Map, Value};
+use conclave_blueprint::functions::lookup_in_capability;
+use conclave_blueprint::{BlueprintError, ErrorClass, Map, Value};
 use conclave_store::GroupMember;
 
-use super::known::Known;
+use super::cache::EvaluationCache;
 
-/// Before the name of a capability: the values are wanted by deployment.
+/// Prefix of a capability name that requests the values as a map by deployment ID.
 const BY_DEPLOYMENT: &str = "deployment_id:";
 
-/// The value of each deployment that has any of the capabilities: a list in the order of their ids, or a mapping by id. Where several
-/// capabilities are asked for, each value is a list of them, with null for what the deployment lacks.
-pub(super) fn capability(known: &Known<'_>, path: &[Value]) -> Result<Value, Fault> {
-    let [group, asked, way @ ..] = path else {
-        return Err(illegal("a group and a capability are expected"));
+/// Returns the value of each deployment that has any of the capabilities, either as a list sorted by deployment ID or
+/// as a map by ID. If several capabilities are requested, each value is a list, with null for those that the deployment
+/// lacks.
+pub(super) fn capability(known: &EvaluationCache<'_>, path: &[Value]) -> Result<Value, BlueprintError> {
+    let [group, requested, subpath @ ..] = path else {
+        return Err(invalid_arguments("a group and a capability are expected"));
     };
-    let group = group.as_str().ok_or_else(|| illegal("the group ID must be a string"))?;
-    let (by_deployment, names) = match asked {
+    let group = group
+        .as_str()
+        .ok_or_else(|| invalid_arguments("the group ID must be a string"))?;
+    let (by_deployment, names) = match requested {
         Value::List(names) => (false, names.iter().map(Value::as_str).collect()),
         single => {
             let name = single.as_str().unwrap_or_default();
@@ -26,15 +29,15 @@ pub(super) fn capability(known: &Known<'_>, path: &[Value]) -> Result<Value, Fau
             }
         }
     };
-    let names = names.ok_or_else(|| illegal("capability names must be strings"))?;
+    let names = names.ok_or_else(|| invalid_arguments("capability names must be strings"))?;
     let value_of = |member: &GroupMember, name: &str| {
         if !member.capabilities.iter().any(|known| known == name) {
             return Ok(Value::Null);
         }
         let value = known.capability_of(&member.deployment, name)?;
-        into_capability(&member.deployment, &Value::from(name), &value, way)
+        lookup_in_capability(&member.deployment, &Value::from(name), &value, subpath)
     };
-    let mut values: Vec<(&str, Result<Value, Fault>)> = Vec::new();
+    let mut values: Vec<(&str, Result<Value, BlueprintError>)> = Vec::new();
     for member in known.group(group)? {
         if !names
             .iter()
@@ -42,26 +45,28 @@ pub(super) fn capability(known: &Known<'_>, path: &[Value]) -> Result<Value, Fau
         {
             continue;
         }
-        // All are looked at before the first fault ends it, so that all that is missing is read at once.
-        let mut of_member: Vec<Result<Value, Fault>> = names.iter().map(|name| value_of(member, name)).collect();
-        let value = match of_member.len() {
-            1 => of_member.remove(0),
-            _ => of_member
+        // All capabilities are evaluated before the first error is returned, so that all missing data is loaded in one
+        // round.
+        let mut member_values: Vec<Result<Value, BlueprintError>> =
+            names.iter().map(|name| value_of(member, name)).collect();
+        let value = match member_values.len() {
+            1 => member_values.remove(0),
+            _ => member_values
                 .into_iter()
-                .collect::<Result<Vec<Value>, Fault>>()
+                .collect::<Result<Vec<Value>, BlueprintError>>()
                 .map(Value::from),
         };
         values.push((&member.deployment, value));
     }
     if by_deployment {
         let by_id = values.into_iter().map(|(id, value)| Ok((id, value?)));
-        return by_id.collect::<Result<Map, Fault>>().map(Value::Map);
+        return by_id.collect::<Result<Map, BlueprintError>>().map(Value::Map);
     }
-    let values: Result<Vec<Value>, Fault> = values.into_iter().map(|(_, value)| value).collect();
+    let values: Result<Vec<Value>, BlueprintError> = values.into_iter().map(|(_, value)| value).collect();
     values.map(Value::from)
 }
 
-fn illegal(why: &str) -> Fault {
-    let message = format!("Unable to evaluate get_group_capability function: {why}");
-    Fault::new(Class::FunctionEvaluation, message, "")
+fn invalid_arguments(reason: &str) -> BlueprintError {
+    let message = format!("Unable to evaluate get_group_capability function: {reason}");
+    BlueprintError::new(ErrorClass::FunctionEvaluation, message, "")
 }

@@ -1,175 +1,251 @@
-//! A deployment as functions and operations see it.
+//! Deployment data for intrinsic functions and operations.
 //!
-//! What does not change while an execution runs is read once; instances, secrets and capabilities of other deployments when a
-//! function asks for them. Functions are evaluated in rounds: [`known`] evaluates with what is there and notes what it misses, and this
-//! file reads that and lets it try again.
+//! Data that does not change during an execution is read once. Instances, secrets and the capabilities of other
+//! deployments are read when a function needs them. Functions are evaluated in rounds: [`EvaluationCache`] evaluates
+//! with the data loaded so far and records what is missing. This module then loads that data and repeats the
+//! evaluation.
 
+mod cache;
 mod call;
 mod group;
-mod known;
+mod runtime_properties;
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
-use conclave_blueprint::functions::{EvaluationContext, evaluate, evaluate_capabilities, evaluate_outputs, not_found};
-use conclave_blueprint::{Class, Fault, Map as PlanMap, Text, Value as PlanValue};
-use conclave_operations::{End, OperationCall};
+use conclave_blueprint::functions::{
+    EvaluationContext, MASK, evaluate, evaluate_capabilities, evaluate_outputs, not_found,
+};
+use conclave_blueprint::{BlueprintError, ErrorClass, Map as PlanMap, Text, Value as PlanValue};
+use conclave_operations::{NodeWithInstance, OperationCall};
 use conclave_secrets::{SecretError, Secrets};
-use conclave_store::{ClaimedExecution, DeploymentFacts, Reader, Store, StoreError, StoredBlueprint};
-use conclave_types::OperationId;
+use conclave_store::{
+    ClaimedExecution, DeploymentInfo, SecretRow, Store, StoreError, StoredBlueprint, TenantUser, Visibility,
+};
+use conclave_types::{ExecutionId, OperationId};
 use conclave_workflow::OperationTask;
 use futures::future::BoxFuture;
 use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
 
-use self::known::{Known, Need, Nodes, map, nodes};
+use self::cache::{DataKey, EvaluationCache, Nodes, map, nodes};
+use crate::secret_mask::mask_in_log;
 
-/// Rounds in which instances are read one by one. Whoever still asks then walks through the deployment, and is given all of it.
-const NARROW_ROUNDS: usize = 3;
-/// Rounds of one evaluation: each answers something that the one before has asked.
-const ROUNDS_MAX: usize = 100;
-/// Deployments whose capabilities lead to each other.
-const DEPLOYMENTS_MAX: usize = 20;
+/// Number of rounds in which instances are loaded individually. An evaluation that needs more instances after that is
+/// traversing the deployment, so all instances are loaded.
+const SELECTIVE_LOAD_ROUNDS: usize = 3;
+/// Maximum number of rounds in one evaluation. Each round uses data that the previous round found missing.
+const MAX_ROUNDS: usize = 100;
+/// Maximum length of a chain of deployments whose capabilities refer to each other.
+const MAX_CAPABILITY_DEPTH: usize = 20;
 
-/// Capabilities of one deployment.
+/// Evaluated capabilities of one deployment.
 #[derive(Default)]
-struct Offered {
-    /// By name, each with its value or why it has none.
-    values: Vec<(String, Result<PlanValue, Fault>)>,
-    /// That are in the values.
+struct EvaluatedCapabilities {
+    /// Each capability's name, with its value or its error.
+    values: Vec<(String, Result<PlanValue, BlueprintError>)>,
+    /// The secrets that the values contain.
     secrets: Vec<Text>,
+    /// The names of the capabilities that contain a private or hidden secret.
+    protected: Vec<String>,
+}
+
+/// The recipient of evaluated values.
+#[derive(Clone, Default)]
+pub enum Audience {
+    /// The manager itself, or a reader of values that the blueprint chooses to expose.
+    #[default]
+    Unrestricted,
+    /// The operations of an execution. The secrets that they receive are masked in the execution log.
+    Execution(ExecutionId),
+    /// A user. Each hidden secret for which the predicate returns false is replaced by a mask.
+    User(Arc<dyn Fn(&SecretRow) -> bool + Send + Sync>),
 }
 
 /// A value whose functions are evaluated.
 pub(crate) struct Evaluated {
     pub(crate) value: Value,
-    /// That may be in it.
+    /// The secrets that the value may contain.
     pub(crate) secrets: Vec<Text>,
+    /// Whether any of those secrets is private or hidden.
+    pub(crate) is_protected: bool,
 }
 
-/// Why there is no value.
+/// Error from evaluating deployment data.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DataError {
-    /// A function has none; trying again would change nothing.
+    /// A function cannot be evaluated. Retrying would not help.
     #[error("{0}")]
-    Value(Fault),
-    /// The record cannot be read.
+    Value(BlueprintError),
+    /// The database cannot be read.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// What the outcome of an evaluation is asked for.
+impl conclave_store::Transient for DataError {
+    fn is_transient(&self) -> bool {
+        matches!(self, Self::Store(error) if error.is_transient())
+    }
+}
+
+/// The section of a deployment to evaluate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Section {
     /// The deployment's outputs.
     Outputs,
-    /// Its capabilities.
+    /// The deployment's capabilities.
     Capabilities,
 }
 
-/// A deployment, read as far as it was needed. Made once for an execution or a request.
+/// Lazily loaded data of a deployment. It is created once per execution or request.
 pub struct DeploymentData {
     store: Store,
     secrets: Secrets,
-    /// Who asks: he decides which secrets and which other deployments are seen.
-    reader: Reader,
-    facts: DeploymentFacts,
+    /// The user whose visibility determines which secrets and other deployments can be read.
+    reader: TenantUser,
+    facts: DeploymentInfo,
     nodes: OnceCell<Nodes>,
-    /// How many deployments lie between this one and the one that was asked first.
-    distance: usize,
-    /// Deployments that the record knows to be used by this one.
-    noted: Mutex<HashSet<String>>,
+    /// The number of capability references between the original deployment and this one.
+    depth: usize,
+    /// The deployments that are already stored as dependencies of this one.
+    stored_dependencies: Mutex<HashSet<String>>,
+    audience: Audience,
+    /// The secret values that the execution's log is known to mask.
+    masked: Mutex<HashSet<String>>,
 }
 
 impl DeploymentData {
-    /// A deployment of the reader's tenant, or a global one.
+    /// Loads a deployment of the reader's tenant, or a global deployment.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
-    pub async fn load(store: &Store, secrets: &Secrets, reader: Reader, deployment: &str) -> Result<Self, StoreError> {
-        let facts = store.deployment_facts_get(&reader.tenant, deployment).await?;
+    /// [`StoreError::NotFound`] if there is no such deployment.
+    pub async fn load(
+        store: &Store,
+        secrets: &Secrets,
+        reader: TenantUser,
+        deployment: &str,
+    ) -> Result<Self, StoreError> {
+        let facts = store.deployment_info_get(&reader.tenant, deployment).await?;
         Ok(Self::new(store, secrets, reader, facts, 0))
     }
 
-    /// A deployment that is about to be made: it has neither nodes nor instances.
-    pub fn planned(store: &Store, secrets: &Secrets, reader: Reader, facts: DeploymentFacts) -> Self {
+    /// Returns the data of a deployment that is about to be created, and has no nodes or instances yet.
+    pub fn planned(store: &Store, secrets: &Secrets, reader: TenantUser, facts: DeploymentInfo) -> Self {
         Self::new(store, secrets, reader, facts, 0)
     }
 
-    fn new(store: &Store, secrets: &Secrets, reader: Reader, facts: DeploymentFacts, distance: usize) -> Self {
+    fn new(store: &Store, secrets: &Secrets, reader: TenantUser, facts: DeploymentInfo, depth: usize) -> Self {
         Self {
             store: store.clone(),
             secrets: secrets.clone(),
             reader,
             facts,
             nodes: OnceCell::new(),
-            distance,
-            noted: Mutex::default(),
+            depth,
+            stored_dependencies: Mutex::default(),
+            audience: Audience::default(),
+            masked: Mutex::default(),
         }
+    }
+
+    /// Returns the deployment of an execution, as its operations see it.
+    pub(crate) async fn of_execution(
+        store: &Store,
+        secrets: &Secrets,
+        claim: &ClaimedExecution,
+    ) -> Result<Self, StoreError> {
+        let reader = TenantUser {
+            tenant: claim.tenant.clone(),
+            user: claim.creator.clone(),
+        };
+        let data = Self::load(store, secrets, reader, &claim.deployment).await?;
+        Ok(data.with_audience(Audience::Execution(claim.id)))
+    }
+
+    /// Sets the recipient of the values.
+    #[must_use]
+    pub fn with_audience(self, audience: Audience) -> Self {
+        Self { audience, ..self }
+    }
+
+    /// Evaluates the functions in an instance's runtime properties. Functions that need a private or hidden secret are
+    /// left unevaluated.
+    ///
+    /// # Errors
+    /// [`DataError::Value`] if any other function cannot be evaluated.
+    pub async fn runtime_properties(
+        &self,
+        properties: &Value,
+        context: &EvaluationContext,
+    ) -> Result<Value, DataError> {
+        let work = |cache: &EvaluationCache<'_>| cache.evaluated_runtime_properties(properties, context);
+        Ok(self.evaluate_in_rounds(&mut self.new_cache(), work).await?.into())
     }
 
     /// Evaluates the functions in a value.
     ///
     /// # Errors
-    /// [`DataError::Value`] when one has no value.
+    /// [`DataError::Value`] if a function cannot be evaluated.
     pub async fn evaluate(&self, value: &Value, context: &EvaluationContext) -> Result<Value, DataError> {
         Ok(self.evaluate_with_secrets(value, context).await?.value)
     }
 
-    /// The same, and which secrets were read for it.
+    /// Evaluates the functions in a value, and also returns the secrets that were read.
     pub(crate) async fn evaluate_with_secrets(
         &self,
         value: &Value,
         context: &EvaluationContext,
     ) -> Result<Evaluated, DataError> {
         let value = PlanValue::from(value);
-        let work = |known: &Known<'_>| {
-            known.survey(&value, &|call| drop(evaluate(call, context, known)));
-            evaluate(&value, context, known)
+        let work = |cache: &EvaluationCache<'_>| {
+            cache.collect_missing(&value, &|call| drop(evaluate(call, context, cache)));
+            evaluate(&value, context, cache)
         };
-        let mut known = self.known();
-        let value = self.settle(&mut known, work).await?.to_json();
+        let mut cache = self.new_cache();
+        let value = self.evaluate_in_rounds(&mut cache, work).await?.to_json();
         Ok(Evaluated {
             value,
-            secrets: known.secrets_read(),
+            secrets: cache.secrets_read(),
+            is_protected: !cache.protected.is_empty(),
         })
     }
 
-    /// The values of a section as they are now, by name. One that has none shows the reason.
+    /// Returns the current values of a section, by name. An entry that cannot be evaluated holds its error message.
     ///
     /// # Errors
-    /// When the record cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn section(&self, section: Section) -> Result<Map<String, Value>, DataError> {
         let declared = map(match section {
             Section::Outputs => &self.facts.outputs,
             Section::Capabilities => &self.facts.capabilities,
         });
         let context = EvaluationContext::default();
-        let value_of = |name: &str, entry: &PlanValue, known: &Known<'_>| {
-            known.survey(entry, &|call| drop(evaluate(call, &context, known)));
+        let value_of = |name: &str, entry: &PlanValue, cache: &EvaluationCache<'_>| {
+            cache.collect_missing(entry, &|call| drop(evaluate(call, &context, cache)));
             let single: PlanMap = [(name, entry.clone())].into_iter().collect();
             let values = match section {
-                Section::Outputs => evaluate_outputs(&single, known),
-                Section::Capabilities => evaluate_capabilities(&single, known),
+                Section::Outputs => evaluate_outputs(&single, cache),
+                Section::Capabilities => evaluate_capabilities(&single, cache),
             };
             match values {
                 Ok(values) => values.get(name).map(PlanValue::to_json),
-                Err(fault) => Some(Value::String(format!("<ERROR: {fault}>"))),
+                Err(error) => Some(Value::String(format!("<ERROR: {error}>"))),
             }
         };
-        let all = |known: &Known<'_>| {
+        let all = |cache: &EvaluationCache<'_>| {
             let entries = declared.iter();
             Ok(entries
-                .filter_map(|(name, entry)| Some((name.to_string(), value_of(name, entry, known)?)))
+                .filter_map(|(name, entry)| Some((name.to_string(), value_of(name, entry, cache)?)))
                 .collect())
         };
-        self.settle(&mut self.known(), all).await
+        self.evaluate_in_rounds(&mut self.new_cache(), all).await
     }
 
-    /// What an operation's run needs to know.
+    /// Builds the call for an operation, with its inputs and context.
     ///
     /// # Errors
-    /// [`DataError::Value`] when its inputs or its node's properties have no value, or its instance is gone.
+    /// [`DataError::Value`] if its inputs or its node's properties cannot be evaluated, or its instance no longer
+    /// exists.
     pub async fn call(
         &self,
         id: OperationId,
@@ -177,43 +253,45 @@ impl DeploymentData {
         claim: &ClaimedExecution,
         token: &str,
     ) -> Result<OperationCall, DataError> {
-        let mut known = self.known();
-        known.set_nodes(self.nodes().await?);
+        let mut cache = self.new_cache();
+        cache.set_nodes(self.nodes().await?);
         let instances = call::instances(task);
         let found = self.store.instances_with_hosts(&self.facts, &instances).await?;
-        known.add_instances(&instances, found);
+        cache.add_instances(&instances, found);
         let call = self
-            .settle(&mut known, |known| call::call(known, id, task, claim, token))
+            .evaluate_in_rounds(&mut cache, |cache| call::call(cache, id, task, claim, token))
             .await?;
-        self.note_used(known.take_used(), task).await?;
+        self.store_dependencies(cache.take_used(), task).await?;
         Ok(call)
     }
 
-    /// Node instances with their nodes, as operations see them. Those that are gone are left out.
+    /// Returns node instances with their nodes, as operations see them. Instances that no longer exist are omitted.
     ///
     /// # Errors
-    /// [`DataError::Value`] when a property has no value.
-    pub(crate) async fn ends(&self, ids: &[String]) -> Result<Vec<End>, DataError> {
-        let mut known = self.known();
-        known.set_nodes(self.nodes().await?);
+    /// [`DataError::Value`] if a property cannot be evaluated.
+    pub(crate) async fn instances_with_nodes(&self, ids: &[String]) -> Result<Vec<NodeWithInstance>, DataError> {
+        let mut cache = self.new_cache();
+        cache.set_nodes(self.nodes().await?);
         let found = self.store.instances_with_hosts(&self.facts, ids).await?;
-        let is_there = |id: &&String| found.iter().any(|row| row.id == **id);
-        let there: Vec<String> = ids.iter().filter(is_there).cloned().collect();
-        known.add_instances(ids, found);
-        let ends = |known: &Known<'_>| there.iter().map(|id| call::end(known, id)).collect();
-        self.settle(&mut known, ends).await
+        let exists = |id: &&String| found.iter().any(|row| row.id == **id);
+        let existing: Vec<String> = ids.iter().filter(exists).cloned().collect();
+        cache.add_instances(ids, found);
+        let instances_with_nodes =
+            |cache: &EvaluationCache<'_>| existing.iter().map(|id| call::instance_with_node(cache, id)).collect();
+        self.evaluate_in_rounds(&mut cache, instances_with_nodes).await
     }
 
-    /// What the deployment was made of.
+    /// Returns the deployment's blueprint.
     pub(crate) fn blueprint(&self) -> &StoredBlueprint {
         &self.facts.blueprint
     }
 
-    /// Lets the record know which deployments this one has read capabilities of: functions may have named them.
-    async fn note_used(&self, used: HashSet<String>, task: &OperationTask) -> Result<(), StoreError> {
+    /// Stores a dependency on each deployment whose capabilities were read. A function may have computed the
+    /// deployment's ID, so the plan does not always name it.
+    async fn store_dependencies(&self, used: HashSet<String>, task: &OperationTask) -> Result<(), StoreError> {
         for target in used {
             if self
-                .noted
+                .stored_dependencies
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .contains(&target)
@@ -221,135 +299,177 @@ impl DeploymentData {
                 continue;
             }
             let creator = format!("nodes.{}.operations.{}.get_capability", task.node, task.operation);
-            self.store.dependency_note(self.facts.row_id, &creator, &target).await?;
-            self.noted.lock().unwrap_or_else(PoisonError::into_inner).insert(target);
+            self.store
+                .dependency_record(self.facts.row_id, &creator, &target)
+                .await?;
+            self.stored_dependencies
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .insert(target);
         }
         Ok(())
     }
 
-    fn known(&self) -> Known<'_> {
-        Known::new(&self.facts, self.nodes.get())
+    fn new_cache(&self) -> EvaluationCache<'_> {
+        EvaluationCache::new(&self.facts, self.nodes.get())
     }
 
     async fn nodes(&self) -> Result<&Nodes, StoreError> {
-        let read = || async { Ok(nodes(self.store.nodes_get(self.facts.row_id).await?)) };
-        self.nodes.get_or_try_init(read).await
+        let load = || async { Ok(nodes(self.store.nodes_get(self.facts.row_id).await?)) };
+        self.nodes.get_or_try_init(load).await
     }
 
-    /// Lets `work` try until it misses nothing.
-    async fn settle<'d, T>(
+    /// Repeats `work`, loading the data that it reports as missing, until nothing is missing.
+    async fn evaluate_in_rounds<'d, T>(
         &'d self,
-        known: &mut Known<'d>,
-        work: impl Fn(&Known<'d>) -> Result<T, Fault>,
+        cache: &mut EvaluationCache<'d>,
+        work: impl Fn(&EvaluationCache<'d>) -> Result<T, BlueprintError>,
     ) -> Result<T, DataError> {
-        for round in 0..ROUNDS_MAX {
-            let outcome = work(known);
-            let missing = known.take_missing();
+        for round in 0..MAX_ROUNDS {
+            let outcome = work(cache);
+            let missing = cache.take_missing();
             if missing.is_empty() {
                 return outcome.map_err(DataError::Value);
             }
-            self.read(known, missing, round).await?;
+            self.load_missing(cache, missing, round).await?;
         }
-        let message = format!("its functions are nested more than {ROUNDS_MAX} lookups deep");
-        Err(DataError::Value(Fault::new(Class::Limit, message, "")))
+        let message = format!("its functions are nested more than {MAX_ROUNDS} lookups deep");
+        Err(DataError::Value(BlueprintError::new(ErrorClass::Limit, message, "")))
     }
 
-    async fn read<'d>(&'d self, known: &mut Known<'d>, missing: HashSet<Need>, round: usize) -> Result<(), DataError> {
+    async fn load_missing<'d>(
+        &'d self,
+        cache: &mut EvaluationCache<'d>,
+        missing: HashSet<DataKey>,
+        round: usize,
+    ) -> Result<(), DataError> {
         let (mut instances, mut of_nodes) = (Vec::new(), Vec::new());
         let mut capabilities: HashMap<String, Vec<String>> = HashMap::new();
         for need in missing {
             match need {
-                Need::Nodes => known.set_nodes(self.nodes().await?),
-                Need::Instance(id) => instances.push(id),
-                Need::InstancesOf(node) => of_nodes.push(node),
-                Need::Secret(name) => {
-                    let value = self.secret(&name).await?;
-                    known.secrets.insert(name, value);
+                DataKey::Nodes => cache.set_nodes(self.nodes().await?),
+                DataKey::Instance(id) => instances.push(id),
+                DataKey::InstancesOf(node) => of_nodes.push(node),
+                DataKey::Secret(name) => {
+                    let row = self
+                        .store
+                        .secret_get(&self.reader.tenant, &self.reader.user, &name)
+                        .await?;
+                    if row
+                        .as_ref()
+                        .is_some_and(|row| row.is_hidden || row.visibility == Visibility::PRIVATE)
+                    {
+                        cache.protected.insert(DataKey::Secret(name.clone()));
+                    }
+                    let value = self.secret(row.as_ref()).await?;
+                    cache.secrets.insert(name, value);
                 }
-                Need::Group(id) => {
+                DataKey::Group(id) => {
                     let members = match self.store.deployment_group_members(&self.reader, &id).await {
                         Ok(members) => Ok(members),
                         Err(StoreError::NotFound(_)) => Err(not_found("deployment group", &id)),
                         Err(error) => return Err(error.into()),
                     };
-                    known.groups.insert(id, members);
+                    cache.groups.insert(id, members);
                 }
-                Need::Consumers => {
+                DataKey::Consumers => {
                     let consumers = self.store.deployment_consumers(self.facts.row_id).await?;
-                    let texts = consumers.into_iter().map(|(id, name)| (id.into(), name.into()));
-                    known.consumers = Some(texts.collect());
+                    let pairs = consumers.into_iter().map(|(id, name)| (id.into(), name.into()));
+                    cache.consumers = Some(pairs.collect());
                 }
-                Need::Capability(deployment, name) => capabilities.entry(deployment).or_default().push(name),
+                DataKey::Capability(deployment, name) => capabilities.entry(deployment).or_default().push(name),
             }
         }
-        if round >= NARROW_ROUNDS && !(instances.is_empty() && of_nodes.is_empty()) {
-            known.add_all_instances(self.store.instances_of_nodes(self.facts.row_id, None).await?);
+        if round >= SELECTIVE_LOAD_ROUNDS && !(instances.is_empty() && of_nodes.is_empty()) {
+            cache.add_all_instances(self.store.instances_of_nodes(self.facts.row_id, None).await?);
         } else {
             if !instances.is_empty() {
                 let found = self.store.instances_with_hosts(&self.facts, &instances).await?;
-                known.add_instances(&instances, found);
+                cache.add_instances(&instances, found);
             }
             if !of_nodes.is_empty() {
                 let found = self
                     .store
                     .instances_of_nodes(self.facts.row_id, Some(&of_nodes))
                     .await?;
-                known.add_instances_of(&of_nodes, found);
+                cache.add_instances_of(&of_nodes, found);
             }
         }
         for (deployment, names) in capabilities {
-            let offered = self.capabilities_of(&deployment, names).await?;
-            known.secrets_elsewhere.extend(offered.secrets);
-            for (name, value) in offered.values {
-                known.capabilities.insert((deployment.clone(), name), value);
+            let result = self.capabilities_of(&deployment, names).await?;
+            cache.secrets_elsewhere.extend(result.secrets);
+            let protected = result.protected.into_iter();
+            cache
+                .protected
+                .extend(protected.map(|name| DataKey::Capability(deployment.clone(), name)));
+            for (name, value) in result.values {
+                cache.capabilities.insert((deployment.clone(), name), value);
             }
         }
         Ok(())
     }
 
-    /// A secret that the reader sees; the fault of one that is there and cannot be had.
-    async fn secret(&self, name: &str) -> Result<Result<Option<Text>, Fault>, StoreError> {
-        match self.secrets.read(&self.reader.tenant, &self.reader.user, name).await {
-            Ok(value) => Ok(Ok(value.map(Text::from))),
+    /// Returns the value of a secret that is visible to the reader. The inner error means that the secret exists but
+    /// cannot be read.
+    async fn secret(&self, row: Option<&SecretRow>) -> Result<Result<Option<Text>, BlueprintError>, StoreError> {
+        let Some(row) = row else { return Ok(Ok(None)) };
+        if row.is_hidden && matches!(&self.audience, Audience::User(may_read) if !may_read(row)) {
+            return Ok(Ok(Some(MASK.into())));
+        }
+        match self.secrets.value(row).await {
+            Ok(None) => Ok(Ok(None)),
+            Ok(Some(value)) => {
+                let masked = || self.masked.lock().unwrap_or_else(PoisonError::into_inner);
+                if let Audience::Execution(id) = self.audience
+                    && !masked().contains(&value)
+                {
+                    mask_in_log(&self.store, &self.secrets, id, &value).await?;
+                    masked().insert(value.clone());
+                }
+                Ok(Ok(Some(value.into())))
+            }
             Err(SecretError::Store(error)) => Err(error),
-            Err(SecretError::Unavailable(why)) => Err(StoreError::Unavailable(why)),
-            Err(error) => Ok(Err(Fault::new(Class::FunctionEvaluation, error.to_string(), ""))),
+            Err(SecretError::Unavailable(reason)) => Err(StoreError::Unavailable(reason)),
+            Err(error) => Ok(Err(BlueprintError::new(
+                ErrorClass::FunctionEvaluation,
+                error.to_string(),
+                "",
+            ))),
         }
     }
 
-    /// Capabilities of another deployment, evaluated there. Boxed: they may lead to further ones.
+    /// Evaluates capabilities in the context of another deployment. The future is boxed because capabilities can refer
+    /// to further deployments recursively.
     fn capabilities_of<'a>(
         &'a self,
         deployment: &'a str,
         names: Vec<String>,
-    ) -> BoxFuture<'a, Result<Offered, StoreError>> {
+    ) -> BoxFuture<'a, Result<EvaluatedCapabilities, StoreError>> {
         Box::pin(async move {
-            let all = |fault: Fault| Offered {
-                values: names.iter().map(|name| (name.clone(), Err(fault.clone()))).collect(),
-                ..Offered::default()
+            let all = |validation_error: BlueprintError| EvaluatedCapabilities {
+                values: names
+                    .iter()
+                    .map(|name| (name.clone(), Err(validation_error.clone())))
+                    .collect(),
+                ..EvaluatedCapabilities::default()
             };
-            if self.distance >= DEPLOYMENTS_MAX {
+            if self.depth >= MAX_CAPABILITY_DEPTH {
                 let message = format!(
-                    "capabilities refer through more than {DEPLOYMENTS_MAX} deployments: check for a reference cycle"
+                    "capabilities refer through more than {MAX_CAPABILITY_DEPTH} deployments: check for a reference cycle"
                 );
-                return Ok(all(Fault::new(Class::Limit, message, "")));
+                return Ok(all(BlueprintError::new(ErrorClass::Limit, message, "")));
             }
-            let facts = match self.store.deployment_facts_read(&self.reader, deployment).await {
+            let facts = match self.store.deployment_info_get_visible(&self.reader, deployment).await {
                 Ok(facts) => facts,
                 Err(StoreError::NotFound(_)) => {
-                    let missing = StoreError::unknown("Deployment", deployment).to_string();
-                    return Ok(all(Fault::new(Class::NotFound, missing, "")));
+                    let missing = StoreError::not_found("Deployment", deployment).to_string();
+                    return Ok(all(BlueprintError::new(ErrorClass::NotFound, missing, "")));
                 }
                 Err(error) => return Err(error),
             };
-            let other = Self::new(
-                &self.store,
-                &self.secrets,
-                self.reader.clone(),
-                facts,
-                self.distance + 1,
-            );
-            let mut offered = Offered::default();
+            let other = Self::new(&self.store, &self.secrets, self.reader.clone(), facts, self.depth + 1)
+                .with_audience(self.audience.clone());
+            let mut result = EvaluatedCapabilities::default();
             for name in names {
                 let value = match other.facts.capabilities.get(&name) {
                     Some(capability) => match other
@@ -357,21 +477,22 @@ impl DeploymentData {
                         .await
                     {
                         Ok(evaluated) => {
-                            offered.secrets.extend(evaluated.secrets);
+                            result.secrets.extend(evaluated.secrets);
+                            result.protected.extend(evaluated.is_protected.then(|| name.clone()));
                             Ok(PlanValue::from(&evaluated.value))
                         }
-                        Err(DataError::Value(fault)) => Err(fault),
+                        Err(DataError::Value(validation_error)) => Err(validation_error),
                         Err(DataError::Store(error)) => return Err(error),
                     },
                     None => {
                         let message =
                             format!("Requested capability `{name}` is not declared in deployment `{deployment}`");
-                        Err(Fault::new(Class::FunctionEvaluation, message, ""))
+                        Err(BlueprintError::new(ErrorClass::FunctionEvaluation, message, ""))
                     }
                 };
-                offered.values.push((name, value));
+                result.values.push((name, value));
             }
-            Ok(offered)
+            Ok(result)
         })
     }
 }

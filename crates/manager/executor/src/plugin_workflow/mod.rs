@@ -1,18 +1,22 @@
-//! Workflows of plugins: their own code decides what is next, and drives the graph of Cloudify's library.
+//! Runs plugin workflows, whose own code drives the task graph of Cloudify's Python library.
 //!
-//! The code runs in a process of this manager (`conclave-operations`). What it stores comes through the REST API and is written by
-//! [`WorkflowRecord`]; the operations that it wants to have run are handed over and run here like those of built-in workflows. An operation's
-//! outcome is stored before the library hears of it: whoever resumes the workflow is told the same, and decides in the same way.
+//! The code runs in a process of this node's management worker, and exits when this manager does. It stores its state
+//! through the REST API, which writes it with [`WorkflowRecorder`]. It sends its operations to this manager, which runs
+//! them like those of built-in workflows. An operation's outcome is stored before the library receives it, so a resumed
+//! workflow gets the same outcome and makes the same decisions.
 
-mod handover;
+mod dispatcher;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_blueprint::functions::EvaluationContext;
-use conclave_operations::{HandedOver, OperationCall, OperationContext, Outcome, PluginNeed, Subject, Talk, Word};
+use conclave_operations::{
+    OperationCall, OperationContext, Outcome, PluginSpec, Subject, SubmittedOperation, WorkflowChannels,
+    WorkflowMessage,
+};
 use conclave_runtime::Tasks;
-use conclave_store::{DeclaredWorkflow, Reader, StoreError};
+use conclave_store::{DeclaredWorkflow, StoreError};
 use conclave_types::{ExecutionId, ExecutionStatus, OperationId};
 use conclave_workflow::OperationTask;
 use serde_json::{Map, Value, json};
@@ -21,64 +25,77 @@ use tokio::sync::{mpsc, oneshot};
 use crate::data::{DataError, DeploymentData};
 use crate::file_owner;
 use crate::handle::Executor;
-use crate::run::{Run, STATUS_POLL, Stop};
+use crate::run::{Run, STATUS_POLL_INTERVAL, StopReason};
 use crate::services::Services;
-use crate::workflow_record::WorkflowRecord;
-use handover::Handover;
+use crate::workflow_recorder::WorkflowRecorder;
+use dispatcher::OperationDispatcher;
 
-/// Words on their way between the process and this manager.
-const WORDS: usize = 256;
-/// The process gets 5 s to clean up, and some more to be gone.
-const PROCESS_END: Duration = Duration::from_secs(10);
+/// Capacity of each channel between the workflow process and this manager.
+const CHANNEL_CAPACITY: usize = 256;
+/// Timeout for stopping the process. It gets 5 s to clean up, plus some time to exit.
+const PROCESS_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What this manager holds of a running process.
-struct Process {
-    operations: mpsc::Receiver<HandedOver>,
-    words: mpsc::Sender<Word>,
+/// This manager's channels to a running workflow process.
+struct WorkflowProcess {
+    operations: mpsc::Receiver<SubmittedOperation>,
+    messages: mpsc::Sender<WorkflowMessage>,
     outcome: oneshot::Receiver<Outcome>,
 }
 
 impl Run {
-    /// Runs the code of a workflow to its end, and says so where it can't do that itself.
-    pub(crate) async fn run_plugin_workflow(&mut self, workflow: &DeclaredWorkflow) -> Result<(), Stop> {
-        let (code, operations) = (
+    /// Runs a workflow's code to completion. Marks the execution as failed if the process exits without reporting a
+    /// result.
+    pub(crate) async fn run_plugin_workflow(&mut self, workflow: &DeclaredWorkflow) -> Result<(), StopReason> {
+        let (process_tasks, operations) = (
             Tasks::new("a workflow's process"),
             Tasks::new("operations of a workflow"),
         );
         let is_resumed = self.claim.resume || self.claim.status != ExecutionStatus::Pending;
         if is_resumed {
-            self.patiently(|| self.store().outcomes_reopen(&self.claim)).await?;
+            self.retry(|| self.store().failed_operations_redeliver(&self.claim))
+                .await?;
         }
-        let parameters = self.patiently(|| self.parameters()).await?;
+        let parameters = self.retry(|| self.parameters()).await?;
         let parameters = parameters
-            .map_err(|fault| Stop::Impossible(format!("failed to evaluate the workflow's parameters: {fault}")))?;
-        let _registered = Registered::new(self, &operations);
+            .map_err(|error| StopReason::Fatal(format!("failed to evaluate the workflow's parameters: {error}")))?;
+        let _registered = RecorderRegistration::new(self, &operations);
         let call = self.workflow_call(workflow, &parameters, is_resumed);
-        let process = self.start_code(call, &code);
-        let ended = self.follow(process, &operations).await;
+        let process = self.start_process(call, &process_tasks);
+        let ended = self.supervise_process(process, &operations).await;
+        if let Err(reason) = &ended {
+            self.prepare_handover(reason);
+        }
         match ended {
-            // Whoever forces the end of an execution does not wait for that.
+            // A forced cancellation does not wait for the process and the operations to stop.
             Err(stop) if stop.is_forced() => {
                 self.tasks.spawn("end of a workflow", async move {
-                    tokio::join!(code.stop(PROCESS_END), operations.stop(PROCESS_END));
+                    tokio::join!(
+                        process_tasks.stop(PROCESS_STOP_TIMEOUT),
+                        operations.stop(PROCESS_STOP_TIMEOUT)
+                    );
                 });
                 Err(stop)
             }
             ended => {
-                tokio::join!(code.stop(PROCESS_END), operations.stop(PROCESS_END));
+                tokio::join!(
+                    process_tasks.stop(PROCESS_STOP_TIMEOUT),
+                    operations.stop(PROCESS_STOP_TIMEOUT)
+                );
                 match ended? {
-                    Some(why) => self.finish(ExecutionStatus::Failed, Some(why)).await,
+                    Some(reason) => self.finish(ExecutionStatus::Failed, Some(reason)).await,
                     None => Ok(()),
                 }
             }
         }
     }
 
-    /// Starts the process; what it is told of itself is in docs/reference/operation-protocol.md#workflow-processes.
-    fn start_code(&self, call: OperationCall, code: &Tasks) -> Process {
-        let ((handing, operations), (words, hearing)) = (mpsc::channel(WORDS), mpsc::channel(WORDS));
+    /// Starts the workflow process. Its context is described in
+    /// docs/reference/operation-protocol.md#workflow-processes.
+    fn start_process(&self, call: OperationCall, process_tasks: &Tasks) -> WorkflowProcess {
+        let ((operation_sender, operations), (messages, message_receiver)) =
+            (mpsc::channel(CHANNEL_CAPACITY), mpsc::channel(CHANNEL_CAPACITY));
         let (ended, outcome) = oneshot::channel();
-        let (runner, stop) = (self.executor.inner.options.runner.clone(), code.shutdown());
+        let (worker, stop) = (self.executor.worker().clone(), process_tasks.shutdown());
         let task = OperationTask {
             function: call.context.task_name.clone(),
             plugin: call.plugin.name.clone(),
@@ -93,66 +110,68 @@ impl Run {
         ));
         let workdirs = self.executor.inner.options.workdirs.clone();
         let owner = file_owner::of_execution(self.store(), &self.claim);
-        code.spawn("workflow", async move {
-            let talk = Talk {
-                operations: handing,
-                words: hearing,
+        process_tasks.spawn("workflow", async move {
+            let channels = WorkflowChannels {
+                operations: operation_sender,
+                messages: message_receiver,
             };
             let context = call.context.clone();
-            let workflow = runner.run_workflow(call, services.clone(), talk, stop.clone());
+            let workflow = worker.run_workflow(call, &*services, channels, &stop);
             let outcome = workdirs.run(&context, &owner, &*services, &stop, workflow).await;
-            // When the run has ended before, nobody asks.
-            let _unasked = ended.send(outcome);
+            // The receiver is gone if the run has already ended.
+            let _receiver_dropped = ended.send(outcome);
         });
-        Process {
+        WorkflowProcess {
             operations,
-            words,
+            messages,
             outcome,
         }
     }
 
-    /// Waits for the end of the process, runs what it hands over, and tells it when the execution is to end. Answers why the execution has
-    /// failed, if the process has not said so itself.
-    async fn follow(&mut self, mut process: Process, operations: &Tasks) -> Result<Option<String>, Stop> {
-        let handover = Handover::new(self, operations, process.words.clone());
+    /// Waits for the process to exit, runs the operations that it sends, and forwards cancellations to it. Returns the
+    /// reason for the execution's failure if the process did not report a final status.
+    async fn supervise_process(
+        &mut self,
+        mut process: WorkflowProcess,
+        operations: &Tasks,
+    ) -> Result<Option<String>, StopReason> {
+        let dispatcher = OperationDispatcher::new(self, operations, process.messages.clone());
         let mut status = self.claim.status;
         let outcome = loop {
             tokio::select! {
-                () = self.stop.requested() => return Err(Stop::Stopping),
+                () = self.stop.requested() => return Err(StopReason::Stopping),
                 outcome = &mut process.outcome => break outcome,
                 Some(operation) = process.operations.recv() => {
-                    handover.take(operation);
+                    dispatcher.dispatch(operation);
                     continue;
                 }
-                () = self.news.notified() => {}
-                () = tokio::time::sleep(STATUS_POLL) => {}
+                () = self.changed.notified() => {}
+                () = tokio::time::sleep(STATUS_POLL_INTERVAL) => {}
             }
-            let now = self
-                .patiently(|| self.store().execution_status_owned(&self.claim))
-                .await?;
+            let now = self.retry(|| self.store().execution_status_owned(&self.claim)).await?;
             if now == status {
                 continue;
             }
             status = now;
-            if now.is_end() {
-                // The process has said so, and has nothing left to do.
-                let _late = tokio::time::timeout(PROCESS_END, &mut process.outcome).await;
+            if now.is_final() {
+                // The process reported the final status itself, and has nothing left to do.
+                let _late = tokio::time::timeout(PROCESS_STOP_TIMEOUT, &mut process.outcome).await;
                 return Ok(None);
             }
             if now.is_cancelling() {
                 operations.request_stop();
-                // One that does not listen has ended, or is ended by force.
-                let _deaf = process.words.try_send(Word::Cancel { cancel: now.as_str() });
-                let stop = Stop::Cancelled(now);
+                // A process that does not read its messages has already exited, or will be killed.
+                let _receiver_dropped = process.messages.try_send(WorkflowMessage::Cancel {
+                    cancel: now.as_str().to_owned(),
+                });
+                let stop = StopReason::Cancelled(now);
                 if stop.is_forced() {
                     return Err(stop);
                 }
             }
         };
-        let status = self
-            .patiently(|| self.store().execution_status_owned(&self.claim))
-            .await?;
-        if status.is_end() {
+        let status = self.retry(|| self.store().execution_status_owned(&self.claim)).await?;
+        if status.is_final() {
             return Ok(None);
         }
         Ok(Some(match outcome {
@@ -161,34 +180,31 @@ impl Run {
         }))
     }
 
-    /// The parameters as the code is given them: the record keeps the functions where a secret is in one.
+    /// Evaluates the parameters for the workflow code. Parameters that contain a secret are stored with their functions
+    /// unevaluated.
     async fn parameters(&self) -> Result<Result<Value, DataError>, StoreError> {
         let options = &self.executor.inner.options;
-        let reader = || Reader {
-            tenant: self.claim.tenant.clone(),
-            user: self.claim.creator.clone(),
-        };
-        let load = || DeploymentData::load(&options.store, &options.secrets, reader(), &self.claim.deployment);
+        let load = || DeploymentData::of_execution(&options.store, &options.secrets, &self.claim);
         let data = self.data.get_or_try_init(load).await?;
         match data
             .evaluate(&self.claim.parameters, &EvaluationContext::default())
             .await
         {
             Err(DataError::Store(error)) => Err(error),
-            value_or_fault => Ok(value_or_fault),
+            result => Ok(result),
         }
     }
 
     fn workflow_call(&self, workflow: &DeclaredWorkflow, parameters: &Value, is_resumed: bool) -> OperationCall {
         let claim = &self.claim;
         let id = claim.id.to_string();
-        let own = json!({
+        let context = json!({
             "task_id": id, "execution_id": id, "task_name": workflow.function, "workflow_id": claim.workflow,
             "workflow_parameters": claim.parameters, "deployment_id": claim.deployment, "blueprint_id": claim.blueprint,
             "tenant": {"name": claim.tenant}, "execution_creator_username": claim.creator, "is_system_workflow": false,
             "dry_run": claim.is_dry_run, "resume": is_resumed, "wait_after_fail": claim.wait_after_fail,
         });
-        let mut fields = object(&own);
+        let mut fields = object(&context);
         fields.extend(object(&workflow.deployment));
         let package = |key: &str| workflow.package[key].as_str().map(str::to_owned);
         OperationCall {
@@ -197,7 +213,7 @@ impl Run {
                 task_name: workflow.function.clone(),
                 execution_id: Some(id),
                 deployment_id: Some(claim.deployment.clone()),
-                deployment_number: Some(claim.deployment_number),
+                deployment_number: Some(claim.deployment_row_id),
                 blueprint_id: Some(claim.blueprint.clone()),
                 tenant: Some(claim.tenant.clone()),
                 fields,
@@ -205,7 +221,7 @@ impl Run {
             },
             inputs: object(parameters),
             subject: Subject::Deployment,
-            plugin: PluginNeed {
+            plugin: PluginSpec {
                 tenant: claim.tenant.clone(),
                 deployment: claim.deployment.clone(),
                 blueprint: claim.blueprint.clone(),
@@ -224,24 +240,25 @@ fn object(value: &Value) -> Map<String, Value> {
     value.as_object().cloned().unwrap_or_default()
 }
 
-/// Lets a workflow write, for as long as it is held.
-struct Registered {
+/// Guard that registers a workflow's recorder. The workflow can write to the database while the guard is held.
+struct RecorderRegistration {
     executor: Executor,
     execution: ExecutionId,
 }
 
-impl Registered {
+impl RecorderRegistration {
     fn new(run: &Run, operations: &Tasks) -> Self {
         let options = &run.executor.inner.options;
-        let record = WorkflowRecord::new(
+        let recorder = WorkflowRecorder::new(
             &options.store,
+            &options.secrets,
             &run.claim,
             run.settings(),
             &options.logs,
-            &options.me,
+            &options.manager_name,
             operations,
         );
-        run.executor.lock_records().insert(run.claim.id, record);
+        run.executor.lock_recorders().insert(run.claim.id, recorder);
         Self {
             executor: run.executor.clone(),
             execution: run.claim.id,
@@ -249,8 +266,8 @@ impl Registered {
     }
 }
 
-impl Drop for Registered {
+impl Drop for RecorderRegistration {
     fn drop(&mut self) {
-        self.executor.lock_records().remove(&self.execution);
+        self.executor.lock_recorders().remove(&self.execution);
     }
 }

@@ -1,66 +1,74 @@
-//! The owner's side of an operation on a host.
+//! The owner's side of an operation that runs in a host's agent.
 
 use std::time::{Duration, Instant};
 
-use conclave_agent_protocol::STOP;
+use conclave_agent_manager::AgentConfig;
+use conclave_agent_protocol::STOP_OPERATION;
 use conclave_auth::{Principal, new_secret, secret_hash};
-use conclave_fleet::AgentConfig;
 use conclave_operations::{OperationCall, OperationError, Outcome};
 use conclave_runtime::{Backoff, Shutdown};
-use conclave_store::{AgentRow, Reader, Resource, StoreError, TenantScope};
+use conclave_store::{AgentRow, Resource, StoreError, TenantScope, TenantUser, retry_on_unavailable};
 use serde_json::{Value, json};
 
-use super::vigil::{Sight, Verdict, judge};
-use super::{POLL, failed, news_of, outcome};
+use super::watchdog::{AgentObservation, WatchdogDecision, decide};
+use super::{POLL_INTERVAL, failed, outcome, wait_for_change};
 use crate::data::{DataError, DeploymentData};
 use crate::handle::Executor;
 use crate::operation::Attempt;
-use crate::services::patiently;
 
-/// Proxies that lead further go in a circle.
-const PROXIES_MAX: usize = 8;
+/// Maximum length of a chain of proxy agents. A longer chain is treated as a cycle.
+const MAX_PROXY_DEPTH: usize = 8;
 
 impl Executor {
-    /// The deployment of a node instance that the reader sees, and the configuration of its host's agent; what is `given` wins.
+    /// Returns the deployment of a node instance that is visible to the reader, and the configuration of its host's
+    /// agent. Values in `overrides` take precedence.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] when he sees none, or it is on no host.
+    /// [`StoreError::NotFound`] if the instance is not visible or has no host.
     pub async fn agent_config(
         &self,
-        reader: &Reader,
+        reader: &TenantUser,
         instance: &str,
-        given: Option<&Value>,
+        overrides: Option<&Value>,
     ) -> Result<(String, AgentConfig), DataError> {
         let options = &self.inner.options;
-        let scope = TenantScope::Seen {
+        let scope = TenantScope::VisibleTo {
             tenants: vec![reader.tenant.clone()],
             user: reader.user.clone(),
         };
-        let shown = options.store.one(Resource::NODE_INSTANCES, &scope, instance).await?;
+        let row = options
+            .store
+            .resource_get(Resource::NODE_INSTANCES, &scope, instance)
+            .await?;
         let missing = || StoreError::NotFound(format!("a host of {instance} in tenant {}", reader.tenant));
-        let host = shown["host_id"]
+        let host = row["host_id"]
             .as_str()
-            .filter(|_| shown["tenant_name"] == reader.tenant)
+            .filter(|_| row["tenant_name"] == reader.tenant)
             .ok_or_else(missing)?;
-        let deployment = shown["deployment_id"].as_str().unwrap_or_default();
+        let deployment = row["deployment_id"].as_str().unwrap_or_default();
         let data = DeploymentData::load(&options.store, &options.secrets, reader.clone(), deployment).await?;
-        let host = data.ends(&[host.to_owned()]).await?.pop().ok_or_else(missing)?;
-        Ok((deployment.to_owned(), AgentConfig::of(&host, &[given])))
+        let host = data
+            .instances_with_nodes(&[host.to_owned()])
+            .await?
+            .pop()
+            .ok_or_else(missing)?;
+        Ok((deployment.to_owned(), AgentConfig::merge(&host, &[overrides])))
     }
 }
 
 impl Attempt {
     pub(crate) async fn run_on_host(&self, host: &str, stop: &Shutdown) -> Outcome {
-        match stop.run_until(patiently(|| self.follow_agent(host))).await {
+        match stop.run_until(retry_on_unavailable(|| self.follow_agent(host))).await {
             Some(ended) => ended.unwrap_or_else(failed),
-            None => self.let_go().await,
+            None => self.cancel_or_hand_over().await,
         }
     }
 
-    /// The agent that works for a host, or why there is none. A proxy leads only to where the execution's user may run workflows.
+    /// Returns the agent that serves a host, or the reason why there is none. A proxy is followed only into tenants in
+    /// which the execution's user may run workflows.
     async fn agent(&self, host: &str) -> Result<Result<AgentRow, String>, DataError> {
         let store = self.executor.store();
-        let mut reader = Reader {
+        let mut reader = TenantUser {
             tenant: self.claim.tenant.clone(),
             user: self.claim.creator.clone(),
         };
@@ -68,7 +76,7 @@ impl Attempt {
             return Ok(Ok(agent));
         }
         let mut instance = host.to_owned();
-        for _ in 0..PROXIES_MAX {
+        for _ in 0..MAX_PROXY_DEPTH {
             let config = match self.executor.agent_config(&reader, &instance, None).await {
                 Err(DataError::Store(missing @ StoreError::NotFound(_))) => return Ok(Err(missing.to_string())),
                 found => found?.1,
@@ -106,23 +114,24 @@ impl Attempt {
 
     async fn follow_agent(&self, host: &str) -> Result<Outcome, DataError> {
         let (inner, store) = (&self.executor.inner, self.executor.store());
-        let mut news = inner.remote_news.subscribe();
-        let known = match self.agent(host).await? {
+        let mut changes = inner.remote_task_changes.subscribe();
+        let initial_agent = match self.agent(host).await? {
             Ok(agent) => agent,
-            Err(_) if self.task.function == STOP => return Ok(Outcome::Succeeded(Value::Null)),
-            Err(why) => {
+            Err(_) if self.task.function == STOP_OPERATION => return Ok(Outcome::Succeeded(Value::Null)),
+            Err(reason) => {
                 return Ok(Outcome::Failed(OperationError::non_recoverable(format!(
-                    "operation {} of {} must run on its host {host}, but no agent is running there: {why}. To run \
+                    "operation {} of {} must run on its host {host}, but no agent is running there: {reason}. To run \
                      it on the manager, set its executor to central_deployment_agent",
                     self.task.operation, self.task.instance
                 ))));
             }
         };
-        let (name, mut present, mut offered) = (&known.name, Instant::now(), None);
-        let lost = |why: String| Outcome::Failed(OperationError::recoverable(why));
-        let mut looks = Backoff::new(Duration::from_millis(100), POLL);
+        let (name, mut last_connected, mut offered) = (&initial_agent.name, Instant::now(), None);
+        let lost = |reason: String| Outcome::Failed(OperationError::recoverable(reason));
+        let mut poll_backoff = Backoff::new(Duration::from_millis(100), POLL_INTERVAL);
         loop {
-            // In this order: a life that has taken the task is not newer than the agent's.
+            // The task must be read before the agent, so that the incarnation that accepted the task is never newer
+            // than the agent's.
             let task = store
                 .remote_task_get(self.id)
                 .await?
@@ -134,26 +143,26 @@ impl Attempt {
                 Some(outcome) => return Ok(outcome),
                 None => {}
             }
-            let agent = store.agent_find(&known.queue).await?;
-            let route = inner.options.fleet.route(&known.queue).await;
+            let agent = store.agent_find(&initial_agent.queue).await?;
+            let route = inner.options.agent_manager.route(&initial_agent.queue).await;
             if route.is_some() {
-                present = Instant::now();
+                last_connected = Instant::now();
             }
-            let verdict = agent.as_ref().map(|agent| {
-                judge(Sight {
+            let decision = agent.as_ref().map(|agent| {
+                decide(AgentObservation {
                     taken_by: task.as_ref().and_then(|task| task.taken_by.as_deref()),
-                    life: agent.life.as_deref(),
-                    heartbeat: Duration::from_secs(agent.heartbeat.unsigned_abs().into()),
-                    silence: agent.silence.unwrap_or_default().min(inner.started.elapsed()),
-                    absence: route.is_none().then(|| present.elapsed()),
-                    offered: offered
+                    incarnation: agent.incarnation.as_deref(),
+                    heartbeat_interval: Duration::from_secs(agent.heartbeat.unsigned_abs().into()),
+                    since_heartbeat: agent.since_last_seen.unwrap_or_default().min(inner.started.elapsed()),
+                    disconnected_for: route.is_none().then(|| last_connected.elapsed()),
+                    offer_age: offered
                         .as_ref()
-                        .filter(|(along, _)| route.as_ref() == Some(along))
+                        .filter(|(offer_route, _)| route.as_ref() == Some(offer_route))
                         .map(|(_, at): &(_, Instant)| at.elapsed()),
                 })
             });
-            let given_up = match (verdict, agent.zip(route)) {
-                (Some(Verdict::Offer(lifetime)), Some((agent, route))) => {
+            let give_up_outcome = match (decision, agent.zip(route)) {
+                (Some(WatchdogDecision::Offer(lifetime)), Some((agent, route))) => {
                     let token = new_secret(32);
                     let message = self.message(&agent, &token).await?.to_string();
                     if self.offer(&agent.queue, &token, false).await?
@@ -163,29 +172,33 @@ impl Attempt {
                     }
                     None
                 }
-                (Some(Verdict::Wait | Verdict::Offer(_)), _) => None,
-                // It is what was wanted.
-                _ if self.task.function == STOP => Some(Outcome::Succeeded(Value::Null)),
+                (Some(WatchdogDecision::Wait | WatchdogDecision::Offer(_)), _) => None,
+                // The operation's purpose was to stop the agent, so losing the agent counts as success.
+                _ if self.task.function == STOP_OPERATION => Some(Outcome::Succeeded(Value::Null)),
                 (None, _) => Some(lost(format!("Agent {name} was replaced or deleted"))),
-                (Some(Verdict::Restarted), _) => Some(lost(format!(
+                (Some(WatchdogDecision::Restarted), _) => Some(lost(format!(
                     "Agent {name} or its host restarted while the operation ran"
                 ))),
-                (Some(Verdict::Lost), _) => {
+                (Some(WatchdogDecision::Lost), _) => {
                     Some(lost(format!("Agent {name} stopped responding while the operation ran")))
                 }
-                (Some(Verdict::Absent), _) => Some(lost(format!("Timed out waiting for agent: {name}"))),
+                (Some(WatchdogDecision::Absent), _) => Some(lost(format!("Timed out waiting for agent: {name}"))),
             };
-            match (given_up, task) {
+            match (give_up_outcome, task) {
                 (None, _) => {
-                    news_of(
+                    wait_for_change(
                         self.id,
-                        &mut news,
-                        if offered.is_some() { POLL } else { looks.next_delay() },
+                        &mut changes,
+                        if offered.is_some() {
+                            POLL_INTERVAL
+                        } else {
+                            poll_backoff.next_delay()
+                        },
                     )
                     .await
                 }
                 (Some(outcome), None) => return Ok(outcome),
-                // The agent's own reply may come first.
+                // If the agent's own reply is stored first, it takes precedence.
                 (Some(outcome), Some(task)) => {
                     store
                         .remote_task_give_up(&self.claim, &task, &json!(outcome).to_string())
@@ -195,26 +208,27 @@ impl Attempt {
         }
     }
 
-    /// The call, as it is for an agent.
+    /// Builds the operation's call with the context fields for an agent.
     pub(super) async fn call_for(&self, agent: &AgentRow, token: &str) -> Result<OperationCall, DataError> {
         let mut call = self.data().await?.call(self.id, &self.task, &self.claim, token).await?;
-        let own = [
+        let agent_fields = [
             ("task_queue", agent.queue.as_str()),
             ("task_target", &agent.name),
             ("executor", "host_agent"),
         ];
         call.context
             .fields
-            .extend(own.map(|(name, value)| (name.to_owned(), value.into())));
+            .extend(agent_fields.map(|(name, value)| (name.to_owned(), value.into())));
         Ok(call)
     }
 
-    /// A Python agent is told all in its message. Ours asks when it takes the task, so that no input passes a broker.
+    /// Builds the message that offers the task. A Python agent gets the complete call in the message. A Conclave agent
+    /// fetches the call when it accepts the task, so that no inputs pass through a broker.
     async fn message(&self, agent: &AgentRow, token: &str) -> Result<Value, DataError> {
-        let kwargs = match agent.life {
+        let kwargs = match agent.incarnation {
             Some(_) => json!({"__cloudify_context": {"execution_token": token}}),
             None => {
-                let cluster = self.executor.inner.options.fleet.cluster();
+                let cluster = self.executor.inner.options.agent_manager.cluster();
                 self.call_for(agent, token)
                     .await?
                     .to_kwargs(&cluster.rest_host, cluster.rest_port)

@@ -1,7 +1,7 @@
-//! What any manager does for a task that runs on a host.
+//! Handles requests from tasks that run in an agent or in any node's management worker. Every manager can serve them.
 
 use bytes::Bytes;
-use conclave_agent_protocol::Ask;
+use conclave_agent_protocol::{TaskLogLine, TaskRequest};
 use conclave_operations::{OperationServices, Outcome, ServiceError};
 use conclave_store::{AgentRow, InstancePatch, RemoteTask, StoreError};
 use conclave_types::EventRecord;
@@ -12,43 +12,53 @@ use crate::data::DataError;
 use crate::handle::Executor;
 
 impl Executor {
-    /// Answers the agent that has shown the token of one of its tasks.
+    /// Handles a request from the agent that presented the task's token, or from a management worker if `agent` is
+    /// `None`.
     ///
     /// # Errors
-    /// Those of the record, which is not waited for: the agent asks another manager.
-    pub async fn serve_agent(
+    /// Database errors are returned without a retry, because the agent retries with another manager.
+    pub async fn serve_task(
         &self,
-        agent: &AgentRow,
+        agent: Option<&AgentRow>,
         task: &RemoteTask,
         token: &str,
-        ask: Ask,
+        request: TaskRequest,
     ) -> Result<Bytes, DataError> {
         let (store, offer) = (self.store(), &task.offer);
         let attempt = self.attempt_of(task, token).await?;
-        let answer = match ask {
-            Ask::Take(life)
-                if !store
-                    .remote_task_take(&offer.token_hash, &offer.token_hash, &life)
-                    .await? =>
-            {
-                Value::Null
-            }
-            Ask::Take(_) => match attempt.call_for(agent, token).await {
-                Err(fault @ DataError::Value(_)) => json!(self.reply(offer, &Outcome::Failed(fault.into())).await?),
-                call => json!(call?),
+        let response = match request {
+            TaskRequest::Take(incarnation) => match agent {
+                Some(agent)
+                    if store
+                        .remote_task_take(&offer.token_hash, &offer.token_hash, &incarnation)
+                        .await? =>
+                {
+                    match attempt.call_for(agent, token).await {
+                        Err(value_error @ DataError::Value(_)) => {
+                            json!(self.reply(offer, &Outcome::Failed(value_error.into())).await?)
+                        }
+                        call => json!(call?),
+                    }
+                }
+                _ => Value::Null,
             },
-            Ask::Lines(lines) => {
+            TaskRequest::Lines(lines) => {
                 let services = attempt.services();
-                // By this clock: a host's may be anywhere, and its lines belong between the start and the end of its task.
-                let records = lines.iter().map(|line| EventRecord {
-                    message_id: line.id,
-                    agent_name: Some(agent.name.clone()),
-                    manager_name: None,
-                    ..services.line(line.level.as_deref(), &line.text)
+                let records = lines.into_iter().map(|line| match agent {
+                    // A host's clock may be wrong, and its lines belong between the start and the end of its task.
+                    Some(agent) => EventRecord {
+                        agent_name: Some(agent.name.clone()),
+                        manager_name: None,
+                        ..services.record(TaskLogLine { at: None, ..line })
+                    },
+                    None => EventRecord {
+                        manager_name: Some(offer.worker.clone()),
+                        ..services.record(line)
+                    },
                 });
-                json!(store.events_insert(&records.collect::<Vec<_>>()).await?)
+                json!(self.inner.options.logs.store(records.collect()).await?)
             }
-            Ask::Resource(path, origin) => {
+            TaskRequest::Resource(path, origin) => {
                 attempt.data().await?;
                 return attempt
                     .services()
@@ -59,8 +69,8 @@ impl Executor {
                         other => StoreError::Illegal(other.to_string()).into(),
                     });
             }
-            Ask::Instances(ids) => json!(attempt.data().await?.ends(&ids).await?),
-            Ask::Update(id, version, properties) => {
+            TaskRequest::Instances(ids) => json!(attempt.data().await?.instances_with_nodes(&ids).await?),
+            TaskRequest::Update(id, version, properties) => {
                 let ends = attempt.task.relationship.as_ref();
                 if id != attempt.task.instance && ends.is_none_or(|ends| id != ends.source && id != ends.target) {
                     return Err(StoreError::NotFound(id).into());
@@ -72,16 +82,16 @@ impl Executor {
                 };
                 json!(store.node_instance_update(&attempt.claim.tenant, &id, &patch).await?)
             }
-            Ask::Wagons(package) => {
+            TaskRequest::Wagons(package) => {
                 let uploads = store.plugins_usable(&attempt.claim.tenant, Some(&package)).await?;
                 uploads.into_iter().map(|row| json!(Wagon::from(row))).collect()
             }
-            Ask::Reply(outcome) => {
-                // The lines of Python code come by the REST API, and before the end.
+            TaskRequest::Reply(outcome) => {
+                // Python code sends its log lines through the REST API. They must be stored before the outcome.
                 self.inner.options.logs.flush().await;
                 json!(self.reply(offer, &outcome).await?)
             }
         };
-        Ok(answer.to_string().into())
+        Ok(response.to_string().into())
     }
 }

@@ -1,71 +1,75 @@
-//! Updates of plugins: every deployment of a blueprint is updated to the plan that the blueprint has with the new versions, a few at a time.
+//! Plugin updates: each deployment of a blueprint is updated, a few at a time, to the blueprint's plan with the new
+//! plugin versions.
 //!
-//! No manager owns one. Each looks at what there is to be done, and what two do at once the record takes once.
+//! No manager owns a plugin update. Every manager polls for the next action. If two managers take the same action
+//! concurrently, the database accepts only one.
 
 use conclave_runtime::Shutdown;
-use conclave_store::{OpenPluginsUpdate, PartState, StoreError};
+use conclave_store::{ActivePluginsUpdate, DeploymentPluginsState, StoreError, Transient};
 use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{UpdateError, UpdateOrder};
+use super::{UpdateDeploymentRequest, UpdateError};
 use crate::error::StartError;
 use crate::handle::Executor;
-use crate::supervisor::POLL;
+use crate::supervisor::POLL_INTERVAL;
 
-/// Deployments that are updated at the same time.
-const TOGETHER: usize = 5;
+/// Maximum number of deployments that are updated concurrently.
+const CONCURRENCY: usize = 5;
 
-/// What there is to be done next.
+/// The next action for a plugin update.
 #[derive(Debug, PartialEq, Eq)]
-enum Next<'u> {
-    /// These deployments can begin.
+enum PluginsUpdateAction<'u> {
+    /// Start updating these deployments.
     Begin(Vec<&'u str>),
-    /// These executions are to end.
+    /// Cancel these executions.
     Cancel(Vec<ExecutionId>),
-    /// All have ended: the status, and what was not updated.
+    /// Finish with this status, and with an error that lists the deployments that were not updated.
     End(ExecutionStatus, Option<String>),
 }
 
-fn next(update: &OpenPluginsUpdate) -> Next<'_> {
-    let parts = update.parts.iter();
+fn next_action(update: &ActivePluginsUpdate) -> PluginsUpdateAction<'_> {
+    let parts = update.deployments.iter();
     let running: Vec<ExecutionId> = parts
         .clone()
         .filter_map(|(_, state)| match state {
-            PartState::Running(execution) => Some(*execution),
+            DeploymentPluginsState::Running(execution) => Some(*execution),
             _ => None,
         })
         .collect();
     let is_cancelled = update.status.is_cancelling();
-    let waiting = parts.clone().filter(|(_, state)| *state == PartState::Waiting);
+    let waiting = parts
+        .clone()
+        .filter(|(_, state)| *state == DeploymentPluginsState::Waiting);
     let waiting: Vec<&str> = waiting.map(|(deployment, _)| deployment.as_str()).collect();
     if is_cancelled && !running.is_empty() {
-        return Next::Cancel(running);
+        return PluginsUpdateAction::Cancel(running);
     }
     let has_ended = waiting.is_empty() && running.is_empty();
     if !is_cancelled && !has_ended {
-        let room = TOGETHER.saturating_sub(running.len());
-        return Next::Begin(waiting.into_iter().take(room).collect());
+        let free_slots = CONCURRENCY.saturating_sub(running.len());
+        return PluginsUpdateAction::Begin(waiting.into_iter().take(free_slots).collect());
     }
     let failed: Vec<String> = parts
         .filter_map(|(deployment, state)| match state {
-            PartState::Failed(why) => Some(format!("{deployment}: {why}")),
-            PartState::Waiting => Some(format!("{deployment}: the update was not started")),
+            DeploymentPluginsState::Failed(reason) => Some(format!("{deployment}: {reason}")),
+            DeploymentPluginsState::Waiting => Some(format!("{deployment}: the update was not started")),
             _ => None,
         })
         .collect();
-    let (count, all) = (failed.len(), update.parts.len());
+    let (count, all) = (failed.len(), update.deployments.len());
     let error = (count > 0).then(|| format!("{count} of {all} deployments were not updated:\n{}", failed.join("\n")));
     let status = match (is_cancelled, count) {
         (true, _) => ExecutionStatus::Cancelled,
         (false, 0) => ExecutionStatus::Terminated,
         (false, _) => ExecutionStatus::Failed,
     };
-    Next::End(status, error)
+    PluginsUpdateAction::End(status, error)
 }
 
 impl Executor {
-    /// Goes on with updates of plugins until the manager stops.
+    /// Advances plugin updates until the manager stops.
     pub(crate) async fn update_plugins(self, shutdown: Shutdown) {
         loop {
             if let Some(Err(error)) = shutdown.run_until(self.plugins_updates_advance()).await {
@@ -73,39 +77,42 @@ impl Executor {
             }
             tokio::select! {
                 () = shutdown.requested() => return,
-                () = self.inner.plugins_news.notified() => {}
-                () = tokio::time::sleep(POLL) => {}
+                () = self.inner.plugins_update_wake.notified() => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         }
     }
 
-    /// Goes on with all updates of plugins, as far as there is something to be done now.
+    /// Takes the next action for every open plugin update.
     async fn plugins_updates_advance(&self) -> Result<(), StoreError> {
-        for update in self.store().plugins_updates_open().await? {
-            match next(&update) {
-                Next::Begin(deployments) => {
+        for update in self.store().plugins_updates_active().await? {
+            match next_action(&update) {
+                PluginsUpdateAction::Begin(deployments) => {
                     for deployment in deployments {
-                        self.begin_part(&update, deployment).await?;
+                        self.start_deployment_update(&update, deployment).await?;
                     }
                 }
-                Next::Cancel(executions) => {
+                PluginsUpdateAction::Cancel(executions) => {
                     for id in executions {
-                        // Any other refusal says that it is ending, or has ended.
+                        // Any other error means that the execution is already ending or has ended.
                         if let Err(StartError::Store(error)) = self.cancel(&update.reader.tenant, id, "cancel").await {
                             return Err(error);
                         }
                     }
                 }
-                Next::End(status, error) => {
-                    let how = match status {
+                PluginsUpdateAction::End(status, error) => {
+                    let summary = match status {
                         ExecutionStatus::Terminated => ("workflow_succeeded", "succeeded"),
                         ExecutionStatus::Cancelled => ("workflow_cancelled", "cancelled"),
                         _ => ("workflow_failed", "failed"),
                     };
-                    let mut events: Vec<EventRecord> =
-                        update.parts.iter().map(|part| self.report(&update, part)).collect();
-                    let end = format!("'update_plugin' workflow execution {}", how.1);
-                    events.push(self.plugins_event(update.execution, how.0, end));
+                    let mut events: Vec<EventRecord> = update
+                        .deployments
+                        .iter()
+                        .map(|part| self.deployment_result_event(&update, part))
+                        .collect();
+                    let end = format!("'update_plugin' workflow execution {}", summary.1);
+                    events.push(self.plugins_event(update.execution, summary.0, end));
                     self.store()
                         .plugins_update_end(&update, status, error.as_deref(), &events)
                         .await?;
@@ -115,12 +122,12 @@ impl Executor {
         Ok(())
     }
 
-    async fn begin_part(&self, update: &OpenPluginsUpdate, deployment: &str) -> Result<(), StoreError> {
-        let order = UpdateOrder {
+    async fn start_deployment_update(&self, update: &ActivePluginsUpdate, deployment: &str) -> Result<(), StoreError> {
+        let request = UpdateDeploymentRequest {
             reader: update.reader.clone(),
             creator: update.creator,
             deployment: deployment.to_owned(),
-            // Nothing is installed or uninstalled for the sake of a plugin.
+            // A plugin update does not install or uninstall any instance.
             parameters: json!({
                 "plugins_update_id": update.id, "blueprint_id": update.blueprint, "inputs": {}, "skip_install": true,
                 "skip_uninstall": true, "skip_reinstall": true, "force": update.is_forced,
@@ -128,43 +135,48 @@ impl Executor {
             }),
             group: None,
         };
-        let begun = match self.update_foresee(&order).await {
-            Ok(outlook) => self
-                .update_create(&order, outlook, Default::default())
+        let started = match self.plan_update(&request).await {
+            Ok(plan) => self
+                .update_create(&request, plan, Default::default())
                 .await
                 .map_err(UpdateError::Store),
             Err(error) => Err(error),
         };
-        match begun {
-            // Another execution of the deployment is active, or another manager was faster: it is looked at again.
+        match started {
+            // A conflict means that another execution of the deployment is active, or that another manager was faster.
+            // The next poll checks again.
             Ok(_) | Err(UpdateError::Store(StoreError::Conflict(_))) => Ok(()),
-            Err(UpdateError::Store(error @ (StoreError::Unavailable(_) | StoreError::UnknownOutcome))) => Err(error),
+            Err(UpdateError::Store(error)) if error.is_transient() => Err(error),
             Err(error) => {
-                let (tenant, why) = (&update.reader.tenant, error.to_string());
+                let (tenant, reason) = (&update.reader.tenant, error.to_string());
                 self.store()
-                    .plugins_update_refuse(update.id, tenant, deployment, &why)
+                    .plugins_update_reject(update.id, tenant, deployment, &reason)
                     .await
             }
         }
     }
 
-    fn report(&self, update: &OpenPluginsUpdate, (deployment, state): &(String, PartState)) -> EventRecord {
+    fn deployment_result_event(
+        &self,
+        update: &ActivePluginsUpdate,
+        (deployment, state): &(String, DeploymentPluginsState),
+    ) -> EventRecord {
         let text = match state {
-            PartState::Updated => format!("Deployment {deployment} has the new plugins"),
-            PartState::Failed(why) => format!("Deployment {deployment} was not updated: {why}"),
+            DeploymentPluginsState::Updated => format!("Deployment {deployment} has the new plugins"),
+            DeploymentPluginsState::Failed(reason) => format!("Deployment {deployment} was not updated: {reason}"),
             _ => format!("Deployment {deployment} was not updated"),
         };
         self.plugins_event(update.execution, "workflow_stage", text)
     }
 
-    /// An event of an execution that updates plugins.
+    /// Builds an event for a plugin update's execution.
     pub fn plugins_event(&self, execution: ExecutionId, event_type: &str, message: String) -> EventRecord {
         let kind = EventKind::Event {
             event_type: event_type.into(),
         };
         EventRecord {
             message,
-            manager_name: Some(self.inner.options.me.clone()),
+            manager_name: Some(self.inner.options.manager_name.clone()),
             ..EventRecord::new(Uuid::now_v7(), execution, kind, conclave_runtime::clock::now())
         }
     }
@@ -172,20 +184,20 @@ impl Executor {
 
 #[cfg(test)]
 mod tests {
-    use conclave_store::Reader;
+    use conclave_store::TenantUser;
 
     use super::*;
 
-    fn update(status: ExecutionStatus, parts: &[PartState]) -> OpenPluginsUpdate {
+    fn update(status: ExecutionStatus, parts: &[DeploymentPluginsState]) -> ActivePluginsUpdate {
         let parts = parts
             .iter()
             .enumerate()
             .map(|(at, state)| (format!("d{at}"), state.clone()));
-        OpenPluginsUpdate {
+        ActivePluginsUpdate {
             id: Uuid::nil(),
             execution: ExecutionId(Uuid::nil()),
             status,
-            reader: Reader {
+            reader: TenantUser {
                 tenant: "t".into(),
                 user: "u".into(),
             },
@@ -193,26 +205,31 @@ mod tests {
             blueprint: "b".into(),
             is_forced: false,
             auto_correct_types: false,
-            parts: parts.collect(),
+            deployments: parts.collect(),
         }
     }
 
     #[test]
-    fn a_few_deployments_at_a_time_and_a_report_in_the_end() {
-        use PartState::{Failed, Running, Updated, Waiting};
+    fn plugins_update_limits_concurrency_and_reports_failures() {
+        use DeploymentPluginsState::{Failed, Running, Updated, Waiting};
         let (started, running) = (ExecutionStatus::Started, Running(ExecutionId(Uuid::nil())));
-        let look = |status: ExecutionStatus, parts: &[PartState]| format!("{:?}", next(&update(status, parts)));
+        let action = |status: ExecutionStatus, parts: &[DeploymentPluginsState]| {
+            format!("{:?}", next_action(&update(status, parts)))
+        };
         let many = vec![Waiting; 9];
-        assert_eq!(look(started, &many), r#"Begin(["d0", "d1", "d2", "d3", "d4"])"#);
+        assert_eq!(action(started, &many), r#"Begin(["d0", "d1", "d2", "d3", "d4"])"#);
         let busy = [vec![Updated, running.clone()], vec![Waiting; 9]].concat();
-        assert_eq!(look(started, &busy), r#"Begin(["d2", "d3", "d4", "d5"])"#);
-        assert_eq!(look(started, std::slice::from_ref(&running)), "Begin([])");
-        assert_eq!(look(started, &[Updated, Updated]), "End(Terminated, None)");
-        assert_eq!(look(started, &[]), "End(Terminated, None)");
+        assert_eq!(action(started, &busy), r#"Begin(["d2", "d3", "d4", "d5"])"#);
+        assert_eq!(action(started, std::slice::from_ref(&running)), "Begin([])");
+        assert_eq!(action(started, &[Updated, Updated]), "End(Terminated, None)");
+        assert_eq!(action(started, &[]), "End(Terminated, None)");
         let failed = update(started, &[Updated, Failed("no".into())]);
-        let said = "1 of 2 deployments were not updated:\nd1: no".to_owned();
-        assert_eq!(next(&failed), Next::End(ExecutionStatus::Failed, Some(said)));
-        assert!(look(ExecutionStatus::Cancelling, &busy).starts_with("Cancel("));
-        assert!(look(ExecutionStatus::Cancelling, &[Updated, Waiting]).starts_with("End(Cancelled"));
+        let expected = "1 of 2 deployments were not updated:\nd1: no".to_owned();
+        assert_eq!(
+            next_action(&failed),
+            PluginsUpdateAction::End(ExecutionStatus::Failed, Some(expected))
+        );
+        assert!(action(ExecutionStatus::Cancelling, &busy).starts_with("Cancel("));
+        assert!(action(ExecutionStatus::Cancelling, &[Updated, Waiting]).starts_with("End(Cancelled"));
     }
 }

@@ -1,60 +1,65 @@
-//! What the code of a workflow records of itself, through the REST API: its graphs, how far they are, and the execution's status.
+//! Stores what a plugin workflow reports through the REST API: its graphs, their progress and the execution's status.
 //!
-//! Everything is written under the claim of the manager that runs the workflow. What a process sends whose manager has been deposed is refused.
+//! Every write uses the claim of the manager that runs the workflow. If that manager has lost the execution, the writes
+//! of its workflow process are rejected.
 
 use std::time::Duration;
 
-use conclave_events::EventOutlet;
+use conclave_events::EventSink;
 use conclave_runtime::Tasks;
+use conclave_secrets::Secrets;
 use conclave_store::{ClaimedExecution, InstanceChange, Progress, Store, StoreError, StoredOperation, Transition};
 use conclave_types::{ExecutionStatus, GraphId, OperationId, OperationState};
 use conclave_workflow::Settings;
 use uuid::Uuid;
 
-use crate::events::event;
-use crate::library::{self, OperationUpdate};
+use crate::events::task_event;
+use crate::library_tasks::{self, OperationUpdate};
 
-/// Operations that are told to end get 5 s, and some more to say what came of them.
-const OPERATIONS_END: Duration = Duration::from_secs(10);
+/// Timeout for stopping operations. They get 5 s to exit, plus some time to report their outcome.
+const OPERATION_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The record of one execution, for the process of its workflow.
+/// Writes one execution's state to the database on behalf of its workflow process.
 #[derive(Clone)]
-pub struct WorkflowRecord {
+pub struct WorkflowRecorder {
     store: Store,
+    secrets: Secrets,
     claim: ClaimedExecution,
     settings: Settings,
-    logs: EventOutlet,
+    logs: EventSink,
     /// This manager's name.
     manager: String,
-    /// The operations that it has handed over.
+    /// The operations that the workflow has dispatched.
     operations: Tasks,
 }
 
-/// Why something is not recorded.
+/// Error from recording a workflow's state.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
-    /// The execution is not to have that status.
+    /// The execution cannot change to the requested status.
     #[error("{0}")]
     Status(String),
-    /// There is nothing that could be changed.
+    /// The operation is not in any stored graph.
     #[error("Operation {0} is not stored")]
     UnknownOperation(OperationId),
-    /// The record.
+    /// A database error.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-impl WorkflowRecord {
+impl WorkflowRecorder {
     pub(crate) fn new(
         store: &Store,
+        secrets: &Secrets,
         claim: &ClaimedExecution,
         settings: Settings,
-        logs: &EventOutlet,
+        logs: &EventSink,
         manager: &str,
         operations: &Tasks,
     ) -> Self {
         Self {
             store: store.clone(),
+            secrets: secrets.clone(),
             claim: claim.clone(),
             settings,
             logs: logs.clone(),
@@ -63,22 +68,21 @@ impl WorkflowRecord {
         }
     }
 
-    /// Whether nothing is really done.
     pub fn is_dry_run(&self) -> bool {
         self.claim.is_dry_run
     }
 
-    /// Stores a graph. A request that comes again is answered as the first one.
+    /// Stores a graph. A repeated request returns the same result as the first one.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] when the execution has another one of this name.
+    /// [`StoreError::Conflict`] if the execution has a different graph with this name.
     pub async fn graph_create(&self, name: &str, operations: &[StoredOperation]) -> Result<GraphId, StoreError> {
         let id = GraphId(Uuid::now_v7());
         let created = self
             .store
             .graph_create(&self.claim, id, name, operations.iter().cloned().map(Ok), None)
             .await;
-        let Err(StoreError::Conflict(why)) = created else {
+        let Err(StoreError::Conflict(reason)) = created else {
             return created.map(|()| id);
         };
         let stored = self.store.graph_get(self.claim.id, name).await?;
@@ -89,14 +93,14 @@ impl WorkflowRecord {
         };
         match stored {
             Some(graph) if is_the_same(&graph.operations) => Ok(graph.id),
-            _ => Err(StoreError::Conflict(why)),
+            _ => Err(StoreError::Conflict(reason)),
         }
     }
 
-    /// Adds an operation to a graph, in place of one that it retries.
+    /// Adds an operation to a graph, replacing the operation that it retries, if any.
     ///
     /// # Errors
-    /// When the record cannot be written.
+    /// Fails if the database write fails.
     pub async fn operation_create(&self, graph: GraphId, operation: StoredOperation) -> Result<(), StoreError> {
         let retried = operation.parameters["retried_task"]
             .as_str()
@@ -104,17 +108,20 @@ impl WorkflowRecord {
         self.store.retry_create(&self.claim, graph, &operation, retried).await
     }
 
-    /// Records an operation's new state with its event, and what it means for node instances. A repetition changes nothing.
+    /// Records an operation's new state, its event and any resulting node instance state. This is idempotent.
     ///
     /// # Errors
-    /// [`RecordError::UnknownOperation`] when it is not stored.
+    /// [`RecordError::UnknownOperation`] if the operation is not stored.
     pub async fn operation_update(&self, id: OperationId, update: &OperationUpdate) -> Result<(), RecordError> {
         let stored = self.store.operation_find(&self.claim, id).await?;
         let stored = stored.ok_or(RecordError::UnknownOperation(id))?;
-        let Some(to) = update.state.filter(|to| *to != stored.state && !stored.state.is_end()) else {
+        let Some(to) = update
+            .state
+            .filter(|to| *to != stored.state && !stored.state.is_final())
+        else {
             return Ok(());
         };
-        let note = library::note(&stored, to, update, &self.settings);
+        let note = library_tasks::state_change_event(&stored, to, update, &self.settings);
         let arguments = &stored.parameters["task_kwargs"];
         let instance = match (stored.type_name.as_str(), to) {
             ("SetNodeInstanceStateTask", OperationState::Succeeded) => {
@@ -122,7 +129,7 @@ impl WorkflowRecord {
             }
             _ => None,
         };
-        let said = || {
+        let reported_error = || {
             update
                 .exception
                 .as_ref()
@@ -133,7 +140,7 @@ impl WorkflowRecord {
                 operation: id,
                 state: to,
                 result: stored.result.clone().or_else(|| update.result.clone()),
-                error: stored.error.clone().or_else(said),
+                error: stored.error.clone().or_else(reported_error),
             }],
             instances: instance
                 .map(|(id, state)| InstanceChange {
@@ -144,33 +151,36 @@ impl WorkflowRecord {
                 .collect(),
             events: note
                 .iter()
-                .map(|note| event(&self.claim, &self.manager, note))
+                .map(|note| task_event(&self.claim, &self.manager, note))
                 .collect(),
             ..Progress::default()
         };
         Ok(self.store.progress_commit(&self.claim, stored.graph, &progress).await?)
     }
 
-    /// Gives the execution the status that the library wants. An end comes after the end of its operations and their lines; the library has
-    /// sent the event of it before.
+    /// Sets the execution's status as the Python library requests. Before it stores a final status, it stops the
+    /// operations and flushes their log lines. The library has already sent the event for that status.
     ///
     /// # Errors
-    /// [`RecordError::Status`] when it cannot follow on the present one.
+    /// [`RecordError::Status`] if the transition from the current status is invalid.
     pub async fn status_update(&self, to: ExecutionStatus, error: Option<&str>) -> Result<(), RecordError> {
         let from = self.store.execution_status_owned(&self.claim).await?;
         if from == to {
             return Ok(());
         }
-        if !may_follow(from, to) {
+        if !is_valid_transition(from, to) {
             return Err(RecordError::Status(format!(
                 "Invalid relationship - can't change status from {from} to {to} for \"{}\" execution while running \"{}\" workflow.",
                 self.claim.id, self.claim.workflow
             )));
         }
-        if to.is_end() {
-            self.operations.stop(OPERATIONS_END).await;
+        if to.is_final() {
+            self.operations.stop(OPERATION_STOP_TIMEOUT).await;
             self.logs.flush().await;
-            self.store.execution_finish(&self.claim, to, error, &[]).await?;
+            let error = crate::secret_mask::masked(&self.store, &self.secrets, self.claim.id, error).await?;
+            self.store
+                .execution_finish(&self.claim, to, error.as_deref(), &[])
+                .await?;
             tracing::info!(execution = %self.claim.id, status = %to, "execution ended");
         } else {
             self.store.execution_begin(&self.claim, &[]).await?;
@@ -179,13 +189,13 @@ impl WorkflowRecord {
     }
 }
 
-/// What a workflow may say of its execution (docs/reference/executions.md#states-of-an-execution).
-fn may_follow(from: ExecutionStatus, to: ExecutionStatus) -> bool {
+/// Returns whether a workflow may make this status transition (docs/reference/executions.md#states-of-an-execution).
+fn is_valid_transition(from: ExecutionStatus, to: ExecutionStatus) -> bool {
     use ExecutionStatus::{Cancelled, Failed, Pending, Started, Terminated};
     match to {
         Started => from == Pending,
         Terminated => matches!(from, Pending | Started),
-        Failed | Cancelled => !from.is_end(),
+        Failed | Cancelled => !from.is_final(),
         _ => false,
     }
 }
@@ -197,9 +207,9 @@ mod tests {
     #[test]
     fn a_cancelled_execution_does_not_succeed() {
         use ExecutionStatus::{Cancelled, Cancelling, Failed, Pending, Started, Terminated};
-        assert!(may_follow(Pending, Started) && may_follow(Started, Terminated));
-        assert!(!may_follow(Cancelling, Started) && !may_follow(Cancelling, Terminated));
-        assert!(may_follow(Cancelling, Cancelled) && may_follow(Cancelling, Failed));
-        assert!(!may_follow(Failed, Cancelled) && !may_follow(Started, Cancelling));
+        assert!(is_valid_transition(Pending, Started) && is_valid_transition(Started, Terminated));
+        assert!(!is_valid_transition(Cancelling, Started) && !is_valid_transition(Cancelling, Terminated));
+        assert!(is_valid_transition(Cancelling, Cancelled) && is_valid_transition(Cancelling, Failed));
+        assert!(!is_valid_transition(Failed, Cancelled) && !is_valid_transition(Started, Cancelling));
     }
 }

@@ -1,18 +1,20 @@
-//! Tasks as Cloudify's library describes them, in this manager's terms. Pure.
+//! Converts tasks from the format of Cloudify's Python library to this manager's types. This module does no I/O.
 
 use conclave_operations::OperationError;
 use conclave_store::RecordedOperation;
 use conclave_types::OperationState;
-use conclave_workflow::{Failure, FailureKind, Note, OperationTask, Placement, RelationshipSide, Settings, report};
+use conclave_workflow::{
+    Failure, FailureKind, OperationTask, Placement, RelationshipSide, Settings, TaskEvent, report,
+};
 use serde_json::{Map, Value};
 
-/// The queue of operations that managers run.
-const MANAGEMENT: &str = "cloudify.management";
+/// The queue for operations that run on a manager.
+const MANAGEMENT_QUEUE: &str = "cloudify.management";
 
-/// The operation that a worker's message means (docs/reference/operation-protocol.md#the-context).
+/// Parses a worker message into an operation (docs/reference/operation-protocol.md#the-context).
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if the context has no `task_name`.
 pub(crate) fn task(mut kwargs: Map<String, Value>, target: Option<&str>) -> Result<OperationTask, OperationError> {
     let context = kwargs.shift_remove("__cloudify_context").unwrap_or_default();
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -38,7 +40,7 @@ pub(crate) fn task(mut kwargs: Map<String, Value>, target: Option<&str>) -> Resu
         }
     });
     let placement = match target {
-        Some(agent) if agent != MANAGEMENT => Placement::Host(agent.to_owned()),
+        Some(agent) if agent != MANAGEMENT_QUEUE => Placement::Host(agent.to_owned()),
         _ => Placement::of(&executor, &instance, context["host_id"].as_str()),
     };
     let operation = &context["operation"];
@@ -58,7 +60,7 @@ pub(crate) fn task(mut kwargs: Map<String, Value>, target: Option<&str>) -> Resu
         timeout: context["timeout"].as_f64().filter(|seconds| *seconds > 0.0),
         timeout_recoverable: context["timeout_recoverable"] == Value::Bool(true),
         until_true: false,
-        finding: None,
+        check_result: None,
         retry_number: operation["retry_number"].as_i64().unwrap_or(0),
         retried_task: None,
         is_reset: false,
@@ -66,26 +68,27 @@ pub(crate) fn task(mut kwargs: Map<String, Value>, target: Option<&str>) -> Resu
     })
 }
 
-/// What the library says of the end of an operation.
+/// An operation's state change, as reported by the Python library.
 #[derive(Debug, Clone, Default)]
 pub struct OperationUpdate {
-    /// Its new state.
+    /// The new state.
     pub state: Option<OperationState>,
-    /// What it gave.
+    /// The return value.
     pub result: Option<Value>,
-    /// What went wrong.
+    /// The error message.
     pub exception: Option<String>,
-    /// What led to that.
+    /// The causes of the error.
     pub causes: Option<Value>,
 }
 
-/// What people read when a stored task gets into another state. The beginning of an operation is reported when it is handed over.
-pub(crate) fn note(
+/// Returns the event for a stored task's state change, if it has one. The start of an operation is reported separately,
+/// when the operation is dispatched.
+pub(crate) fn state_change_event(
     stored: &RecordedOperation,
     to: OperationState,
     update: &OperationUpdate,
     settings: &Settings,
-) -> Option<Note> {
+) -> Option<TaskEvent> {
     let arguments = &stored.parameters["task_kwargs"];
     let text = |key: &str| arguments[key].as_str();
     match (stored.type_name.as_str(), to) {
@@ -117,11 +120,11 @@ pub(crate) fn note(
     }
 }
 
-/// As its operation has said it, or else the library.
+/// Builds a failure from the error that the operation stored, falling back to the one that the library reported.
 fn failure(stored: &RecordedOperation, update: &OperationUpdate, is_retry: bool) -> Failure {
     let error = stored.error.clone().unwrap_or_default();
-    let own = error["exception_type"].as_str().zip(error["message"].as_str());
-    let said = || update.exception.clone().unwrap_or_default();
+    let stored_error = error["exception_type"].as_str().zip(error["message"].as_str());
+    let reported = || update.exception.clone().unwrap_or_default();
     let causes = &error["known_exception_type_kwargs"]["causes"];
     Failure {
         kind: if is_retry {
@@ -130,7 +133,7 @@ fn failure(stored: &RecordedOperation, update: &OperationUpdate, is_retry: bool)
             FailureKind::Recoverable
         },
         retry_after: None,
-        text: own.map_or_else(said, |(kind, message)| format!("{kind}: {message}")),
+        text: stored_error.map_or_else(reported, |(kind, message)| format!("{kind}: {message}")),
         causes: Some(causes)
             .filter(|causes| !causes.is_null())
             .or(update.causes.as_ref())
@@ -152,12 +155,12 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_of_an_instance_is_read() {
+    fn node_instance_operation_is_parsed() {
         let context = json!({
             "task_name": "p.f", "node_id": "a_1", "node_name": "a", "plugin": {"name": "p"}, "executor": "auto",
             "host_id": null, "operation": {"name": "i.o", "retry_number": 2, "max_retries": 5}, "timeout": null,
         });
-        let task = read(context, Some(MANAGEMENT)).unwrap();
+        let task = read(context, Some(MANAGEMENT_QUEUE)).unwrap();
         assert_eq!(
             (task.function.as_str(), task.instance.as_str(), task.retry_number),
             ("p.f", "a_1", 2)
@@ -170,15 +173,15 @@ mod tests {
     }
 
     #[test]
-    fn what_belongs_on_a_host_does_so_whatever_the_queue() {
+    fn hosted_operation_runs_on_a_host_regardless_of_queue() {
         let context = json!({"task_name": "p.f", "node_id": "a_1", "executor": "auto", "host_id": "vm_1"});
         let placement = |target| read(context.clone(), target).unwrap().placement;
-        assert_eq!(placement(Some(MANAGEMENT)), Placement::Host("vm_1".into()));
+        assert_eq!(placement(Some(MANAGEMENT_QUEUE)), Placement::Host("vm_1".into()));
         assert_eq!(placement(Some("vm_2")), Placement::Host("vm_2".into()));
     }
 
     #[test]
-    fn both_ends_of_a_relationship_are_told_apart() {
+    fn relationship_source_and_target_are_distinguished() {
         let side = |is_target: bool| {
             let context =
                 json!({"task_name": "p.f", "node_id": "a_1", "related": {"node_id": "b_1", "is_target": is_target}});

@@ -1,4 +1,4 @@
-//! What the executor is given of the rest of the node.
+//! The interface through which the executor reads the node's resource files.
 
 use bytes::Bytes;
 use conclave_operations::ServiceError;
@@ -6,9 +6,9 @@ use conclave_operations::ServiceError;
 /// Reads files of the resource tree.
 #[async_trait::async_trait]
 pub trait Resources: Send + Sync {
-    /// The content of a file.
+    /// Returns the content of a file.
     ///
     /// # Errors
-    /// [`ServiceError::NotFound`] when there is none.
+    /// [`ServiceError::NotFound`] if the file does not exist.
     async fn read(&self, path: &str) -> Result<Bytes, ServiceError>;
 }

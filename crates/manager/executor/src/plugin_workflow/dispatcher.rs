@@ -1,40 +1,43 @@
-//! Operations that the code of a workflow hands over: each is run once, and its outcome stored before the code hears of it.
+//! Runs the operations that a plugin workflow submits. Each runs once, and its outcome is stored before the workflow
+//! receives it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_operations::{ErrorKind, HandedOver, OperationError, Outcome, Word};
+use conclave_operations::{ErrorKind, OperationError, Outcome, SubmittedOperation, WorkflowMessage};
 use conclave_runtime::{Shutdown, Tasks};
-use conclave_store::{ClaimedExecution, Progress, RecordedOperation, Transition, Unstored};
+use conclave_store::{ClaimedExecution, Progress, RecordedOperation, Transition, UnstoredOperationCounts};
 use conclave_types::{OperationId, OperationState};
 use conclave_workflow::{OperationTask, Settings, report};
 use serde_json::{Value, json};
 use tokio::sync::{OnceCell, mpsc};
 
 use crate::data::DeploymentData;
-use crate::events::event;
+use crate::events::task_event;
 use crate::handle::Executor;
-use crate::library;
-use crate::operation::Attempt;
-use crate::run::{Run, Stop, patiently};
+use crate::library_tasks;
+use crate::operation::{Attempt, AttemptResult};
+use crate::run::{Run, StopReason, retry_until_stopped};
 
-/// How long an outcome is tried to be stored when the operations are to end.
-const LAST_WORDS: Duration = Duration::from_secs(3);
+/// Timeout for storing an outcome once the operations have been told to stop.
+const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs operations for the code of one workflow. Cheap to clone.
+/// Runs operations for one workflow process. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Handover {
+pub(super) struct OperationDispatcher {
     executor: Executor,
     claim: ClaimedExecution,
     token: String,
     data: Arc<OnceCell<DeploymentData>>,
     settings: Settings,
     tasks: Tasks,
-    words: mpsc::Sender<Word>,
+    /// See [`Attempt::handover`].
+    new_owner: Shutdown,
+    messages: mpsc::Sender<WorkflowMessage>,
 }
 
-impl Handover {
-    pub(super) fn new(run: &Run, tasks: &Tasks, words: mpsc::Sender<Word>) -> Self {
+impl OperationDispatcher {
+    pub(super) fn new(run: &Run, tasks: &Tasks, messages: mpsc::Sender<WorkflowMessage>) -> Self {
         Self {
             executor: run.executor.clone(),
             claim: run.claim.clone(),
@@ -42,48 +45,49 @@ impl Handover {
             data: Arc::clone(&run.data),
             settings: run.settings(),
             tasks: tasks.clone(),
-            words,
+            new_owner: run.handover.signal(),
+            messages,
         }
     }
 
-    /// Begins with an operation.
-    pub(super) fn take(&self, operation: HandedOver) {
+    /// Starts an operation in the background.
+    pub(super) fn dispatch(&self, operation: SubmittedOperation) {
         let (this, stop) = (self.clone(), self.tasks.shutdown());
         self.tasks.spawn("operation", async move {
             let id = operation.id.clone();
             match this.run(operation, &stop).await {
                 Ok(Some(reply)) => {
-                    // The process may have ended; whoever resumes the workflow hears of it.
-                    let _unheard = this.words.send(Word::Reply { id, reply }).await;
+                    // The process may have exited. A resumed workflow then gets the stored outcome.
+                    let _receiver_dropped = this.messages.send(WorkflowMessage::Reply { id, reply }).await;
                 }
-                Ok(None) | Err(Stop::Stopping) => {}
+                Ok(None) | Err(StopReason::Stopping) => {}
                 Err(_fenced) => tracing::info!(execution = %this.claim.id, operation = id, "the result was not recorded: another manager has taken over the execution"),
             }
         });
     }
 
-    /// The reply, as a worker gives it; none when the operation was told to end.
-    async fn run(&self, operation: HandedOver, stop: &Shutdown) -> Result<Option<Value>, Stop> {
-        let refuse = |error: OperationError| Ok(Outcome::Failed(error).to_reply());
+    /// Runs an operation and returns the reply in a worker's format, or `None` if the operation was cancelled.
+    async fn run(&self, operation: SubmittedOperation, stop: &Shutdown) -> Result<Option<Value>, StopReason> {
+        let reject = |error: OperationError| Ok(Outcome::Failed(error).to_reply());
         let Ok(id) = operation.id.parse::<OperationId>() else {
-            return refuse(OperationError::non_recoverable(format!(
+            return reject(OperationError::non_recoverable(format!(
                 "{} is not a valid operation ID",
                 operation.id
             )));
         };
         if self.claim.is_dry_run {
-            return refuse(OperationError::non_recoverable("a dry run cannot run operations"));
+            return reject(OperationError::non_recoverable("a dry run cannot run operations"));
         }
-        let task = match library::task(operation.kwargs, operation.target.as_deref()) {
+        let task = match library_tasks::task(operation.kwargs, operation.target.as_deref()) {
             Ok(task) => task,
-            Err(error) => return refuse(error),
+            Err(error) => return reject(error),
         };
         let store = self.executor.store();
-        let stored = patiently(stop, || store.operation_find(&self.claim, id)).await?;
-        if let Some(reply) = stored.as_ref().and_then(known_reply) {
+        let stored = retry_until_stopped(stop, || store.operation_find(&self.claim, id)).await?;
+        if let Some(reply) = stored.as_ref().and_then(stored_reply) {
             return Ok(Some(reply));
         }
-        self.begin(id, &task, stored.as_ref(), stop).await?;
+        self.record_start(id, &task, stored.as_ref(), stop).await?;
         let attempt = Attempt {
             executor: self.executor.clone(),
             claim: self.claim.clone(),
@@ -94,39 +98,43 @@ impl Handover {
             is_resumed: stored
                 .as_ref()
                 .is_some_and(|stored| stored.state == OperationState::Started),
-            is_remote: false,
+            handover: self.new_owner.clone(),
         };
-        let outcome = attempt.run(stop.clone()).await;
+        let AttemptResult { outcome, receipt } = attempt.run(stop.clone()).await;
         if outcome == Outcome::Cancelled {
             return Ok(None);
         }
-        // The event of its end comes after its lines.
+        // The operation's log lines must be stored before its completion event.
         self.executor.inner.options.logs.flush().await;
-        let last_words = Shutdown::never();
-        let ending = self.end(id, &task, stored.as_ref(), &outcome, &last_words);
-        let out_of_time = async {
+        let never_stop = Shutdown::never();
+        let ending = self.record_outcome(id, &task, stored.as_ref(), &outcome, &never_stop);
+        let deadline = async {
             stop.requested().await;
-            tokio::time::sleep(LAST_WORDS).await;
+            tokio::time::sleep(FINAL_COMMIT_TIMEOUT).await;
         };
         tokio::select! {
             ended = ending => ended?,
-            () = out_of_time => return Err(Stop::Stopping),
+            () = deadline => return Err(StopReason::Stopping),
         }
+        receipt.confirm();
         Ok(outcome.to_reply())
     }
 
-    /// Claims the operation, and says so.
-    async fn begin(
+    /// Marks the operation as started and stores its start events.
+    async fn record_start(
         &self,
         id: OperationId,
         task: &OperationTask,
         stored: Option<&RecordedOperation>,
         stop: &Shutdown,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), StopReason> {
         let store = self.executor.store();
         let notes = report::started(task, &self.settings);
-        let manager = &self.executor.inner.options.me;
-        let events: Vec<_> = notes.iter().map(|note| event(&self.claim, manager, note)).collect();
+        let manager = &self.executor.inner.options.manager_name;
+        let events: Vec<_> = notes
+            .iter()
+            .map(|note| task_event(&self.claim, manager, note))
+            .collect();
         match stored {
             Some(stored) => {
                 let progress = Progress {
@@ -134,35 +142,38 @@ impl Handover {
                     events,
                     ..Progress::default()
                 };
-                patiently(stop, || store.progress_commit(&self.claim, stored.graph, &progress)).await
+                retry_until_stopped(stop, || store.progress_commit(&self.claim, stored.graph, &progress)).await
             }
             None => {
-                let unstored = Unstored {
-                    begun: i32::from(task.retry_number == 0),
+                let unstored = UnstoredOperationCounts {
+                    started: i32::from(task.retry_number == 0),
                     ended: 0,
                 };
-                // The library has reported the first of them itself.
-                patiently(stop, || store.unstored_commit(&self.claim, unstored, &events[1..])).await
+                // The library has already sent the first event itself.
+                retry_until_stopped(stop, || {
+                    store.unstored_operations_commit(&self.claim, unstored, &events[1..])
+                })
+                .await
             }
         }
     }
 
-    /// Stores the outcome. What it means for the workflow is the library's decision.
-    async fn end(
+    /// Stores the outcome. The library decides how it affects the workflow.
+    async fn record_outcome(
         &self,
         id: OperationId,
         task: &OperationTask,
         stored: Option<&RecordedOperation>,
         outcome: &Outcome,
         stop: &Shutdown,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), StopReason> {
         let store = self.executor.store();
         let Some(stored) = stored else {
-            let unstored = Unstored {
-                begun: 0,
+            let unstored = UnstoredOperationCounts {
+                started: 0,
                 ended: i32::from(is_final(task, outcome)),
             };
-            return patiently(stop, || store.unstored_commit(&self.claim, unstored, &[])).await;
+            return retry_until_stopped(stop, || store.unstored_operations_commit(&self.claim, unstored, &[])).await;
         };
         let (result, error) = match outcome {
             Outcome::Succeeded(result) => (Some(result.clone()), None),
@@ -177,7 +188,7 @@ impl Handover {
             }],
             ..Progress::default()
         };
-        patiently(stop, || store.progress_commit(&self.claim, stored.graph, &progress)).await
+        retry_until_stopped(stop, || store.progress_commit(&self.claim, stored.graph, &progress)).await
     }
 }
 
@@ -190,16 +201,16 @@ fn transition(operation: OperationId, state: OperationState) -> Transition {
     }
 }
 
-/// The reply of an operation that has ended before this workflow was resumed.
-fn known_reply(stored: &RecordedOperation) -> Option<Value> {
-    let has_ended = stored.state == OperationState::ResponseSent || stored.state.is_end();
+/// Returns the reply of an operation that finished before this workflow was resumed.
+fn stored_reply(stored: &RecordedOperation) -> Option<Value> {
+    let has_ended = stored.state == OperationState::ResponseSent || stored.state.is_final();
     has_ended.then(|| match &stored.error {
         Some(error) => json!({"ok": false, "error": error}),
         None => json!({"ok": true, "result": stored.result}),
     })
 }
 
-/// Whether the library does not try it again, as far as can be told.
+/// Returns whether the library is expected not to retry the operation.
 fn is_final(task: &OperationTask, outcome: &Outcome) -> bool {
     match outcome {
         Outcome::Failed(error) if error.kind != ErrorKind::NonRecoverable => task

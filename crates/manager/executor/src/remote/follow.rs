@@ -1,0 +1,85 @@
+//! The owner's side of a central operation that another manager or worker may be running.
+
+use std::time::Instant;
+
+use conclave_auth::new_secret;
+use conclave_operations::Outcome;
+use conclave_store::{StoreError, retry_on_unavailable};
+
+use super::lease::{self, LeaseWatch};
+use super::{POLL_INTERVAL, outcome, wait_for_change};
+use crate::operation::Attempt;
+use crate::owners::TAKEOVER_GRACE_PERIOD;
+use crate::ring::Ring;
+
+/// The result of following an operation's task.
+pub(crate) enum FollowResult {
+    Ended(Outcome),
+    /// The operation has no task any more, and this manager must run it.
+    RunLocally {
+        was_started: bool,
+    },
+}
+
+impl Attempt {
+    /// Waits for the operation's task, and withdraws it if its worker is lost. With `workflows.spread_operations`, an
+    /// operation without a task is offered to the manager that the ring chooses for its node instance.
+    pub(crate) async fn follow_task(&self, is_resumed: bool) -> Result<FollowResult, StoreError> {
+        let options = &self.executor.inner.options;
+        let mut changes = self.executor.inner.remote_task_changes.subscribe();
+        let (mut was_started, mut lease) = (false, LeaseWatch::default());
+        let (mut alive_at, mut read_at) = (Instant::now(), Instant::now());
+        loop {
+            let task = retry_on_unavailable(|| options.store.remote_task_get(self.id)).await?;
+            let gap = std::mem::replace(&mut read_at, Instant::now()).elapsed();
+            let live = options.live.borrow().clone();
+            let Some(task) = task else {
+                let candidates = if options.spread_operations {
+                    self.executor.available(&live)
+                } else {
+                    Vec::new()
+                };
+                let chosen = Ring::of(&candidates).owner_of(&self.task.instance);
+                let Some(manager) = chosen.filter(|manager| *manager != options.manager_name) else {
+                    return Ok(FollowResult::RunLocally { was_started });
+                };
+                self.offer(manager, &new_secret(32), is_resumed || was_started).await?;
+                (alive_at, lease) = (Instant::now(), LeaseWatch::default());
+                wait_for_change(self.id, &mut changes, lease::POLL_INTERVAL).await;
+                continue;
+            };
+            // Plugin workflows choose their own operation IDs.
+            if task.execution != self.claim.id {
+                return Err(StoreError::Conflict(format!(
+                    "operation {} belongs to another execution",
+                    self.id
+                )));
+            }
+            // A manager without a leader does not know which others are alive.
+            if live.is_empty() || live.contains(&task.offer.worker) {
+                alive_at = Instant::now();
+            }
+            let is_lost = match task.renewals {
+                Some(renewals) => lease.has_expired(renewals, gap),
+                None => alive_at.elapsed() >= POLL_INTERVAL + TAKEOVER_GRACE_PERIOD,
+            };
+            match outcome(&task) {
+                None if !is_lost => wait_for_change(self.id, &mut changes, lease::POLL_INTERVAL).await,
+                // The loss of a machine does not count against the operation's retries.
+                None | Some(Outcome::Cancelled) => {
+                    if retry_on_unavailable(|| options.store.remote_task_withdraw(&self.claim, &task)).await?
+                        && task.taken_by.is_some()
+                    {
+                        let text = format!(
+                            "The operation was interrupted on {}; running it again",
+                            task.offer.worker
+                        );
+                        options.logs.send(self.services().line(Some("warning"), &text)).await;
+                    }
+                    was_started |= task.taken_by.is_some();
+                }
+                Some(outcome) => return Ok(FollowResult::Ended(outcome)),
+            }
+        }
+    }
+}

@@ -1,0 +1,439 @@
+//! Plans a deployment update: computes the new rows from the current rows and the new blueprint's plan. This module
+//! does no I/O.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+
+use conclave_blueprint::deployment::{DeploymentRequest, ManagerLookup, deployment_dependencies, deployment_plan};
+use conclave_blueprint::modification::{
+    Change, Changes, Modification, ModificationInput, ModificationKind, ModifiedInstance, modify,
+};
+use conclave_blueprint::plan::Node;
+use conclave_blueprint::topology::{Instance, InstanceRelationship};
+use conclave_blueprint::update::{Deployed, EntityIdSegment, EntityType, Step, Update};
+use conclave_blueprint::{Map, Plan, Value as PlanValue};
+use conclave_store::{DeploymentRows, NewNode, PlannedChanges, UpdateEnd, UpdateStart};
+use conclave_workflow::{Link, UpdateDiff};
+use serde_json::{Value, json};
+
+use crate::assumptions::{Assumptions, InputReference};
+use crate::error::{UpdateError, internal_error};
+use crate::modification::added_instance_rows;
+use crate::rows::{RandomSuffix, new_dependencies, new_node};
+
+/// The changes that an update would make.
+#[derive(Debug)]
+pub struct UpdatePlan {
+    /// All inputs of the new plan.
+    pub inputs: Value,
+    /// The resources that the inputs reference. The caller must verify that they exist.
+    pub references: Vec<InputReference>,
+    pub(super) start: UpdateStart,
+}
+
+impl UpdatePlan {
+    /// Returns the new deployment plan, with its inputs substituted.
+    #[must_use]
+    pub fn plan(&self) -> &Value {
+        &self.start.planned.plan
+    }
+}
+
+/// Plans an update. `parameters` are the workflow's parameters, and `declared` is the new blueprint's plan.
+pub(super) fn build_update_plan(
+    rows: &DeploymentRows,
+    declared: &Value,
+    parameters: &Value,
+    assumed: Assumptions,
+) -> Result<UpdatePlan, UpdateError> {
+    let deployment = &rows.deployment;
+    let before = stored_nodes(rows)?;
+    let plan = new_plan(rows, &before, declared, parameters, &assumed)?;
+    let section = |name: &str| PlanValue::from(&deployment[name]);
+    let map = |name: &str| section(name).as_map().cloned().unwrap_or_default();
+    let (description, outputs, workflows, groups) =
+        (section("description"), map("outputs"), map("workflows"), map("groups"));
+    let deployed = Deployed {
+        nodes: &before,
+        description: &description,
+        outputs: &outputs,
+        workflows: &workflows,
+        groups: &groups,
+    };
+    let update = Update::between(&deployed, &plan);
+    if !update.unsupported.is_empty() {
+        return Err(UpdateError::Unsupported(
+            update
+                .unsupported
+                .iter()
+                .map(Step::to_string)
+                .collect::<Vec<_>>()
+                .join(", "),
+        ));
+    }
+    let instances: Vec<Instance> = rows
+        .instances
+        .iter()
+        .cloned()
+        .map(serde_json::from_value)
+        .collect::<Result<_, _>>()
+        .map_err(internal_error)?;
+    let scaling_groups = map("scaling_groups");
+    let situation = ModificationInput {
+        nodes: &plan.nodes,
+        previous_nodes: &before,
+        scaling_groups: &scaling_groups,
+        instances: &instances,
+    };
+    let modification = modify(&situation, &rescaled(rows, &plan), &mut RandomSuffix)?;
+    let changes = InstanceChanges::new(&plan, &instances, &modification);
+    let dependencies = deployment_dependencies(&plan, &changes.instances(&modification))?;
+    let old_relationships: HashMap<&str, &Value> = rows
+        .nodes
+        .iter()
+        .filter_map(|row| Some((row["id"].as_str()?, &row["relationships"])))
+        .collect();
+    let nodes: Vec<NewNode> = plan
+        .nodes
+        .iter()
+        .map(|node| interim_node(node, &old_relationships))
+        .collect();
+    let plan_json = plan.to_json();
+    Ok(UpdatePlan {
+        references: assumed.into_references(),
+        inputs: plan_json["inputs"].clone(),
+        start: UpdateStart {
+            difference: serde_json::to_value(changes.difference(rows, &update.steps)).map_err(internal_error)?,
+            sections: json!({
+                "description": plan_json["description"], "inputs": plan_json["inputs"], "outputs": plan_json["outputs"],
+                "capabilities": plan_json["capabilities"], "workflows": plan_json["workflows"], "groups": plan_json["groups"], "resource_tags": plan_json["resource_tags"],
+                "scaling_groups": with_current_counts(&plan.scaling_groups, &scaling_groups).to_json(),
+                "runtime_only_evaluation": parameters["runtime_only_evaluation"] == Value::Bool(true),
+            }),
+            added: added_instance_rows(rows, &modification),
+            relationships: changes.interim_relationships()?,
+            dependencies: new_dependencies(&dependencies),
+            end: changes.end(&nodes, rows, &plan)?,
+            nodes,
+            planned: PlannedChanges {
+                steps: serde_json::to_value(&update.steps).map_err(internal_error)?,
+                node_instances: serde_json::to_value(&modification).map_err(internal_error)?,
+                plan: plan_json,
+            },
+        },
+    })
+}
+
+/// Converts the stored node rows to plan nodes.
+fn stored_nodes(rows: &DeploymentRows) -> Result<Vec<Node>, UpdateError> {
+    let node = |row: &Value| {
+        let mut node = row.clone();
+        node["name"] = row["id"].clone();
+        node["deployment_plugins_to_install"] = json!([]);
+        node["capabilities"] = json!({"scalable": {"properties": {
+            "current_instances": row["number_of_instances"], "planned_instances": row["planned_number_of_instances"],
+            "default_instances": row["deploy_number_of_instances"], "min_instances": row["min_number_of_instances"],
+            "max_instances": row["max_number_of_instances"],
+        }}});
+        serde_json::from_value(node).map_err(internal_error)
+    };
+    rows.nodes.iter().map(node).collect()
+}
+
+/// Returns the new blueprint's plan with the deployment's inputs and current instance counts.
+fn new_plan(
+    rows: &DeploymentRows,
+    before: &[Node],
+    declared: &Value,
+    parameters: &Value,
+    surroundings: &dyn ManagerLookup,
+) -> Result<Plan, UpdateError> {
+    let declared = Plan::from_json(declared).map_err(internal_error)?;
+    let values = |inputs: &Value| PlanValue::from(inputs).as_map().cloned().unwrap_or_default();
+    // Existing inputs that the new blueprint no longer declares are dropped. Inputs that the request supplies must be
+    // declared.
+    let mut inputs: Map = values(&rows.deployment["inputs"])
+        .iter()
+        .filter(|(name, _)| declared.inputs.contains_key(*name))
+        .map(|(name, value)| (name.clone(), value.clone()))
+        .collect();
+    for (name, value) in values(&parameters["inputs"]).iter() {
+        inputs.insert(name.clone(), value.clone());
+    }
+    let request = DeploymentRequest {
+        inputs,
+        runtime_only: parameters["runtime_only_evaluation"] == Value::Bool(true),
+        auto_correct: parameters["auto_correct_types"] == Value::Bool(true),
+        taken_ids: Vec::new(),
+    };
+    let created = deployment_plan(&declared, &request, surroundings, &mut RandomSuffix)?;
+    // The JSON round trip gives the plan the form that the database returns, so that the two plans can be compared.
+    let mut plan = Plan::from_json(&created.plan.to_json()).map_err(internal_error)?;
+    let before: HashMap<&str, &Node> = before.iter().map(|node| (&*node.name, node)).collect();
+    for node in &mut plan.nodes {
+        let Some(old) = before.get(&*node.name) else { continue };
+        let fixed_count = node.instances.get("deploy").filter(|count| !count.is_null()).cloned();
+        let existing = |key: &str| old.scalable().get(key).cloned().unwrap_or_default();
+        let (current, planned) = (existing("current_instances"), existing("planned_instances"));
+        let numbers = &mut node.capabilities.scalable.properties;
+        numbers.insert("current_instances", current);
+        numbers.insert("planned_instances", fixed_count.unwrap_or(planned));
+        if parameters["update_plugins"] == Value::Bool(false) {
+            node.plugins = std::sync::Arc::clone(&old.plugins);
+            node.plugins_to_install.clone_from(&old.plugins_to_install);
+        }
+    }
+    Ok(plan)
+}
+
+/// Returns the nodes for which the new blueprint specifies a different instance count.
+fn rescaled(rows: &DeploymentRows, plan: &Plan) -> Changes {
+    let existing: HashMap<&str, &Value> = rows
+        .nodes
+        .iter()
+        .filter_map(|row| Some((row["id"].as_str()?, &row["planned_number_of_instances"])))
+        .collect();
+    let changes = plan.nodes.iter().filter_map(|node| {
+        let planned = node.scalable().get("planned_instances")?.as_i64()?;
+        let existing = existing.get(&*node.name)?.as_i64()?;
+        let change = Change {
+            instances: u64::try_from(planned).unwrap_or(0),
+            ..Change::default()
+        };
+        (planned != existing).then(|| (node.name.clone(), change))
+    });
+    Changes(changes.collect())
+}
+
+/// Returns the new scaling groups with the current instance counts.
+fn with_current_counts(new: &Map, stored: &Map) -> PlanValue {
+    let mut groups = new.clone();
+    for (name, group) in groups.iter_mut() {
+        let existing = stored.get(name).and_then(|group| group.get("properties"));
+        let properties = group
+            .as_map_mut()
+            .and_then(|group| group.get_mut("properties")?.as_map_mut());
+        let (Some(existing), Some(properties)) = (existing, properties) else {
+            continue;
+        };
+        for key in ["current_instances", "planned_instances"] {
+            if let Some(count) = existing.get(key) {
+                properties.insert(key, count.clone());
+            }
+        }
+    }
+    groups.into()
+}
+
+/// Returns a node's row for the duration of the update. Removed relationships stay until the end, because they must be
+/// unlinked.
+fn interim_node(node: &Node, old_relationships: &HashMap<&str, &Value>) -> NewNode {
+    let mut new = new_node(node);
+    let old_relationships = old_relationships
+        .get(&*node.name)
+        .and_then(|relationships| relationships.as_array());
+    if let (Some(relationships), Some(old_relationships)) = (new.relationships.as_array_mut(), old_relationships) {
+        let is_kept = |old: &Value| {
+            let mut new = relationships.iter();
+            new.any(|new| new["type"] == old["type"] && new["target_id"] == old["target_id"])
+        };
+        let removed: Vec<Value> = old_relationships.iter().filter(|old| !is_kept(old)).cloned().collect();
+        relationships.extend(removed);
+    }
+    new
+}
+
+/// An instance that the update keeps.
+struct KeptInstance<'i> {
+    current: &'i Instance,
+    /// Its relationships after the update.
+    relationships: Vec<InstanceRelationship>,
+}
+
+/// The instances that the update adds, removes and keeps.
+struct InstanceChanges<'i> {
+    added: BTreeSet<&'i str>,
+    removed: BTreeSet<&'i str>,
+    kept: Vec<KeptInstance<'i>>,
+}
+
+impl<'i> InstanceChanges<'i> {
+    fn new(plan: &Plan, instances: &'i [Instance], modification: &'i Modification) -> Self {
+        let marked = |list: &'i [ModifiedInstance], mark: ModificationKind| -> BTreeSet<&'i str> {
+            let marked = list.iter().filter(|modified| modified.kind == Some(mark));
+            marked.map(|modified| &*modified.instance.id).collect()
+        };
+        let by_instance = |lists: [&'i [ModifiedInstance]; 2]| {
+            let mut found: HashMap<&str, Vec<&InstanceRelationship>> = HashMap::new();
+            for ModifiedInstance { instance, .. } in lists.into_iter().flatten() {
+                found.entry(&instance.id).or_default().extend(&instance.relationships);
+            }
+            found
+        };
+        let gained = by_instance([&modification.added_and_related, &modification.extended_and_related]);
+        let lost = by_instance([&modification.removed_and_related, &modification.reduced_and_related]);
+        let nodes: HashMap<&str, &Node> = plan.nodes.iter().map(|node| (&*node.name, node)).collect();
+        let removed = marked(&modification.removed_and_related, ModificationKind::Removed);
+        let kept = instances.iter().filter(|instance| !removed.contains(&*instance.id));
+        let kept = kept.map(|current| {
+            let [gained, lost] =
+                [&gained, &lost].map(|found| found.get(&*current.id).map(Vec::as_slice).unwrap_or_default());
+            let retained = current
+                .relationships
+                .iter()
+                .filter(|candidate| !lost.contains(candidate));
+            let all: Vec<&InstanceRelationship> = retained.chain(gained.iter().copied()).collect();
+            let node = nodes.get(&*current.node_id);
+            KeptInstance {
+                current,
+                relationships: node.map(|node| in_declared_order(node, &all)).unwrap_or_default(),
+            }
+        });
+        Self {
+            kept: kept.collect(),
+            added: marked(&modification.added_and_related, ModificationKind::Added),
+            removed,
+        }
+    }
+
+    /// Returns all instances as they will be after the update.
+    fn instances(&self, modification: &Modification) -> Vec<Instance> {
+        let kept = self.kept.iter().map(|kept| Instance {
+            relationships: kept.relationships.clone(),
+            ..kept.current.clone()
+        });
+        let added = modification.added_and_related.iter().filter(|one| one.kind.is_some());
+        kept.chain(added.map(|one| one.instance.clone())).collect()
+    }
+
+    fn difference(&self, rows: &DeploymentRows, steps: &[Step]) -> UpdateDiff {
+        let changed = steps
+            .iter()
+            .filter_map(|step| match (step.entity_type, step.entity_id.as_slice()) {
+                (
+                    EntityType::Property | EntityType::Operation,
+                    [EntityIdSegment::Name(section), EntityIdSegment::Name(node), ..],
+                ) => (&**section == "nodes").then_some(&**node),
+                _ => None,
+            });
+        let changed: HashSet<&str> = changed.collect();
+        let text = |id: &&str| (*id).to_owned();
+        let started = rows.instances.iter().filter(|row| row["state"] == "started");
+        let mut difference = UpdateDiff {
+            added: self.added.iter().map(text).collect(),
+            removed: self.removed.iter().map(text).collect(),
+            started: started
+                .filter_map(|row| row["id"].as_str())
+                .map(str::to_owned)
+                .collect(),
+            ..UpdateDiff::default()
+        };
+        for KeptInstance { current, relationships } in &self.kept {
+            if changed.contains(&*current.node_id) {
+                difference.changed.insert(current.id.to_string());
+            }
+            let link = |relationship: &InstanceRelationship| Link {
+                source: current.id.to_string(),
+                target: relationship.target_id.to_string(),
+                type_name: relationship.type_name.to_string(),
+            };
+            let new = relationships
+                .iter()
+                .filter(|candidate| !current.relationships.contains(candidate));
+            let new = new.filter(|candidate| !self.added.contains(&*candidate.target_id));
+            difference.extended.extend(new.map(link));
+            let old = current
+                .relationships
+                .iter()
+                .filter(|candidate| !relationships.contains(candidate));
+            let old = old.filter(|candidate| !self.removed.contains(&*candidate.target_id));
+            difference.reduced.extend(old.map(link));
+        }
+        difference
+    }
+
+    /// Returns the instances that gain relationships, each with both its old and its new relationships for the duration
+    /// of the update.
+    fn interim_relationships(&self) -> Result<Vec<(String, Value)>, UpdateError> {
+        let extended = self.kept.iter().filter_map(|KeptInstance { current, relationships }| {
+            let new = relationships
+                .iter()
+                .filter(|candidate| !current.relationships.contains(candidate));
+            let all: Vec<&InstanceRelationship> = current.relationships.iter().chain(new).collect();
+            (all.len() > current.relationships.len()).then_some((current, all))
+        });
+        extended
+            .map(|(current, all)| {
+                Ok((
+                    current.id.to_string(),
+                    serde_json::to_value(all).map_err(internal_error)?,
+                ))
+            })
+            .collect()
+    }
+
+    fn end(&self, nodes: &[NewNode], rows: &DeploymentRows, plan: &Plan) -> Result<UpdateEnd, UpdateError> {
+        let kept = self
+            .kept
+            .iter()
+            .filter(|kept| kept.relationships != kept.current.relationships);
+        let instance = |kept: &KeptInstance<'_>| {
+            let relationships = serde_json::to_value(&kept.relationships).map_err(internal_error)?;
+            Ok((kept.current.id.to_string(), relationships))
+        };
+        let known: HashSet<&str> = nodes.iter().map(|node| node.id.as_str()).collect();
+        let removed = rows
+            .nodes
+            .iter()
+            .filter_map(|row| row["id"].as_str())
+            .filter(|id| !known.contains(id));
+        let both = plan.nodes.iter().zip(nodes);
+        let relationships = both.filter_map(|(node, interim)| {
+            let count = interim.relationships.as_array().map_or(0, Vec::len);
+            (count > node.relationships.len()).then(|| (interim.id.clone(), new_node(node).relationships))
+        });
+        Ok(UpdateEnd {
+            removed_nodes: removed.map(str::to_owned).collect(),
+            removed_instances: self.removed.iter().map(|id| (*id).to_owned()).collect(),
+            nodes: relationships.collect(),
+            instances: kept.map(instance).collect::<Result<_, UpdateError>>()?,
+        })
+    }
+}
+
+/// Returns the relationships that the node declares, in declaration order. A relationship whose declared type has
+/// changed gets the new type.
+fn in_declared_order(node: &Node, all: &[&InstanceRelationship]) -> Vec<InstanceRelationship> {
+    let is_declared = |candidate: &InstanceRelationship| {
+        let mut declared = node.relationships.iter();
+        declared
+            .any(|declared| declared.target_id == candidate.target_name && declared.type_name == candidate.type_name)
+    };
+    let mut ordered: Vec<InstanceRelationship> = Vec::new();
+    for declared in &node.relationships {
+        let existing = || {
+            all.iter()
+                .filter(|candidate| candidate.target_name == declared.target_id)
+        };
+        let mut same = existing()
+            .filter(|candidate| candidate.type_name == declared.type_name)
+            .peekable();
+        let found: Vec<InstanceRelationship> = if same.peek().is_some() {
+            same.map(|candidate| (*candidate).clone()).collect()
+        } else {
+            let retyped =
+                existing()
+                    .filter(|candidate| !is_declared(candidate))
+                    .map(|candidate| InstanceRelationship {
+                        type_name: declared.type_name.clone(),
+                        ..(*candidate).clone()
+                    });
+            retyped.collect()
+        };
+        for relationship in found {
+            if !ordered.contains(&relationship) {
+                ordered.push(relationship);
+            }
+        }
+    }
+    ordered
+}
