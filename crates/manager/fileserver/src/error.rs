@@ -1,4 +1,4 @@
-//! Refusals, in the shape that Cloudify's clients know (docs/reference/rest-api.md#errors).
+//! Error responses in the format that Cloudify's clients expect (docs/reference/rest-api.md#errors).
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
@@ -9,22 +9,22 @@ use conclave_store::StoreError;
 use http::StatusCode;
 use serde_json::json;
 
-/// Why a request was refused.
+/// The reason a file server request failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FileServerError {
-    /// There is nothing, or nothing that anybody may see.
+    /// The path does not exist or is not visible.
     #[error("{0} was not found")]
     NotFound(String),
-    /// The path names a folder and the request a file.
+    /// The request is for a file, but the path is a directory.
     #[error("{0} is a directory: add a trailing slash to list it")]
-    IsFolder(String),
-    /// Nobody may write there.
+    IsDirectory(String),
+    /// The path is read-only for all callers.
     #[error("{0} is read-only: only deployment files can be written")]
     ReadOnly(String),
-    /// What is written now would be replaced.
+    /// A snapshot restore is in progress and would overwrite the write.
     #[error("a snapshot is being restored: `cfy snapshots status` shows when it has finished")]
     Restoring,
-    /// The body is not what it has to be.
+    /// The request body is invalid.
     #[error("the upload was rejected, and nothing was changed: {0}")]
     BadUpload(String),
     #[error(transparent)]
@@ -37,63 +37,63 @@ pub(crate) enum FileServerError {
     Store(#[from] StoreError),
     #[error(transparent)]
     Files(#[from] FileSyncError),
-    /// The node's own disk refused.
-    #[error("{what}: {source}")]
+    /// A local I/O operation failed.
+    #[error("{action}: {source}")]
     System {
-        /// What was tried.
-        what: &'static str,
-        /// The system's answer.
+        /// The action that failed.
+        action: &'static str,
+        /// The underlying I/O error.
         source: std::io::Error,
     },
 }
 
 impl FileServerError {
-    /// Whether the database went away while it was read.
-    pub(crate) fn is_interrupted(&self) -> bool {
+    /// Returns whether the database became unavailable during a read.
+    pub(crate) fn is_database_unavailable(&self) -> bool {
         matches!(self, Self::Auth(AuthError::Store(error)) | Self::Store(error) if error.is_unavailable())
     }
 
-    pub(crate) fn system(what: &'static str) -> impl FnOnce(std::io::Error) -> Self {
-        move |source| Self::System { what, source }
+    pub(crate) fn system(action: &'static str) -> impl FnOnce(std::io::Error) -> Self {
+        move |source| Self::System { action, source }
     }
 
     fn status(&self) -> (StatusCode, &'static str) {
         const NOT_FOUND: (StatusCode, &str) = (StatusCode::NOT_FOUND, "not_found_error");
-        const BAD: (StatusCode, &str) = (StatusCode::BAD_REQUEST, "bad_parameters_error");
+        const BAD_REQUEST: (StatusCode, &str) = (StatusCode::BAD_REQUEST, "bad_parameters_error");
         const UNAVAILABLE: (StatusCode, &str) = (StatusCode::SERVICE_UNAVAILABLE, "service_unavailable");
-        const DEFECT: (StatusCode, &str) = (StatusCode::INTERNAL_SERVER_ERROR, "internal_server_error");
+        const INTERNAL: (StatusCode, &str) = (StatusCode::INTERNAL_SERVER_ERROR, "internal_server_error");
         match self {
-            Self::NotFound(_) | Self::IsFolder(_) | Self::Files(FileSyncError::NotFound(_)) => NOT_FOUND,
+            Self::NotFound(_) | Self::IsDirectory(_) | Self::Files(FileSyncError::NotFound(_)) => NOT_FOUND,
             Self::ReadOnly(_) | Self::Auth(AuthError::Forbidden(_)) => (StatusCode::FORBIDDEN, "forbidden_error"),
             Self::Auth(AuthError::Unauthorized(_)) => (StatusCode::UNAUTHORIZED, "unauthorized_error"),
-            Self::Auth(AuthError::Undecided) => UNAVAILABLE,
+            Self::Auth(AuthError::LdapUnavailable) => UNAVAILABLE,
             Self::Auth(AuthError::Store(error)) | Self::Store(error) => match error {
                 StoreError::NotFound(_) => NOT_FOUND,
                 StoreError::Unavailable(_) | StoreError::UnknownOutcome => UNAVAILABLE,
-                _ => DEFECT,
+                _ => INTERNAL,
             },
-            Self::Archive(ArchiveError::System { source, .. }) if is_full(source) => UNAVAILABLE,
+            Self::Archive(ArchiveError::System { source, .. }) if is_disk_full(source) => UNAVAILABLE,
             Self::Restoring => (StatusCode::SERVICE_UNAVAILABLE, "in_snapshot_restore_error"),
-            Self::BadUpload(_) | Self::Archive(_) => BAD,
+            Self::BadUpload(_) | Self::Archive(_) => BAD_REQUEST,
             Self::Files(error) | Self::Receive(ReceiveError::Disk(error)) => match error {
-                FileSyncError::Path { .. } | FileSyncError::Refused(..) => BAD,
+                FileSyncError::Path { .. } | FileSyncError::Rejected(..) => BAD_REQUEST,
                 FileSyncError::Conflict(_) => (StatusCode::CONFLICT, "conflict_error"),
                 FileSyncError::TooFewCopies { .. }
                 | FileSyncError::Consensus(_)
                 | FileSyncError::ContentMissing(_)
                 | FileSyncError::DiskFull { .. }
-                | FileSyncError::CutOff => UNAVAILABLE,
-                _ => DEFECT,
+                | FileSyncError::Interrupted => UNAVAILABLE,
+                _ => INTERNAL,
             },
-            Self::Receive(_) => BAD,
-            Self::System { source, .. } if is_full(source) => UNAVAILABLE,
-            Self::System { .. } => DEFECT,
+            Self::Receive(_) => BAD_REQUEST,
+            Self::System { source, .. } if is_disk_full(source) => UNAVAILABLE,
+            Self::System { .. } => INTERNAL,
         }
     }
 }
 
-/// Somebody else has taken the room that was there a moment ago.
-fn is_full(error: &std::io::Error) -> bool {
+/// Returns whether the disk is full. Another writer may have used up the space since the free-space check.
+fn is_disk_full(error: &std::io::Error) -> bool {
     use std::io::ErrorKind::{QuotaExceeded, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded)
 }
@@ -106,11 +106,11 @@ impl IntoResponse for FileServerError {
             tracing::warn!(message, "a file server request failed");
         }
         if status == StatusCode::INTERNAL_SERVER_ERROR {
-            // Paths and statements are for whoever reads the log.
+            // The details may contain paths and SQL statements, so they only go to the manager log.
             message = "internal error; see the manager's log for details".into();
         }
         let body = json!({"message": message, "error_code": code, "server_traceback": null});
-        let again = (status == StatusCode::SERVICE_UNAVAILABLE).then_some([(http::header::RETRY_AFTER, "1")]);
-        (status, again, Json(body)).into_response()
+        let retry_after = (status == StatusCode::SERVICE_UNAVAILABLE).then_some([(http::header::RETRY_AFTER, "1")]);
+        (status, retry_after, Json(body)).into_response()
     }
 }

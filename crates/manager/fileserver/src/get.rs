@@ -1,4 +1,4 @@
-//! Reading a file.
+//! Handles downloads.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -12,72 +12,73 @@ use futures::TryStreamExt;
 use http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use serde::Deserialize;
 
-use crate::conditional::{Selected, Verdict, judge, whole_seconds};
+use crate::conditional::{ConditionalOutcome, FileVersion, evaluate_conditions, http_time};
+use crate::directory;
 use crate::error::FileServerError;
-use crate::folder;
-use crate::place::Place;
-use crate::{FileServer, encoded};
+use crate::resource_path::ResourcePath;
+use crate::{FileServer, encoded_path};
 
-/// Links on the way to a file.
+/// Maximum number of symbolic links to follow when resolving a path.
 const LINKS_MAX: usize = 8;
 
 #[derive(Deserialize)]
-pub(crate) struct Wanted {
-    /// A folder as an archive.
-    #[serde(default, deserialize_with = "crate::flag")]
+pub(crate) struct DownloadParams {
+    /// Whether to return a directory as an archive.
+    #[serde(default, deserialize_with = "crate::deserialize_flag")]
     archive: bool,
 }
 
-/// Answers GET and HEAD.
-pub(crate) async fn answer(
+/// Handles GET and HEAD.
+pub(crate) async fn download(
     State(server): State<FileServer>,
-    Query(wanted): Query<Wanted>,
-    Extension(from): Extension<SocketAddr>,
+    Query(params): Query<DownloadParams>,
+    Extension(client): Extension<SocketAddr>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, FileServerError> {
-    let (place, sight) = server.readable(encoded(&uri), &headers, from.ip()).await?;
-    server.sync_with_operations(&place).await;
-    let missing = || FileServerError::NotFound(place.path.to_string());
-    // Agents ask for a deployment's folder before anything is in it.
+    let (target, filter) = server.authorize_read(encoded_path(&uri), &headers, client.ip()).await?;
+    server.sync_with_operations(&target).await;
+    let missing = || FileServerError::NotFound(target.path.to_string());
+    // Agents request a deployment's directory before it contains any files.
     let empty = || {
-        place
-            .is_deployment()
-            .then(|| (place.path.clone(), Entry::Directory { mode: 0o755 }))
+        target
+            .is_deployment_root()
+            .then(|| (target.path.clone(), Entry::Directory { mode: 0o755 }))
     };
-    let (path, found) = resolve(&server, &place)
-        .or_else(|| empty().filter(|_| sight.is_recorded))
+    let (path, found) = resolve(&server, &target)
+        .or_else(|| empty().filter(|_| filter.exists_in_database))
         .ok_or_else(missing)?;
-    match (found, place.as_folder) {
-        (Entry::Directory { .. }, true) if wanted.archive => folder::archive(&server, &path, &sight).await,
-        (Entry::Directory { .. }, true) => folder::list(&server, &path, &sight),
-        (Entry::Directory { .. }, false) => Err(FileServerError::IsFolder(place.path.to_string())),
+    match (found, target.is_dir) {
+        (Entry::Directory { .. }, true) if params.archive => directory::archive(&server, &path, &filter).await,
+        (Entry::Directory { .. }, true) => directory::list(&server, &path, &filter),
+        (Entry::Directory { .. }, false) => Err(FileServerError::IsDirectory(target.path.to_string())),
         (Entry::File(_), false) => {
             let reader = server.files.open(&path).await?;
-            Ok(file(&path, reader, &headers))
+            Ok(file_response(&path, reader, &headers))
         }
         _ => Err(missing()),
     }
 }
 
-/// What is at a place, behind links. A link leads only to where the same readers may read: asking for one place must not show another's.
-fn resolve(server: &FileServer, place: &Place) -> Option<(FilePath, Entry)> {
-    let mut path = place.path.clone();
+/// Resolves a path, following symbolic links. A link is only followed if its target has the same access rule, so that
+/// it cannot expose files that the caller may not read.
+fn resolve(server: &FileServer, requested: &ResourcePath) -> Option<(FilePath, Entry)> {
+    let mut path = requested.path.clone();
     for _ in 0..LINKS_MAX {
         let found = server.files.entry(&path)?;
         let Entry::Symlink { target } = &found.entry else {
             return Some((path, found.entry));
         };
-        path = behind(&path, target.as_bytes())?;
-        if Place::at(path.clone(), false)?.readers != place.readers {
+        path = resolve_link(&path, target.as_bytes())?;
+        if ResourcePath::from_path(path.clone(), false)?.read_access != requested.read_access {
             return None;
         }
     }
     None
 }
 
-/// Where a link points, by its words.
-fn behind(link: &FilePath, target: &[u8]) -> Option<FilePath> {
+/// Resolves a link's target lexically, relative to the directory of the link.
+fn resolve_link(link: &FilePath, target: &[u8]) -> Option<FilePath> {
     let mut parts: Vec<&[u8]> = link.as_bytes().split(|byte| *byte == b'/').collect();
     parts.pop();
     for part in target.split(|byte| *byte == b'/') {
@@ -90,66 +91,70 @@ fn behind(link: &FilePath, target: &[u8]) -> Option<FilePath> {
     FilePath::new(parts.join(&b'/')).ok()
 }
 
-/// The file, or what of it the client wants.
-fn file(path: &FilePath, reader: FileReader, headers: &HeaderMap) -> Response {
-    let selected = Selected {
-        tag: format!("\"{}\"", reader.content()),
-        modified: whole_seconds(reader.modified().seconds),
+/// Builds the response for a file, honouring conditional and range headers.
+fn file_response(path: &FilePath, reader: FileReader, headers: &HeaderMap) -> Response {
+    let version = FileVersion {
+        etag: format!("\"{}\"", reader.content()),
+        modified: http_time(reader.modified().seconds),
         size: reader.size(),
     };
-    let (status, part) = match judge(headers, &selected) {
-        Verdict::Whole => (StatusCode::OK, Some(0..selected.size)),
-        Verdict::Part(part) => (StatusCode::PARTIAL_CONTENT, Some(part)),
-        Verdict::NotModified => (StatusCode::NOT_MODIFIED, None),
-        Verdict::OtherVersion => (StatusCode::PRECONDITION_FAILED, None),
-        Verdict::OutOfRange => (StatusCode::RANGE_NOT_SATISFIABLE, None),
+    let (status, range) = match evaluate_conditions(headers, &version) {
+        ConditionalOutcome::Full => (StatusCode::OK, Some(0..version.size)),
+        ConditionalOutcome::Partial(range) => (StatusCode::PARTIAL_CONTENT, Some(range)),
+        ConditionalOutcome::NotModified => (StatusCode::NOT_MODIFIED, None),
+        ConditionalOutcome::PreconditionFailed => (StatusCode::PRECONDITION_FAILED, None),
+        ConditionalOutcome::RangeNotSatisfiable => (StatusCode::RANGE_NOT_SATISFIABLE, None),
     };
-    let mut response = match &part {
-        Some(part) => body(path, &reader, part).into_response(),
+    let mut response = match &range {
+        Some(range) => body(path, &reader, range).into_response(),
         None => ().into_response(),
     };
     *response.status_mut() = status;
     let headers = response.headers_mut();
-    let mut put = |name, value: String| {
-        // All of them are made of digits, hexadecimal digits and letters.
+    let mut set_header = |name, value: String| {
+        // These values contain only printable ASCII, so the conversion does not fail.
         if let Ok(value) = HeaderValue::from_str(&value) {
             headers.insert(name, value);
         }
     };
-    put(header::ETAG, selected.tag.clone());
-    put(header::LAST_MODIFIED, httpdate::fmt_http_date(selected.modified));
-    put(header::ACCEPT_RANGES, "bytes".into());
-    // What users have put there is no page of the API's: it runs nothing, and is of no origin.
-    put(header::CONTENT_SECURITY_POLICY, "sandbox".into());
-    put(header::X_CONTENT_TYPE_OPTIONS, "nosniff".into());
-    match (status, part) {
+    set_header(header::ETAG, version.etag.clone());
+    set_header(header::LAST_MODIFIED, httpdate::fmt_http_date(version.modified));
+    set_header(header::ACCEPT_RANGES, "bytes".into());
+    // Browsers must not treat user content as a page of the API. The sandbox policy blocks scripts and gives the
+    // content an opaque origin.
+    set_header(header::CONTENT_SECURITY_POLICY, "sandbox".into());
+    set_header(header::X_CONTENT_TYPE_OPTIONS, "nosniff".into());
+    match (status, range) {
         (StatusCode::PARTIAL_CONTENT, Some(Range { start, end })) => {
-            put(
+            set_header(
                 header::CONTENT_RANGE,
-                format!("bytes {start}-{}/{}", end - 1, selected.size),
+                format!("bytes {start}-{}/{}", end - 1, version.size),
             );
-            put(header::CONTENT_LENGTH, (end - start).to_string());
-            put(header::CONTENT_TYPE, kind(path));
+            set_header(header::CONTENT_LENGTH, (end - start).to_string());
+            set_header(header::CONTENT_TYPE, content_type(path));
         }
-        (_, Some(part)) => {
-            put(header::CONTENT_LENGTH, (part.end - part.start).to_string());
-            put(header::CONTENT_TYPE, kind(path));
+        (_, Some(range)) => {
+            set_header(header::CONTENT_LENGTH, (range.end - range.start).to_string());
+            set_header(header::CONTENT_TYPE, content_type(path));
         }
-        (StatusCode::RANGE_NOT_SATISFIABLE, None) => put(header::CONTENT_RANGE, format!("bytes */{}", selected.size)),
+        (StatusCode::RANGE_NOT_SATISFIABLE, None) => {
+            set_header(header::CONTENT_RANGE, format!("bytes */{}", version.size))
+        }
         _ => {}
     }
     response
 }
 
-/// By its name: contents are not looked at.
-fn kind(path: &FilePath) -> String {
+/// Guesses the content type from the file name. The contents are not inspected.
+fn content_type(path: &FilePath) -> String {
     let name = String::from_utf8_lossy(path.name()).into_owned();
     mime_guess::from_path(name).first_or_octet_stream().to_string()
 }
 
-/// The bytes, verified piece by piece. When one cannot be had, the connection breaks off: the client sees that it lacks something.
-fn body(path: &FilePath, reader: &FileReader, part: &Range<u64>) -> Body {
+/// Streams a byte range, verifying each chunk. If a chunk is unavailable, the connection is aborted, so the client
+/// notices that the download is incomplete.
+fn body(path: &FilePath, reader: &FileReader, range: &Range<u64>) -> Body {
     let path = path.clone();
-    let pieces = reader.read_range(part.start, part.end - part.start);
-    Body::from_stream(pieces.inspect_err(move |error| tracing::warn!(%path, %error, "a download was interrupted")))
+    let chunks = reader.read_range(range.start, range.end - range.start);
+    Body::from_stream(chunks.inspect_err(move |error| tracing::warn!(%path, %error, "a download was interrupted")))
 }

@@ -1,14 +1,15 @@
-//! The file server behind `/resources`, on 53333 and 443 (docs/reference/files.md#the-file-server): resource files for whoever may have them.
+//! The file server behind `/resources`, on ports 53333 and 443 (docs/reference/files.md#the-file-server). It serves
+//! resource files to authorized callers.
 //!
-//! A file is served from the version that the manifest names, whole or in ranges, and what this node lacks of it streams from a peer.
-//! It knows paths, tenants and HTTP; what the files mean it does not know, nor how they come to be on every node.
+//! A file is served at the version listed in the manifest, completely or by range. Content that this node lacks is
+//! streamed from a peer. This crate handles paths, tenants and HTTP. It does not interpret the files or replicate them.
 
 mod conditional;
+mod directory;
 mod error;
-mod folder;
 mod get;
-mod place;
-mod sight;
+mod resource_path;
+mod visibility;
 mod write;
 
 use std::net::{IpAddr, SocketAddr};
@@ -19,7 +20,7 @@ use axum::extract::{DefaultBodyLimit, State};
 use axum::routing::get;
 use axum::{Extension, Json, Router};
 use conclave_auth::Authenticator;
-use conclave_filesync::{Budget, FileSync};
+use conclave_filesync::{FileSync, UploadLimits};
 use conclave_store::Store;
 use conclave_workdirs::Workdirs;
 use http::HeaderMap;
@@ -27,130 +28,144 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::error::FileServerError;
-use crate::place::{Place, Readers, Things};
-use crate::sight::Sight;
+use crate::resource_path::{ReadAccess, ResourceKind, ResourcePath};
+use crate::visibility::VisibilityFilter;
 
-/// An upload through the file server, in bytes.
+/// Maximum size of an upload to the file server, in bytes.
 const UPLOAD_BYTES_MAX: usize = 10 << 30;
-/// What one may cost.
-const UPLOAD: Budget = Budget {
-    bytes: UPLOAD_BYTES_MAX as u64,
-    time: Duration::from_secs(4 * 3600),
+/// Size and time limits for one upload.
+const UPLOAD_BUDGET: UploadLimits = UploadLimits {
+    max_bytes: UPLOAD_BYTES_MAX as u64,
+    timeout: Duration::from_secs(4 * 3600),
 };
 
-/// What the file server is made of. Cheap to clone.
+/// Shared state of the file server. Cheap to clone.
 #[derive(Clone)]
 pub struct FileServer {
-    /// The files.
+    /// The replicated file store.
     pub files: FileSync,
-    /// The record: which tenants there are, and who sees what.
+    /// The database, used to look up tenants and resource visibility.
     pub store: Store,
-    /// Who is who.
+    /// Verifies passwords and tokens.
     pub authenticator: Authenticator,
-    /// The local copies of deployments' files, which running operations read and write.
+    /// The local working directories of deployments, which running operations read and write.
     pub workdirs: Workdirs,
-    /// Where uploads lie until they are whole.
+    /// Directory in which uploads are staged until they are complete.
     pub work_dir: PathBuf,
 }
 
-/// Its routes.
+/// Returns the file server's routes.
 pub fn router(server: FileServer) -> Router {
-    let methods = get(get::answer)
+    let methods = get(get::download)
         .put(write::put)
         .post(write::put)
         .delete(write::delete)
         .layer(DefaultBodyLimit::max(UPLOAD_BYTES_MAX));
     Router::new()
         .route("/resources/{*path}", methods)
-        .route("/api/v3.1/file-server-auth", get(for_proxy))
+        .route("/api/v3.1/file-server-auth", get(authorize_for_proxy))
         .with_state(server)
 }
 
-/// Tells a proxy that serves files by itself whether to let a request through.
-async fn for_proxy(
+/// Authorizes a request on behalf of a reverse proxy that serves the files itself.
+async fn authorize_for_proxy(
     State(server): State<FileServer>,
-    Extension(from): Extension<SocketAddr>,
+    Extension(client): Extension<SocketAddr>,
     headers: HeaderMap,
 ) -> Result<Json<serde_json::Value>, FileServerError> {
-    let said = |name| headers.get(name).and_then(|value| value.to_str().ok());
-    let uri: http::Uri = said("x-original-uri")
+    let header_value = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    let uri: http::Uri = header_value("x-original-uri")
         .and_then(|uri| uri.parse().ok())
         .unwrap_or_default();
-    match said("x-original-method") {
-        None | Some("GET" | "HEAD") => drop(server.readable(encoded(&uri), &headers, from.ip()).await?),
-        Some(_) => drop(server.writable(encoded(&uri), &headers, from.ip()).await?),
+    match header_value("x-original-method") {
+        None | Some("GET" | "HEAD") => drop(server.authorize_read(encoded_path(&uri), &headers, client.ip()).await?),
+        Some(_) => drop(
+            server
+                .authorize_write(encoded_path(&uri), &headers, client.ip())
+                .await?,
+        ),
     }
     Ok(Json(serde_json::json!({})))
 }
 
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 impl FileServer {
-    /// The place that a request names, and what the caller sees there.
-    async fn readable(
+    /// Authorizes a read. Returns the requested path and a filter for the entries that the caller may see there.
+    async fn authorize_read(
         &self,
-        encoded: &str,
+        encoded_path: &str,
         headers: &HeaderMap,
-        from: IpAddr,
-    ) -> Result<(Place, Sight), FileServerError> {
-        let place = self.place(encoded)?;
-        if place.readers == Readers::Anybody {
-            return Ok((place, Sight::whole()));
+        client: IpAddr,
+    ) -> Result<(ResourcePath, VisibilityFilter), FileServerError> {
+        let target = self.parse_path(encoded_path)?;
+        if target.read_access == ReadAccess::Public {
+            return Ok((target, VisibilityFilter::allow_all()));
         }
-        // Cloudify's library does not ask again: a failover would fail the operation that wants its script.
-        let end = Instant::now() + self.store.patience();
+        // Retry while the database is unavailable. Cloudify's library does not retry, so a failover would otherwise
+        // fail an operation that is downloading its script.
+        let deadline = Instant::now() + self.store.timeout();
         loop {
-            let look = async {
-                self.sight(&self.authenticator.authenticate(headers, from).await?, &place)
+            let attempt = async {
+                self.visibility_filter(&self.authenticator.authenticate(headers, client).await?, &target)
                     .await
             };
-            match look.await {
-                Err(error) if error.is_interrupted() && Instant::now() < end => tokio::time::sleep(PAUSE).await,
-                sight => return Ok((place, sight?)),
+            match attempt.await {
+                Err(error) if error.is_database_unavailable() && Instant::now() < deadline => {
+                    tokio::time::sleep(RETRY_INTERVAL).await
+                }
+                filter => return Ok((target, filter?)),
             }
         }
     }
 
-    /// The place that a request names, if the caller may write it.
-    async fn writable(&self, encoded: &str, headers: &HeaderMap, from: IpAddr) -> Result<Place, FileServerError> {
-        let place = self.place(encoded)?;
-        let principal = self.authenticator.authenticate(headers, from).await?;
-        let Some(tenant) = place.writable_in() else {
-            return Err(FileServerError::ReadOnly(place.path.to_string()));
+    /// Authorizes a write and returns the requested path.
+    async fn authorize_write(
+        &self,
+        encoded_path: &str,
+        headers: &HeaderMap,
+        client: IpAddr,
+    ) -> Result<ResourcePath, FileServerError> {
+        let target = self.parse_path(encoded_path)?;
+        let principal = self.authenticator.authenticate(headers, client).await?;
+        let Some(tenant) = target.writable_tenant() else {
+            return Err(FileServerError::ReadOnly(target.path.to_string()));
         };
-        self.sight(&principal, &place).await?;
+        self.visibility_filter(&principal, &target).await?;
         principal.authorize("deployment_update", Some(tenant))?;
         if self.store.is_restoring().await? {
             return Err(FileServerError::Restoring);
         }
-        Ok(place)
+        Ok(target)
     }
 
-    /// Makes the store agree with the directory of an operation that is running on this node, if the place is in one.
-    async fn sync_with_operations(&self, place: &Place) {
-        if let Readers::Of(Things::Deployments(tenant), Some(deployment)) = &place.readers {
+    /// If the path belongs to a deployment with an operation running on this node, syncs the file store with that
+    /// operation's working directory.
+    async fn sync_with_operations(&self, target: &ResourcePath) {
+        if let ReadAccess::Resource(ResourceKind::Deployments(tenant), Some(deployment)) = &target.read_access {
             self.workdirs.sync_resources(tenant, deployment).await;
         }
     }
 
-    fn place(&self, encoded: &str) -> Result<Place, FileServerError> {
-        Place::of(encoded).ok_or_else(|| FileServerError::NotFound(encoded.to_owned()))
+    fn parse_path(&self, encoded_path: &str) -> Result<ResourcePath, FileServerError> {
+        ResourcePath::parse(encoded_path).ok_or_else(|| FileServerError::NotFound(encoded_path.to_owned()))
     }
 }
 
-/// What follows `/resources/` in a request, as it was sent: names are bytes, and need not be UTF-8 when they are decoded.
-fn encoded(uri: &http::Uri) -> &str {
+/// Returns the part of the request path after `/resources/`, still percent-encoded. File names are bytes and may not be
+/// valid UTF-8 once decoded.
+fn encoded_path(uri: &http::Uri) -> &str {
     let path = uri.path();
     path.strip_prefix("/resources/").unwrap_or(path)
 }
 
-/// A flag of a query: Cloudify's library writes `True` and `yes`.
-fn flag<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
-    let said = String::deserialize(deserializer)?.to_lowercase();
-    match said.as_str() {
+/// Deserializes a boolean query parameter. Cloudify's library sends `True` and `yes`.
+fn deserialize_flag<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+    let value = String::deserialize(deserializer)?.to_lowercase();
+    match value.as_str() {
         "yes" | "true" | "1" => Ok(true),
         "no" | "false" | "0" | "" => Ok(false),
-        _ => Err(serde::de::Error::custom(format!("{said:?} is not a boolean"))),
+        _ => Err(serde::de::Error::custom(format!("{value:?} is not a boolean"))),
     }
 }
 
@@ -158,14 +173,14 @@ fn flag<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<bool, D::Er
 mod tests {
     use serde_json::json;
 
-    use super::flag;
+    use super::deserialize_flag;
 
     #[test]
-    fn flags_are_read_as_clients_write_them() {
+    fn flags_accept_the_spellings_that_clients_send() {
         assert_eq!(
-            ["yes", "True", "no", ""].map(|said| flag(json!(said)).unwrap()),
+            ["yes", "True", "no", ""].map(|value| deserialize_flag(json!(value)).unwrap()),
             [true, true, false, false]
         );
-        assert!(flag(json!("maybe")).is_err());
+        assert!(deserialize_flag(json!("maybe")).is_err());
     }
 }
