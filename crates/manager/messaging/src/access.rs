@@ -1,32 +1,33 @@
-//! Where brokers are, and how this cluster's managers log in to them.
+//! Broker addresses and credentials.
 
 use std::sync::Arc;
 
-use conclave_net::{Authorities, NodeIdentity};
+use conclave_net::{CaBundle, NodeIdentity};
 
-/// The managers' account on every broker, administrator of the virtual host `/`.
-pub const USER: &str = "cloudify";
+/// The managers' account on every broker. It is an administrator of the virtual host `/`.
+pub const MANAGER_USER: &str = "cloudify";
 
-/// The passwords that [`USER`] may have now. They derive from the members' keys, so that they are the same on every node and stored
-/// on none. There are two while members change their keys: a broker gets the new one when the former keys end.
+/// A function that returns the passwords that [`MANAGER_USER`] may currently have. They are derived from the member
+/// keys, so they are the same on every node and are never stored. There are two during a key rotation: a broker
+/// switches to the new one when the previous keys are retired.
 pub type Passwords = Arc<dyn Fn() -> Vec<String> + Send + Sync>;
 
-/// The password that a broker has now.
-pub(crate) fn password(identity: &NodeIdentity) -> String {
-    let mut all = identity.member_keys.passwords(PURPOSE);
+/// Returns the password that a broker should currently be configured with.
+pub(crate) fn current_password(identity: &NodeIdentity) -> String {
+    let mut all = identity.member_keys.passwords(KEY_PURPOSE);
     all.remove(all.len() - 1)
 }
 
-const PURPOSE: &str = "rabbitmq/cloudify";
+const KEY_PURPOSE: &str = "rabbitmq/cloudify";
 
-/// One broker.
+/// The address of one broker.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BrokerAddress {
-    /// The node that it belongs to.
+    /// The name of the broker's node.
     pub name: String,
-    /// Where it is reached; its certificate names it.
+    /// The host, which must match the broker's certificate.
     pub host: String,
-    /// AMQP over TLS.
+    /// The port for AMQP over TLS.
     pub port: u16,
 }
 
@@ -36,30 +37,29 @@ impl std::fmt::Display for BrokerAddress {
     }
 }
 
-/// What opens every broker of the cluster.
+/// The credentials and CA certificates for connecting to any broker in the cluster.
 #[derive(Clone)]
-pub struct Access {
-    /// The account.
+pub struct BrokerCredentials {
     pub username: String,
-    /// Its password is one of these.
+    /// The passwords to try.
     pub passwords: Passwords,
-    /// Brokers prove themselves by certificates of these.
-    pub authorities: Authorities,
+    /// The CAs that verify the brokers' certificates.
+    pub authorities: CaBundle,
 }
 
-impl Access {
-    /// The managers' access.
-    pub fn of_managers(identity: &NodeIdentity) -> Self {
+impl BrokerCredentials {
+    /// Returns the managers' credentials.
+    pub fn for_managers(identity: &NodeIdentity) -> Self {
         let keys = identity.member_keys.clone();
         Self {
-            username: USER.to_owned(),
-            passwords: Arc::new(move || keys.passwords(PURPOSE)),
-            authorities: identity.authorities.clone(),
+            username: MANAGER_USER.to_owned(),
+            passwords: Arc::new(move || keys.passwords(KEY_PURPOSE)),
+            authorities: identity.ca_bundle.clone(),
         }
     }
 }
 
-impl std::fmt::Debug for Access {
+impl std::fmt::Debug for BrokerCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Access")
             .field("username", &self.username)

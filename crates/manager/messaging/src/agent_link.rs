@@ -4,29 +4,29 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use lapin::options::BasicPublishOptions;
 
-use crate::connection::{Session, within};
-use crate::{Access, BrokerAddress, Delivery, Message, MessagingError, topology};
+use crate::connection::{Session, with_call_timeout};
+use crate::{BrokerAddress, BrokerCredentials, Delivery, Message, MessagingError, topology};
 
-/// It is made anew, not mended.
+/// An agent's broker connection. It does not reconnect: after a failure, the caller opens a new one.
 pub struct AgentLink(Session);
 
 impl AgentLink {
-    /// Connects, and consumes the queues of the account: up to `prefetch` messages of each are unacknowledged. The deliveries end with the
-    /// connection.
+    /// Connects and consumes the account's queues, with up to `prefetch` unacknowledged messages per queue. The stream
+    /// of deliveries ends when the connection is lost.
     ///
     /// # Errors
-    /// When the broker does not answer, or does not know the account.
+    /// Returns an error if the broker does not respond or does not know the account.
     pub async fn open(
         broker: &BrokerAddress,
-        access: &Access,
+        access: &BrokerCredentials,
         prefetch: u16,
     ) -> Result<(Self, BoxStream<'static, Delivery>), MessagingError> {
         let session = Session::open(broker, access, "agent").await?;
         let mut consumers = Vec::new();
-        // Managers hold it for present once it takes operations.
+        // The operation queue comes last, because managers treat the agent as connected once that queue has a consumer.
         for key in [topology::SERVICE, topology::OPERATION] {
             let queue = format!("{}_{key}", access.username);
-            topology::bound_queue(&session.channel, &queue, topology::durable(), &access.username, key).await?;
+            topology::declare_bound_queue(&session.channel, &queue, topology::durable(), &access.username, key).await?;
             let deliveries = session.consume(&queue, prefetch).await?.map(Result::ok);
             consumers.push(deliveries.chain(futures::stream::iter([None])));
         }
@@ -38,12 +38,12 @@ impl AgentLink {
         Ok((Self(session), deliveries.boxed()))
     }
 
-    /// Publishes without waiting for a confirmation.
+    /// Publishes a message without waiting for a confirmation.
     ///
     /// # Errors
-    /// When the connection is lost.
+    /// Returns an error if the connection is lost.
     pub async fn publish(&self, message: &Message) -> Result<(), MessagingError> {
-        within(
+        with_call_timeout(
             "publish",
             message.publish(&self.0.channel, BasicPublishOptions::default()),
         )
@@ -51,7 +51,7 @@ impl AgentLink {
         .map(drop)
     }
 
-    /// Says goodbye, after all that was published.
+    /// Closes the connection gracefully, after all messages that were published.
     pub async fn close(&self) {
         self.0.close().await;
     }

@@ -1,4 +1,4 @@
-//! The managers' way to an agent: through the broker that it is connected to.
+//! Sends messages from a manager to an agent, through the broker that the agent is connected to.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,104 +7,103 @@ use futures::StreamExt;
 use lapin::options::{BasicConsumeOptions, QueueDeclareOptions};
 use lapin::types::FieldTable;
 
-use crate::connection::within;
-use crate::publisher::{Open, send};
+use crate::connection::with_call_timeout;
+use crate::publisher::{BrokerLink, publish_confirmed};
 use crate::{Message, MessagingError, Publisher, topology};
 
-/// Where an agent was found. What was sent along one route may be lost when there is another.
+/// The broker connection on which an agent was found. When an agent's route changes, messages sent on the old route may
+/// be lost.
 #[derive(Clone)]
 pub struct AgentRoute {
-    open: Arc<Open>,
+    link: Arc<BrokerLink>,
     queue: String,
 }
 
 impl PartialEq for AgentRoute {
     fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.open, &other.open) && self.queue == other.queue
+        Arc::ptr_eq(&self.link, &other.link) && self.queue == other.queue
     }
 }
 
 impl Publisher {
-    /// The way to the agent of this queue, if it takes operations from any broker.
+    /// Returns the route to the agent with this queue, if the agent is consuming operations from any broker.
     pub async fn route(&self, queue: &str) -> Option<AgentRoute> {
-        let looks = self.open_links().into_iter().map(|open| async move {
+        let probes = self.usable_links().into_iter().map(|link| async move {
             let route = AgentRoute {
-                open,
+                link,
                 queue: queue.to_owned(),
             };
-            route.holds().await.then_some(route)
+            route.is_alive().await.then_some(route)
         });
-        // Each is seen to its end, which closes its channel.
-        futures::future::join_all(looks).await.into_iter().flatten().next()
+        // Wait for every probe to finish, so that each one closes its channel.
+        futures::future::join_all(probes).await.into_iter().flatten().next()
     }
 }
 
 impl AgentRoute {
-    /// Whether the agent is still there.
-    pub async fn holds(&self) -> bool {
+    /// Returns whether the agent is still consuming from this broker.
+    pub async fn is_alive(&self) -> bool {
         let queue = format!("{}_{}", self.queue, topology::OPERATION);
-        let Ok(channel) = self.open.session.side_channel().await else {
-            self.open.give_up();
+        let Ok(channel) = self.link.session.temporary_channel().await else {
+            self.link.mark_broken();
             return false;
         };
-        topology::look(&channel, &queue)
+        topology::inspect_queue(&channel, &queue)
             .await
             .is_ok_and(|queue| queue.consumer_count() > 0)
     }
 
-    /// Sends an operation; whether the broker has taken it. A reply comes to [`topology::REPLIES_QUEUE`] of any broker, under `id`.
-    pub async fn send(&self, id: &str, body: Vec<u8>, lifetime: Duration) -> bool {
-        let message = self.message(
-            topology::OPERATION,
-            id,
-            topology::reply_key(&self.queue),
-            body,
-            lifetime,
-        );
-        let is_taken = !send(&self.open.session.channel, &[message], &[0]).await.is_empty();
-        if !is_taken {
-            self.open.give_up();
+    /// Sends an operation, and returns whether the broker confirmed it. The reply arrives in
+    /// [`topology::REPLIES_QUEUE`] of any broker, with `id` as its correlation ID.
+    pub async fn send(&self, id: &str, body: Vec<u8>, ttl: Duration) -> bool {
+        let message = self.message(topology::OPERATION, id, topology::reply_key(&self.queue), body, ttl);
+        let is_confirmed = !publish_confirmed(&self.link.session.channel, &[message], &[0])
+            .await
+            .is_empty();
+        if !is_confirmed {
+            self.link.mark_broken();
         }
-        is_taken
+        is_confirmed
     }
 
-    /// Sends a service task, and waits for its reply. `id` is unique.
+    /// Sends a service task and waits for its reply. `id` must be unique.
     ///
     /// # Errors
-    /// When there is none within `limit`.
-    pub async fn ask(&self, id: &str, body: Vec<u8>, limit: Duration) -> Result<Vec<u8>, MessagingError> {
-        let channel = self.open.session.side_channel().await?;
+    /// Returns an error if no reply arrives within `timeout`.
+    pub async fn request(&self, id: &str, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, MessagingError> {
+        let channel = self.link.session.temporary_channel().await?;
         let queue = format!("{}_response_{id}", self.queue);
-        let passing = QueueDeclareOptions {
+        let temporary = QueueDeclareOptions {
             exclusive: true,
             auto_delete: true,
             ..QueueDeclareOptions::default()
         };
-        topology::bound_queue(&channel, &queue, passing, &self.queue, &queue).await?;
+        topology::declare_bound_queue(&channel, &queue, temporary, &self.queue, &queue).await?;
         let options = BasicConsumeOptions {
             no_ack: true,
             ..BasicConsumeOptions::default()
         };
         let consuming = channel.basic_consume(queue.as_str().into(), "".into(), options, FieldTable::default());
-        let mut replies = within("consume", consuming).await?;
-        let message = self.message(topology::SERVICE, id, queue, body, limit);
-        within("publish", message.publish(&channel, Default::default())).await?;
-        let what = "waiting for the agent's reply";
-        let reply = tokio::time::timeout(limit, replies.next()).await.ok().flatten();
+        let mut replies = with_call_timeout("consume", consuming).await?;
+        let message = self.message(topology::SERVICE, id, queue, body, timeout);
+        with_call_timeout("publish", message.publish(&channel, Default::default())).await?;
+        let action = "waiting for the agent's reply";
+        let reply = tokio::time::timeout(timeout, replies.next()).await.ok().flatten();
         let reply = reply.ok_or(MessagingError::Timeout {
-            what,
-            seconds: limit.as_secs(),
+            action,
+            seconds: timeout.as_secs(),
         })?;
-        Ok(reply.map_err(MessagingError::amqp(what))?.data)
+        Ok(reply.map_err(MessagingError::amqp(action))?.data)
     }
 
-    fn message(&self, key: &str, id: &str, reply_to: String, body: Vec<u8>, lifetime: Duration) -> Message {
+    fn message(&self, key: &str, id: &str, reply_to: String, body: Vec<u8>, ttl: Duration) -> Message {
         Message {
+            sender: None,
             exchange: self.queue.clone(),
             routing_key: key.into(),
             id: id.into(),
             reply_to: Some(reply_to),
-            lifetime: Some(lifetime),
+            ttl: Some(ttl),
             body,
         }
     }

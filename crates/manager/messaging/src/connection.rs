@@ -1,4 +1,4 @@
-//! One connection to one broker: opened with a time limit, its loss noticed at once.
+//! A connection to one broker, with timeouts and immediate detection of connection loss.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,46 +10,46 @@ use lapin::uri::{AMQPAuthority, AMQPQueryString, AMQPScheme, AMQPUri, AMQPUserIn
 use lapin::{Channel, Connection, ConnectionProperties, Event};
 use tokio::sync::watch;
 
-use crate::access::{Access, BrokerAddress};
+use crate::access::{BrokerAddress, BrokerCredentials};
 use crate::error::MessagingError;
 use crate::topology;
 
-/// Named so that a build without TLS fails here: the library would speak plainly to brokers without a word.
+/// Makes a build without TLS support fail to compile. The library would otherwise silently connect in plaintext.
 const _: usize = size_of::<amq_protocol_tcp::RustlsConnector>();
-/// The library keeps buffers of 64 frames a connection: with the broker's 128 KiB they held 8 MiB each, for lines of a few
-/// hundred bytes. Longer messages travel in several frames.
-const FRAME_BYTES_MAX: u32 = 8192;
+/// The maximum AMQP frame size. The library buffers 64 frames per connection, which takes 8 MiB with the broker's
+/// default of 128 KiB, although most messages have a few hundred bytes. Longer messages are split into several frames.
+const MAX_FRAME_BYTES: u32 = 8192;
 
-/// A broker that has not answered a single call by then is treated as gone.
+/// Timeout for one AMQP call. A broker that exceeds it is treated as unavailable.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// TCP, TLS and AMQP handshakes together; a broker that has just started is slow.
+/// Timeout for the TCP, TLS and AMQP handshakes together. A broker that has just started is slow.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A peer that is silent for twice this long is gone.
+/// The AMQP heartbeat interval. A peer that sends nothing for two intervals is treated as dead.
 const HEARTBEAT_SECONDS: u16 = 10;
-/// Catches a loss of which no event was seen.
-const STATUS_POLL: Duration = Duration::from_secs(1);
+/// The interval for polling the connection's status, which detects a loss that produced no event.
+const STATUS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Gives a call of the library a time limit.
-pub(crate) async fn within<T>(
-    what: &'static str,
+/// Awaits a lapin call with `CALL_TIMEOUT`.
+pub(crate) async fn with_call_timeout<T>(
+    action: &'static str,
     call: impl Future<Output = lapin::Result<T>>,
 ) -> Result<T, MessagingError> {
-    within_time(what, CALL_TIMEOUT, call).await
+    with_timeout(action, CALL_TIMEOUT, call).await
 }
 
-async fn within_time<T>(
-    what: &'static str,
+async fn with_timeout<T>(
+    action: &'static str,
     limit: Duration,
     call: impl Future<Output = lapin::Result<T>>,
 ) -> Result<T, MessagingError> {
     let timeout = |_| MessagingError::Timeout {
-        what,
+        action,
         seconds: limit.as_secs(),
     };
     tokio::time::timeout(limit, call)
         .await
         .map_err(timeout)?
-        .map_err(MessagingError::amqp(what))
+        .map_err(MessagingError::amqp(action))
 }
 
 /// An open connection with one channel, on which the topology has been declared.
@@ -59,8 +59,12 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Connects, and makes what is missing of the topology.
-    pub(crate) async fn open(address: &BrokerAddress, access: &Access, purpose: &str) -> Result<Self, MessagingError> {
+    /// Connects, trying each password in turn, and declares the topology.
+    pub(crate) async fn open(
+        address: &BrokerAddress,
+        access: &BrokerCredentials,
+        purpose: &str,
+    ) -> Result<Self, MessagingError> {
         let mut passwords = (access.passwords)();
         loop {
             let password = passwords.pop().unwrap_or_default();
@@ -73,7 +77,7 @@ impl Session {
 
     async fn log_in(
         address: &BrokerAddress,
-        access: &Access,
+        access: &BrokerCredentials,
         password: String,
         purpose: &str,
     ) -> Result<Self, MessagingError> {
@@ -90,7 +94,7 @@ impl Session {
             vhost: "/".into(),
             query: AMQPQueryString {
                 heartbeat: Some(HEARTBEAT_SECONDS),
-                frame_max: Some(FRAME_BYTES_MAX),
+                frame_max: Some(MAX_FRAME_BYTES),
                 connection_timeout: u64::try_from(CONNECT_TIMEOUT.as_millis()).ok(),
                 ..AMQPQueryString::default()
             },
@@ -102,28 +106,29 @@ impl Session {
         };
         let runtime = lapin::runtime::default_runtime().map_err(MessagingError::amqp("find the runtime"))?;
         let connecting = Connection::connect_uri_with_config(uri, properties, tls, runtime);
-        let connection = within_time("connect to the broker", CONNECT_TIMEOUT, connecting).await?;
-        let channel = within("open a channel", connection.create_channel()).await?;
-        // Agents may not.
-        if access.username == crate::USER {
+        let connection = with_timeout("connect to the broker", CONNECT_TIMEOUT, connecting).await?;
+        let channel = with_call_timeout("open a channel", connection.create_channel()).await?;
+        // Agents do not have permission to declare the topology.
+        if access.username == crate::MANAGER_USER {
             topology::declare(&channel).await?;
         }
         Ok(Self { connection, channel })
     }
 
-    /// For calls that may fail, which closes their channel. It is closed when it is dropped.
-    pub(crate) async fn side_channel(&self) -> Result<Channel, MessagingError> {
-        within("open a channel", self.connection.create_channel()).await
+    /// Opens a separate channel for calls that may fail, because a failure closes the channel. Dropping it also closes
+    /// it.
+    pub(crate) async fn temporary_channel(&self) -> Result<Channel, MessagingError> {
+        with_call_timeout("open a channel", self.connection.create_channel()).await
     }
 
-    /// Consumes a queue; up to `prefetch` of its messages are unacknowledged.
+    /// Consumes a queue, with up to `prefetch` unacknowledged messages.
     pub(crate) async fn consume(&self, queue: &str, prefetch: u16) -> Result<lapin::Consumer, MessagingError> {
-        within(
+        with_call_timeout(
             "limit the prefetch",
             self.channel.basic_qos(prefetch, Default::default()),
         )
         .await?;
-        within(
+        with_call_timeout(
             "consume",
             self.channel
                 .basic_consume(queue.into(), "".into(), Default::default(), Default::default()),
@@ -131,7 +136,7 @@ impl Session {
         .await
     }
 
-    /// Resolves when the connection or its channel is no more.
+    /// Resolves with the reason when the connection or its channel is closed.
     pub(crate) fn lost(&self) -> impl Future<Output = String> + Send + 'static {
         let mut events = self.connection.events_listener();
         let (status, channel) = (self.connection.status().clone(), self.channel.status().clone());
@@ -143,7 +148,7 @@ impl Session {
                         Some(_) => {}
                         None => return "the connection was closed".to_owned(),
                     },
-                    () = tokio::time::sleep(STATUS_POLL) => {}
+                    () = tokio::time::sleep(STATUS_POLL_INTERVAL) => {}
                 }
                 if !status.connected() || !channel.connected() {
                     return "the connection was closed".to_owned();
@@ -152,31 +157,33 @@ impl Session {
         }
     }
 
-    /// Whether the broker takes messages: it blocks publishers when it is short of memory or disk.
+    /// Returns whether the broker has blocked this connection. It blocks publishers when it is low on memory or disk
+    /// space.
     pub(crate) fn is_blocked(&self) -> bool {
         self.connection.status().blocked()
     }
 
-    /// Publishes an empty message that no queue takes.
-    pub(crate) async fn publish_nothing(&self) -> Result<(), MessagingError> {
+    /// Publishes an empty message that is not routed to any queue.
+    pub(crate) async fn publish_probe(&self) -> Result<(), MessagingError> {
         let publishing = self
             .channel
             .basic_publish("".into(), "".into(), Default::default(), &[], Default::default());
-        within("publish", publishing).await.map(drop)
+        with_call_timeout("publish", publishing).await.map(drop)
     }
 
-    /// Says goodbye; a broker that does not answer is left.
+    /// Closes the connection gracefully. It gives up if the broker does not respond.
     pub(crate) async fn close(&self) {
         if self.connection.status().connected() {
             let closing = self.connection.close(200, "done".into());
-            if let Err(error) = within("close the connection", closing).await {
+            if let Err(error) = with_call_timeout("close the connection", closing).await {
                 tracing::debug!(%error, "failed to close a broker connection");
             }
         }
     }
 }
 
-/// Keeps a task for each broker of a list that changes. That of one which has left is told to stop.
+/// Runs one task for each broker in a list that can change. When a broker is removed, its task receives a shutdown
+/// signal.
 pub(crate) fn for_each_broker<F: Future<Output = ()> + Send + 'static>(
     mut brokers: watch::Receiver<Vec<BrokerAddress>>,
     tasks: &Tasks,
@@ -186,11 +193,11 @@ pub(crate) fn for_each_broker<F: Future<Output = ()> + Send + 'static>(
     tasks.spawn("brokers", async move {
         let mut links: BTreeMap<BrokerAddress, ShutdownTrigger> = BTreeMap::new();
         loop {
-            let wanted = brokers.borrow_and_update().clone();
+            let current = brokers.borrow_and_update().clone();
             links
-                .extract_if(.., |address, _| !wanted.contains(address))
+                .extract_if(.., |address, _| !current.contains(address))
                 .for_each(|(_, stop)| stop.fire());
-            for address in wanted {
+            for address in current {
                 links.entry(address.clone()).or_insert_with(|| {
                     let stop = shutdown.child();
                     owner.spawn("broker connection", work(address, stop.signal()));

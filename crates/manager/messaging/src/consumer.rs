@@ -1,7 +1,8 @@
-//! Takes messages from a queue of one broker.
+//! Consumes messages from a broker's queue.
 //!
-//! The connection is kept open and made anew when it is lost. Deliveries come through a bounded channel; no more of them are
-//! under way than the prefetch allows. What is not acknowledged when the connection is lost comes again.
+//! The consumer reconnects when its connection is lost. Deliveries pass through a bounded channel, and the prefetch
+//! limit bounds how many are in flight. The broker redelivers messages that were unacknowledged when the connection was
+//! lost.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,13 +13,13 @@ use lapin::Acker;
 use lapin::options::{BasicAckOptions, BasicRejectOptions};
 use tokio::sync::{mpsc, watch};
 
-use crate::access::{Access, BrokerAddress};
-use crate::connection::{Session, for_each_broker, within};
+use crate::access::{BrokerAddress, BrokerCredentials};
+use crate::connection::{Session, for_each_broker, with_call_timeout};
 use crate::error::MessagingError;
 use crate::topology;
 
-const RECONNECT_FIRST: Duration = Duration::from_millis(100);
-const RECONNECT_MOST: Duration = Duration::from_secs(2);
+const INITIAL_RECONNECT_DELAY: Duration = Duration::from_millis(100);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
 
 /// The queues that managers consume.
 #[derive(Debug, Clone)]
@@ -27,40 +28,38 @@ pub enum Queue {
     LogsEvents,
     /// The replies of agents.
     Replies,
-    /// The copy of all metrics for the node of this name.
+    /// The named node's copy of all metrics.
     Metrics(String),
 }
 
-/// What to consume.
+/// The settings of a [`Consumer`].
 #[derive(Debug, Clone)]
 pub struct ConsumerOptions {
-    /// Which broker.
     pub broker: BrokerAddress,
-    /// How to log in.
-    pub access: Access,
-    /// Which queue.
+    pub access: BrokerCredentials,
     pub queue: Queue,
-    /// Most messages that are delivered and not acknowledged.
+    /// The maximum number of unacknowledged messages.
     pub prefetch: u16,
 }
 
-/// A message that was delivered.
+/// A message that was received from a broker.
 pub struct Delivery {
-    /// The content.
     pub body: Vec<u8>,
-    /// The producer's name for the message, if it gave one.
+    /// The ID that the producer assigned, if any.
     pub message_id: Option<String>,
-    /// Where it was published.
+    /// The account that published the message, if the message specifies one. The broker has verified it.
+    pub sender: Option<String>,
+    /// The exchange that the message was published to.
     pub exchange: String,
-    /// With which key.
     pub routing_key: String,
-    /// The routing key of its reply.
+    /// The routing key for the reply.
     pub reply_to: Option<String>,
-    /// What a reply belongs to.
+    /// The ID of the request that this message replies to.
     pub correlation_id: Option<String>,
-    /// Whether it was delivered before, perhaps.
+    /// Whether the message may have been delivered before.
     pub redelivered: bool,
-    /// Grows with each connection: what was not acknowledged in one comes again in the next.
+    /// The connection's number, which increases with each reconnect. Messages that were unacknowledged on one
+    /// connection are redelivered on the next.
     pub session: u64,
     acker: Acker,
 }
@@ -70,6 +69,7 @@ impl Delivery {
         let text = |text: &Option<lapin::types::ShortString>| text.as_ref().map(ToString::to_string);
         Self {
             message_id: text(delivery.properties.message_id()),
+            sender: text(delivery.properties.user_id()),
             exchange: delivery.exchange.to_string(),
             routing_key: delivery.routing_key.to_string(),
             reply_to: text(delivery.properties.reply_to()),
@@ -81,18 +81,19 @@ impl Delivery {
         }
     }
 
-    /// The message is done with; the broker may forget it. Without effect when the connection is lost: then it comes again.
+    /// Acknowledges the message, so that the broker can delete it. If the connection is lost, this has no effect and
+    /// the message is redelivered.
     pub async fn ack(&self) {
         let acking = self.acker.ack(BasicAckOptions::default());
-        if let Err(error) = within("acknowledge a message", acking).await {
+        if let Err(error) = with_call_timeout("acknowledge a message", acking).await {
             tracing::debug!(%error, "failed to acknowledge a message; the broker will redeliver it");
         }
     }
 
-    /// The message can never be dealt with; the broker drops it.
+    /// Rejects a message that can never be processed. The broker drops it.
     pub async fn reject(&self) {
         let rejecting = self.acker.reject(BasicRejectOptions { requeue: false });
-        if let Err(error) = within("reject a message", rejecting).await {
+        if let Err(error) = with_call_timeout("reject a message", rejecting).await {
             tracing::debug!(%error, "failed to reject a message; the broker will redeliver it");
         }
     }
@@ -105,9 +106,9 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// Starts consuming.
+    /// Starts consuming a queue on one broker.
     pub fn start(options: ConsumerOptions, tasks: &Tasks) -> (Self, mpsc::Receiver<Delivery>) {
-        Self::of_all(
+        Self::start_on_all(
             watch::channel(vec![options.broker]).1,
             options.access,
             options.queue,
@@ -116,10 +117,10 @@ impl Consumer {
         )
     }
 
-    /// Starts consuming a queue on every broker of a list that changes.
-    pub fn of_all(
+    /// Starts consuming a queue on every broker in a list that can change.
+    pub fn start_on_all(
         brokers: watch::Receiver<Vec<BrokerAddress>>,
-        access: Access,
+        access: BrokerCredentials,
         queue: Queue,
         prefetch: u16,
         tasks: &Tasks,
@@ -133,7 +134,7 @@ impl Consumer {
                 queue: queue.clone(),
                 prefetch,
             };
-            Task {
+            ConsumerTask {
                 options,
                 sender: sender.clone(),
                 state: state.clone(),
@@ -144,22 +145,22 @@ impl Consumer {
         (Self { connected }, deliveries)
     }
 
-    /// The nodes whose brokers it is connected to.
+    /// Returns the names of the nodes whose brokers are connected.
     pub fn brokers(&self) -> BTreeSet<String> {
         self.connected.borrow().clone()
     }
 }
 
-struct Task {
+struct ConsumerTask {
     options: ConsumerOptions,
     sender: mpsc::Sender<Delivery>,
     state: watch::Sender<BTreeSet<String>>,
     session: u64,
 }
 
-impl Task {
+impl ConsumerTask {
     async fn run(mut self, shutdown: Shutdown) {
-        let mut backoff = Backoff::new(RECONNECT_FIRST, RECONNECT_MOST);
+        let mut backoff = Backoff::new(INITIAL_RECONNECT_DELAY, MAX_RECONNECT_DELAY);
         while !shutdown.is_requested() && !self.sender.is_closed() {
             match shutdown.run_until(self.open()).await {
                 None => return,
@@ -171,9 +172,10 @@ impl Task {
                     backoff.reset();
                     self.session += 1;
                     self.state
-                        .send_if_modified(|all| all.insert(self.options.broker.name.clone()));
-                    self.take(&session, consumer, &shutdown).await;
-                    self.state.send_if_modified(|all| all.remove(&self.options.broker.name));
+                        .send_if_modified(|names| names.insert(self.options.broker.name.clone()));
+                    self.forward_deliveries(&session, consumer, &shutdown).await;
+                    self.state
+                        .send_if_modified(|names| names.remove(&self.options.broker.name));
                     session.close().await;
                 }
             }
@@ -190,7 +192,8 @@ impl Task {
             Queue::Replies => topology::REPLIES_QUEUE.to_owned(),
             Queue::Metrics(node) => {
                 let queue = format!("{}{node}", topology::METRICS_PREFIX);
-                topology::bound_queue(&session.channel, &queue, Default::default(), topology::MONITORING, "#").await?;
+                topology::declare_bound_queue(&session.channel, &queue, Default::default(), topology::MONITORING, "#")
+                    .await?;
                 queue
             }
         };
@@ -198,8 +201,8 @@ impl Task {
         Ok((session, consumer))
     }
 
-    /// Passes deliveries on until the connection, the queue or the receiver is gone.
-    async fn take(&self, session: &Session, mut consumer: lapin::Consumer, shutdown: &Shutdown) {
+    /// Forwards deliveries until the connection is lost, the queue is deleted or the receiver is dropped.
+    async fn forward_deliveries(&self, session: &Session, mut consumer: lapin::Consumer, shutdown: &Shutdown) {
         let mut lost = std::pin::pin!(session.lost());
         loop {
             let delivery = tokio::select! {

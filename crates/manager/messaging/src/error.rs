@@ -1,94 +1,85 @@
-//! What can go wrong.
+//! The error type of this crate.
 
 use std::path::PathBuf;
 
-/// Why a broker is not running or not answering.
+/// The reason why a broker is not running or not responding.
 #[derive(Debug, thiserror::Error)]
 pub enum MessagingError {
     /// RabbitMQ or Erlang is missing.
-    #[error("{what} was not found in {}: install the package rabbitmq-server, or set `rabbitmq_dir`", folder.display())]
+    #[error("{component} was not found in {}: install the package rabbitmq-server, or set `rabbitmq_dir`", dir.display())]
     NotInstalled {
-        /// What was looked for.
-        what: &'static str,
-        /// Where.
-        folder: PathBuf,
+        /// The missing component.
+        component: &'static str,
+        /// The directory that was searched.
+        dir: PathBuf,
     },
-    /// The account cannot be used.
+    /// The broker's system account cannot be used.
     #[error(transparent)]
     Account(#[from] conclave_runtime::account::AccountError),
     /// A file cannot be read or written.
-    #[error("failed to {what} {}: {source}", path.display())]
+    #[error("failed to {action} {}: {source}", path.display())]
     File {
-        /// What was tried.
-        what: &'static str,
-        /// Which file.
+        /// The action that failed.
+        action: &'static str,
         path: PathBuf,
-        /// The system's answer.
         source: std::io::Error,
     },
     /// The server's process cannot be started.
     #[error("start {}: {source}", program.display())]
-    Spawn {
-        /// Which program.
-        program: PathBuf,
-        /// The system's answer.
-        source: std::io::Error,
-    },
-    /// It could not listen.
+    Spawn { program: PathBuf, source: std::io::Error },
+    /// One of the broker's ports cannot be bound.
     #[error(
         "{key}: cannot listen on {address}: {source}. Stop the process that is using the port, or choose another port"
     )]
     Port {
-        /// The key of the configuration.
+        /// The configuration key that sets the port.
         key: &'static str,
-        /// Where.
         address: std::net::SocketAddr,
-        /// The system's answer.
         source: std::io::Error,
     },
-    /// The server ended.
-    #[error("rabbitmq-server exited{how}{said}; see {}", log.display())]
-    Ended {
-        /// By which signal or with which code, if this program started it.
-        how: String,
-        /// What its log says of the cause, or nothing.
-        said: String,
-        /// Where the rest is.
+    /// The server process exited.
+    #[error("rabbitmq-server exited{exit_status}{log_excerpt}; see {}", log.display())]
+    Exited {
+        /// The exit code or signal. It is known only if this process started the server.
+        exit_status: String,
+        /// The log lines that show the cause. It may be empty.
+        log_excerpt: String,
+        /// The path of the full log.
         log: PathBuf,
     },
-    /// It is started anew by intention.
+    /// The server was stopped on purpose, to restart it with a new password.
     #[error("the member keys were rotated, so the broker needs its new password")]
-    NewPassword,
-    /// It did not take the accounts of agents.
+    PasswordRotated,
+    /// The server rejected a change to the agent accounts.
     #[error("failed to update the broker's accounts: {0}")]
     Accounts(String),
-    /// It runs and did not answer.
-    #[error("{what} timed out after {seconds} s")]
+    /// The broker is running but did not respond in time.
+    #[error("{action} timed out after {seconds} s")]
     Timeout {
-        /// What was tried.
-        what: &'static str,
-        /// How long.
+        /// The action that timed out.
+        action: &'static str,
+        /// The timeout.
         seconds: u64,
     },
-    /// The broker refused, or the connection was lost.
-    #[error("{what}: {source}")]
+    /// The broker rejected a call, or the connection was lost.
+    #[error("{action}: {source}")]
     Amqp {
-        /// What was tried.
-        what: &'static str,
-        /// The broker's or the library's answer.
+        /// The action that failed.
+        action: &'static str,
+        /// The error from the broker or the library.
         source: Box<lapin::Error>,
     },
 }
 
 impl MessagingError {
-    pub(crate) fn file(what: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
+    pub(crate) fn file(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
         let path = path.into();
-        move |source| Self::File { what, path, source }
+        move |source| Self::File { action, path, source }
     }
 
-    pub(crate) fn amqp(what: &'static str) -> impl FnOnce(lapin::Error) -> Self {
+    pub(crate) fn amqp(action: &'static str) -> impl FnOnce(lapin::Error) -> Self {
         move |source| Self::Amqp {
-            what,
+            action,
             source: Box::new(source),
         }
     }

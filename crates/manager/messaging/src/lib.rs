@@ -1,12 +1,12 @@
-//! Everything that speaks AMQP, and the node's own RabbitMQ.
+//! All AMQP code, and the supervision of this node's RabbitMQ.
 //!
-//! The only crate that names lapin. [`Broker`] supervises this node's `rabbitmq-server`; [`Publisher`] hands messages to
-//! whichever broker of the cluster takes them first; [`Consumer`] takes them from one. The brokers of different nodes know
-//! nothing of each other (no Erlang clustering).
+//! This is the only crate that uses lapin. [`Broker`] supervises this node's `rabbitmq-server`, [`Publisher`] sends
+//! messages to the first broker in the cluster that accepts them, and [`Consumer`] receives messages from a broker. The
+//! brokers of different nodes are independent (there is no Erlang clustering).
 //!
-//! A message is a transport and never a record: whoever publishes keeps what must not be lost until it is recorded
-//! elsewhere, and whoever consumes acknowledges after its commit and expects repetitions. This crate knows nothing of what
-//! the messages say. See docs/reference/messages.md#the-broker.
+//! Brokers are used for transport and never as storage. A publisher keeps important data until it is stored elsewhere.
+//! A consumer acknowledges a message after its commit, and must handle duplicates. This crate does not interpret the
+//! content of messages. See docs/reference/messages.md#the-broker.
 
 mod access;
 mod agent_link;
@@ -19,7 +19,7 @@ mod message;
 mod publisher;
 pub mod topology;
 
-pub use access::{Access, BrokerAddress, Passwords, USER};
+pub use access::{BrokerAddress, BrokerCredentials, MANAGER_USER, Passwords};
 pub use agent_link::AgentLink;
 pub use agent_route::AgentRoute;
 pub use broker::{AgentAccount, Broker, BrokerOptions, BrokerState, BrokerStatus};

@@ -1,26 +1,27 @@
-//! What is published.
+//! Outgoing messages.
 
 use std::time::Duration;
 
 use lapin::options::BasicPublishOptions;
 use lapin::{BasicProperties, Channel, PublisherConfirm};
 
-/// AMQP's number for "keep it on disk".
+/// The AMQP delivery mode that stores a message on disk.
 const PERSISTENT: u8 = 2;
 
-/// A message to be published. Its texts have at most 255 bytes.
+/// A message to publish. Each of its string fields is limited to 255 bytes.
 #[derive(Debug, Clone, Default)]
 pub struct Message {
-    /// Where to.
     pub exchange: String,
     /// Empty for fanout exchanges.
     pub routing_key: String,
-    /// By which a repetition is told, and what a reply belongs to.
+    /// The message ID and correlation ID. Consumers use it for deduplication and to match replies to requests.
     pub id: String,
-    /// The routing key of its reply.
+    /// The routing key for the reply.
     pub reply_to: Option<String>,
-    /// After which it is dropped. Without one it is kept on disk.
-    pub lifetime: Option<Duration>,
+    /// The account that publishes the message. The broker rejects the message if this is not the connection's account.
+    pub sender: Option<String>,
+    /// The time after which the broker drops the message. A message without a TTL is stored on disk.
+    pub ttl: Option<Duration>,
     /// UTF-8 JSON.
     pub body: Vec<u8>,
 }
@@ -35,12 +36,15 @@ impl Message {
         let properties = BasicProperties::default()
             .with_message_id(id.into())
             .with_correlation_id(id.into());
-        let mut properties = match self.lifetime {
-            Some(lifetime) => properties.with_expiration(lifetime.as_millis().to_string().into()),
+        let mut properties = match self.ttl {
+            Some(ttl) => properties.with_expiration(ttl.as_millis().to_string().into()),
             None => properties.with_delivery_mode(PERSISTENT),
         };
         if let Some(key) = &self.reply_to {
             properties = properties.with_reply_to(key.as_str().into());
+        }
+        if let Some(account) = &self.sender {
+            properties = properties.with_user_id(account.as_str().into());
         }
         let (exchange, key) = (self.exchange.as_str(), self.routing_key.as_str());
         channel

@@ -1,9 +1,10 @@
-//! Hands messages to the first broker that takes them.
+//! Publishes messages to the first broker that accepts them.
 //!
-//! A connection to every broker of the ring is kept open, so that a publisher never waits for one to be made. Publishing is
-//! mandatory and confirmed: a broker has taken a message when it has routed it to a queue and written it to disk. What the
-//! first broker does not take goes to the next. A broker that fails in the middle leaves the outcome of what it had not
-//! confirmed unknown; those messages go to the next one under the same ids, and consumers have to tell repetitions.
+//! The publisher keeps a connection open to every broker, so it never waits for a connection. It uses the `mandatory`
+//! flag and publisher confirms: a broker has accepted a message once it has routed it to a queue and written it to
+//! disk. Messages that one broker does not accept are sent to the next. If a broker fails during a batch, the outcome
+//! of its unconfirmed messages is unknown. They are sent to the next broker with the same IDs, so consumers must
+//! deduplicate.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,49 +17,50 @@ use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::{Channel, Confirmation};
 use tokio::sync::{Notify, watch};
 
-use crate::access::{Access, BrokerAddress};
-use crate::connection::{Session, for_each_broker, within};
+use crate::access::{BrokerAddress, BrokerCredentials};
+use crate::connection::{Session, for_each_broker, with_call_timeout};
 use crate::error::MessagingError;
 use crate::message::Message;
 
-/// A broker that has not confirmed a batch by then is given up for the next one. Confirmed means on disk.
+/// Timeout for a broker to confirm a batch, which includes writing it to disk. After it, the publisher tries the next
+/// broker.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
-const RECONNECT_FIRST: Duration = Duration::from_millis(100);
-const RECONNECT_MOST: Duration = Duration::from_secs(2);
+const INITIAL_RECONNECT_DELAY: Duration = Duration::from_millis(100);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
 
-/// Publishes. Cheap to clone.
+/// Publishes messages with failover between brokers. Cheap to clone.
 #[derive(Clone)]
 pub struct Publisher {
     inner: Arc<Inner>,
 }
 
 struct Inner {
-    access: Access,
+    access: BrokerCredentials,
     brokers: watch::Receiver<Vec<BrokerAddress>>,
-    links: Mutex<BTreeMap<BrokerAddress, Arc<Open>>>,
-    /// Wakes whoever waits for a broker.
+    links: Mutex<BTreeMap<BrokerAddress, Arc<BrokerLink>>>,
+    /// Wakes the tasks that are waiting for a broker to connect.
     changed: watch::Sender<()>,
 }
 
-/// An open connection of the publisher.
-pub(crate) struct Open {
+/// The publisher's open connection to one broker.
+pub(crate) struct BrokerLink {
     pub(crate) session: Session,
-    /// Something went wrong on it: it is used no more, closed, and made anew.
+    /// Set after a failure. The connection is then no longer used, and is closed and reopened.
     is_broken: AtomicBool,
     broken: Notify,
 }
 
-impl Open {
-    pub(crate) fn give_up(&self) {
+impl BrokerLink {
+    pub(crate) fn mark_broken(&self) {
         self.is_broken.store(true, Ordering::Relaxed);
         self.broken.notify_one();
     }
 }
 
 impl Publisher {
-    /// Starts connecting to the brokers. Their order is the order in which they are tried: the own one first, then along the
-    /// ring.
-    pub fn start(access: Access, brokers: watch::Receiver<Vec<BrokerAddress>>, tasks: &Tasks) -> Self {
+    /// Starts connecting to the brokers. They are tried in the order of the list: this node's broker first, then the
+    /// others in ring order.
+    pub fn start(access: BrokerCredentials, brokers: watch::Receiver<Vec<BrokerAddress>>, tasks: &Tasks) -> Self {
         let inner = Arc::new(Inner {
             access,
             brokers: brokers.clone(),
@@ -68,56 +70,58 @@ impl Publisher {
         let publisher = Self { inner };
         let this = publisher.clone();
         for_each_broker(brokers, tasks, move |address, stop| {
-            this.clone().keep_open(address, stop)
+            this.clone().maintain_connection(address, stop)
         });
         publisher
     }
 
-    /// Publishes a batch, in its order. Tells for each message the name of the node whose broker has taken it; `None` when
-    /// none has, or none is known to have. It waits for no broker that is not connected, and no longer for one that is than
-    /// it takes to see that it does not confirm.
+    /// Publishes a batch in order. Returns, for each message, the name of the node whose broker accepted it, or `None`
+    /// if no broker confirmed it. It skips brokers that are not connected, and waits at most `CONFIRM_TIMEOUT` for each
+    /// connected one.
     pub async fn publish(&self, messages: &[Message]) -> Vec<Option<String>> {
-        let mut taken: Vec<Option<String>> = vec![None; messages.len()];
-        let order = self.inner.brokers.borrow().clone();
-        for address in &order {
-            let left: Vec<usize> = (0..messages.len()).filter(|index| taken[*index].is_none()).collect();
-            if left.is_empty() {
+        let mut accepted_by: Vec<Option<String>> = vec![None; messages.len()];
+        let brokers = self.inner.brokers.borrow().clone();
+        for address in &brokers {
+            let remaining: Vec<usize> = (0..messages.len())
+                .filter(|index| accepted_by[*index].is_none())
+                .collect();
+            if remaining.is_empty() {
                 break;
             }
-            let Some(open) = self.inner.open_link(address) else {
+            let Some(link) = self.inner.usable_link(address) else {
                 continue;
             };
-            let confirmed = send(&open.session.channel, messages, &left).await;
-            if confirmed.len() < left.len() {
+            let confirmed = publish_confirmed(&link.session.channel, messages, &remaining).await;
+            if confirmed.len() < remaining.len() {
                 tracing::info!(
                     broker = %address,
-                    sent = left.len(),
+                    sent = remaining.len(),
                     confirmed = confirmed.len(),
                     "a broker did not accept all messages; sending them to the next broker"
                 );
-                open.give_up();
+                link.mark_broken();
             }
             for index in confirmed {
-                taken[index] = Some(address.name.clone());
+                accepted_by[index] = Some(address.name.clone());
             }
         }
-        taken
+        accepted_by
     }
 
-    /// Whether some broker is connected.
+    /// Returns whether at least one broker is connected.
     pub fn is_connected(&self) -> bool {
-        !self.open_links().is_empty()
+        !self.usable_links().is_empty()
     }
 
-    pub(crate) fn open_links(&self) -> Vec<Arc<Open>> {
-        let order = self.inner.brokers.borrow().clone();
-        order
+    pub(crate) fn usable_links(&self) -> Vec<Arc<BrokerLink>> {
+        let brokers = self.inner.brokers.borrow().clone();
+        brokers
             .iter()
-            .filter_map(|address| self.inner.open_link(address))
+            .filter_map(|address| self.inner.usable_link(address))
             .collect()
     }
 
-    /// Waits until some broker is connected.
+    /// Waits until at least one broker is connected.
     pub async fn connected(&self) {
         let mut changed = self.inner.changed.subscribe();
         while !self.is_connected() {
@@ -128,8 +132,8 @@ impl Publisher {
         }
     }
 
-    async fn keep_open(self, address: BrokerAddress, stop: Shutdown) {
-        let mut backoff = Backoff::new(RECONNECT_FIRST, RECONNECT_MOST);
+    async fn maintain_connection(self, address: BrokerAddress, stop: Shutdown) {
+        let mut backoff = Backoff::new(INITIAL_RECONNECT_DELAY, MAX_RECONNECT_DELAY);
         while !stop.is_requested() {
             match stop.run_until(connect(&address, &self.inner.access)).await {
                 None => return,
@@ -138,20 +142,20 @@ impl Publisher {
                     tracing::info!(broker = %address, "publisher connected");
                     backoff.reset();
                     let lost = session.lost();
-                    let open = Arc::new(Open {
+                    let link = Arc::new(BrokerLink {
                         session,
                         is_broken: AtomicBool::new(false),
                         broken: Notify::new(),
                     });
-                    self.inner.lock_links().insert(address.clone(), Arc::clone(&open));
+                    self.inner.lock_links().insert(address.clone(), Arc::clone(&link));
                     self.inner.changed.send_replace(());
                     tokio::select! {
                         () = stop.requested() => {}
-                        () = open.broken.notified() => {}
+                        () = link.broken.notified() => {}
                         why = lost => tracing::info!(broker = %address, why, "publisher lost its connection"),
                     }
                     self.inner.lock_links().remove(&address);
-                    open.session.close().await;
+                    link.session.close().await;
                 }
             }
             if !stop.sleep(backoff.next_delay()).await {
@@ -162,27 +166,27 @@ impl Publisher {
 }
 
 impl Inner {
-    fn lock_links(&self) -> MutexGuard<'_, BTreeMap<BrokerAddress, Arc<Open>>> {
+    fn lock_links(&self) -> MutexGuard<'_, BTreeMap<BrokerAddress, Arc<BrokerLink>>> {
         self.links.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn open_link(&self, address: &BrokerAddress) -> Option<Arc<Open>> {
-        let open = self.lock_links().get(address).cloned();
-        open.filter(|open| !open.is_broken.load(Ordering::Relaxed) && !open.session.is_blocked())
+    fn usable_link(&self, address: &BrokerAddress) -> Option<Arc<BrokerLink>> {
+        let link = self.lock_links().get(address).cloned();
+        link.filter(|link| !link.is_broken.load(Ordering::Relaxed) && !link.session.is_blocked())
     }
 }
 
-async fn connect(address: &BrokerAddress, access: &Access) -> Result<Session, MessagingError> {
+async fn connect(address: &BrokerAddress, access: &BrokerCredentials) -> Result<Session, MessagingError> {
     let session = Session::open(address, access, "publisher").await?;
     let confirming = session.channel.confirm_select(ConfirmSelectOptions::default());
-    within("enable publisher confirms", confirming).await?;
+    with_call_timeout("enable publisher confirms", confirming).await?;
     Ok(session)
 }
 
-/// Sends the messages with these indices one after the other and waits for all confirms together. Returns the indices of
-/// those that are confirmed.
-pub(crate) async fn send(channel: &Channel, messages: &[Message], indices: &[usize]) -> Vec<usize> {
-    let end = tokio::time::Instant::now() + CONFIRM_TIMEOUT;
+/// Publishes the messages at `indices` in order, and then waits for all confirms concurrently. Returns the indices of
+/// the confirmed messages.
+pub(crate) async fn publish_confirmed(channel: &Channel, messages: &[Message], indices: &[usize]) -> Vec<usize> {
+    let deadline = tokio::time::Instant::now() + CONFIRM_TIMEOUT;
     let mut confirms = Vec::with_capacity(indices.len());
     for index in indices {
         let message = &messages[*index];
@@ -191,7 +195,7 @@ pub(crate) async fn send(channel: &Channel, messages: &[Message], indices: &[usi
             ..BasicPublishOptions::default()
         };
         let publishing = message.publish(channel, options);
-        match tokio::time::timeout_at(end, publishing).await {
+        match tokio::time::timeout_at(deadline, publishing).await {
             Ok(Ok(confirm)) => confirms.push((*index, confirm)),
             Ok(Err(error)) => {
                 tracing::debug!(%error, "publishing failed");
@@ -201,9 +205,9 @@ pub(crate) async fn send(channel: &Channel, messages: &[Message], indices: &[usi
         }
     }
     let waits = confirms.into_iter().map(|(index, confirm)| async move {
-        match tokio::time::timeout_at(end, confirm).await {
+        match tokio::time::timeout_at(deadline, confirm).await {
             Ok(Ok(Confirmation::Ack(None))) => Some(index),
-            // Returned as unroutable, refused, lost, or too late.
+            // The message was unroutable or rejected, the connection was lost, or the confirm timed out.
             _ => None,
         }
     });

@@ -1,42 +1,43 @@
 //! Exchanges, queues and bindings of the virtual host `/` (docs/reference/messages.md#the-broker).
 //!
-//! Foreign producers declare the same objects: kind and flags have to be equal, or the broker closes the channel of whoever
-//! comes second. For the same reason the queue's bound is a policy of the broker and no argument of the declaration.
+//! External producers declare the same objects. Their type and flags must match, or the broker closes the channel of
+//! the client that declares them second. For the same reason, the queue's size limit is a broker policy and not an
+//! argument of the declaration.
 
 use lapin::options::{ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions};
 use lapin::types::FieldTable;
 use lapin::{Channel, ExchangeKind};
 
 use crate::MessagingError;
-use crate::connection::within;
+use crate::connection::with_call_timeout;
 
-/// Logs are published here, without a routing key.
+/// The exchange for logs. It uses no routing key.
 pub const LOGS: &str = "cloudify-logs";
-/// Events are published here (4.5.5 and later).
+/// The exchange for events (Cloudify 4.5.5 and later).
 pub const EVENTS: &str = "cloudify-events-topic";
-/// Events were published here (up to 4.5).
+/// The exchange for events (Cloudify 4.5 and earlier).
 pub const OLD_EVENTS: &str = "cloudify-events";
 /// Routing key of events.
 pub const EVENT_KEY: &str = "events";
-/// Logs and events on their way to the record.
+/// The queue of logs and events that are waiting to be stored in the database.
 pub const LOGS_EVENTS_QUEUE: &str = "cloudify-logs-events";
-/// Metrics are published here, with their deployment as the routing key.
+/// The exchange for metrics. The routing key is the deployment ID.
 pub const MONITORING: &str = "cloudify-monitoring";
-/// What each node's queue of metrics begins with.
+/// The name prefix of each node's metrics queue.
 pub(crate) const METRICS_PREFIX: &str = "conclave-metrics-";
-/// What accounts, exchanges and queues of agents begin with.
+/// The name prefix of agents' accounts, exchanges and queues.
 pub const AGENT_PREFIX: &str = "agent-";
 /// Routing key of an agent's operations.
 pub const OPERATION: &str = "operation";
-/// Routing key of what is asked of an agent itself.
+/// Routing key of an agent's service tasks.
 pub const SERVICE: &str = "service";
-/// The replies of agents on their way to the record.
+/// The queue of agent replies that are waiting to be stored in the database.
 pub const REPLIES_QUEUE: &str = "conclave-replies";
 
-/// Name, queue, routing key.
+/// The exchanges that are bound to [`LOGS_EVENTS_QUEUE`], with their routing keys.
 const BINDINGS: [(&str, &str); 3] = [(LOGS, ""), (EVENTS, "events.#"), (OLD_EVENTS, "")];
 
-/// Makes what is not there.
+/// Declares the exchanges, queues and bindings. Existing ones are left unchanged.
 pub(crate) async fn declare(channel: &Channel) -> Result<(), MessagingError> {
     let exchanges = [
         (LOGS, ExchangeKind::Fanout),
@@ -49,29 +50,35 @@ pub(crate) async fn declare(channel: &Channel) -> Result<(), MessagingError> {
             ..ExchangeDeclareOptions::default()
         };
         let declaring = channel.exchange_declare(name.into(), kind, options, FieldTable::default());
-        within("declare an exchange", declaring).await?;
+        with_call_timeout("declare an exchange", declaring).await?;
     }
-    let passing = ExchangeDeclareOptions {
+    let auto_delete = ExchangeDeclareOptions {
         auto_delete: true,
         ..ExchangeDeclareOptions::default()
     };
-    within(
+    with_call_timeout(
         "declare an exchange",
-        channel.exchange_declare(MONITORING.into(), ExchangeKind::Topic, passing, FieldTable::default()),
+        channel.exchange_declare(
+            MONITORING.into(),
+            ExchangeKind::Topic,
+            auto_delete,
+            FieldTable::default(),
+        ),
     )
     .await?;
-    within(
+    with_call_timeout(
         "declare a queue",
         channel.queue_declare(REPLIES_QUEUE.into(), durable(), FieldTable::default()),
     )
     .await?;
     for (exchange, key) in BINDINGS {
-        bound_queue(channel, LOGS_EVENTS_QUEUE, durable(), exchange, key).await?;
+        declare_bound_queue(channel, LOGS_EVENTS_QUEUE, durable(), exchange, key).await?;
     }
     Ok(())
 }
 
-/// The routing key of an agent's replies. A Python agent may try to delete a queue of this name, so it looks like one of its own.
+/// Returns the routing key of an agent's replies. A Python agent may try to delete a queue with this name, so the name
+/// follows the pattern of the agent's own queues.
 pub(crate) fn reply_key(agent: &str) -> String {
     format!("{agent}_response_managers")
 }
@@ -83,15 +90,15 @@ pub(crate) fn durable() -> QueueDeclareOptions {
     }
 }
 
-/// Makes a queue and its binding, where they are not there.
-pub(crate) async fn bound_queue(
+/// Declares a queue and binds it to an exchange. Existing ones are left unchanged.
+pub(crate) async fn declare_bound_queue(
     channel: &Channel,
     queue: &str,
     options: QueueDeclareOptions,
     exchange: &str,
     key: &str,
 ) -> Result<(), MessagingError> {
-    within(
+    with_call_timeout(
         "declare a queue",
         channel.queue_declare(queue.into(), options, FieldTable::default()),
     )
@@ -103,23 +110,23 @@ pub(crate) async fn bound_queue(
         QueueBindOptions::default(),
         FieldTable::default(),
     );
-    within("bind a queue", binding).await
+    with_call_timeout("bind a queue", binding).await
 }
 
-/// How a queue is. One that is not there closes the channel.
-pub(crate) async fn look(channel: &Channel, queue: &str) -> Result<lapin::Queue, MessagingError> {
+/// Returns a queue's message and consumer counts. If the queue does not exist, the broker closes the channel.
+pub(crate) async fn inspect_queue(channel: &Channel, queue: &str) -> Result<lapin::Queue, MessagingError> {
     let passive = QueueDeclareOptions {
         passive: true,
         ..QueueDeclareOptions::default()
     };
-    within(
+    with_call_timeout(
         "inspect a queue",
         channel.queue_declare(queue.into(), passive, FieldTable::default()),
     )
     .await
 }
 
-/// How many messages wait in the queue of logs and events.
+/// Returns the number of messages in the queue of logs and events.
 pub(crate) async fn backlog(channel: &Channel) -> Result<u32, MessagingError> {
-    Ok(look(channel, LOGS_EVENTS_QUEUE).await?.message_count())
+    Ok(inspect_queue(channel, LOGS_EVENTS_QUEUE).await?.message_count())
 }

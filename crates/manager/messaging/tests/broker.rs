@@ -1,6 +1,6 @@
-//! Supervision, publishing and consuming against a real RabbitMQ.
+//! Tests supervision, publishing and consuming against a real RabbitMQ.
 
-#![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 
 use conclave_messaging::topology::LOGS;
 use conclave_messaging::{
-    Access, BrokerAddress, BrokerState, Consumer, ConsumerOptions, Delivery, Message, Publisher, Queue,
+    BrokerAddress, BrokerCredentials, BrokerState, Consumer, ConsumerOptions, Delivery, Message, Publisher, Queue,
 };
 use conclave_net::MemberKeys;
 use conclave_runtime::Tasks;
 use conclave_testkit::{TestBroker, free_port};
 use tokio::sync::{mpsc, watch};
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn message(number: usize) -> Message {
     Message {
@@ -37,17 +37,14 @@ fn consume(broker: &TestBroker, tasks: &Tasks) -> mpsc::Receiver<Delivery> {
     Consumer::start(options, tasks).1
 }
 
-async fn publisher(brokers: Vec<BrokerAddress>, access: Access, tasks: &Tasks) -> Publisher {
+async fn publisher(brokers: Vec<BrokerAddress>, access: BrokerCredentials, tasks: &Tasks) -> Publisher {
     let publisher = Publisher::start(access, watch::channel(brokers).1, tasks);
-    tokio::time::timeout(DEADLINE, publisher.connected()).await.unwrap();
+    tokio::time::timeout(TIMEOUT, publisher.connected()).await.unwrap();
     publisher
 }
 
 async fn next(deliveries: &mut mpsc::Receiver<Delivery>) -> Delivery {
-    tokio::time::timeout(DEADLINE, deliveries.recv())
-        .await
-        .unwrap()
-        .unwrap()
+    tokio::time::timeout(TIMEOUT, deliveries.recv()).await.unwrap().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -58,15 +55,15 @@ async fn messages_go_through_a_broker_and_survive_its_crash() {
     eprintln!("started in {:?} ms", status.start_ms);
     assert_eq!((status.cause, status.backlog), (None, Some(0)));
 
-    // The round trip; a broker that nobody listens at is passed over.
-    let deaf = BrokerAddress {
+    // Messages make a round trip, and an unreachable broker is skipped.
+    let unreachable = BrokerAddress {
         name: "deaf".into(),
         host: "127.0.0.1".into(),
         port: free_port(),
     };
-    let sender = publisher(vec![deaf, broker.address()], broker.access(), &tasks).await;
-    let taken = sender.publish(&[message(0), message(1)]).await;
-    assert_eq!(taken, [Some("node1".to_owned()), Some("node1".to_owned())]);
+    let sender = publisher(vec![unreachable, broker.address()], broker.access(), &tasks).await;
+    let accepted_by = sender.publish(&[message(0), message(1)]).await;
+    assert_eq!(accepted_by, [Some("node1".to_owned()), Some("node1".to_owned())]);
     let mut deliveries = consume(&broker, &tasks);
     for number in 0..2 {
         let delivery = next(&mut deliveries).await;
@@ -74,18 +71,18 @@ async fn messages_go_through_a_broker_and_survive_its_crash() {
         delivery.ack().await;
     }
 
-    // What cannot be routed is not taken.
-    let lost = Message {
+    // An unroutable message is not accepted.
+    let unroutable = Message {
         exchange: "amq.direct".into(),
         ..message(2)
     };
-    assert_eq!(sender.publish(&[lost]).await, [None]);
-    tokio::time::timeout(DEADLINE, sender.connected()).await.unwrap();
+    assert_eq!(sender.publish(&[unroutable]).await, [None]);
+    tokio::time::timeout(TIMEOUT, sender.connected()).await.unwrap();
 
-    // Confirmed messages survive the server's crash, and the unacknowledged ones come again.
+    // Confirmed messages survive a server crash, and unacknowledged ones are redelivered.
     let batch: Vec<Message> = (10..40).map(message).collect();
-    let taken = sender.publish(&batch).await;
-    assert!(taken.iter().all(Option::is_some), "{taken:?}");
+    let accepted_by = sender.publish(&batch).await;
+    assert!(accepted_by.iter().all(Option::is_some), "{accepted_by:?}");
     let unacknowledged = next(&mut deliveries).await;
     broker.crash().await;
     assert_eq!(broker.broker().status().borrow().restarts, 1);
@@ -100,23 +97,23 @@ async fn messages_go_through_a_broker_and_survive_its_crash() {
     let expected: BTreeSet<String> = (10..40).map(|number| format!("id-{number}")).collect();
     assert_eq!(seen, expected);
 
-    // After the crash the publisher comes back by itself.
-    tokio::time::timeout(DEADLINE, sender.connected()).await.unwrap();
-    let begun = Instant::now();
+    // The publisher reconnects automatically after the crash.
+    tokio::time::timeout(TIMEOUT, sender.connected()).await.unwrap();
+    let start = Instant::now();
     for round in 0..20 {
         let batch: Vec<Message> = (0..500).map(|number| message(1000 + round * 500 + number)).collect();
-        let taken = sender.publish(&batch).await;
-        assert!(taken.iter().all(Option::is_some));
+        let accepted_by = sender.publish(&batch).await;
+        assert!(accepted_by.iter().all(Option::is_some));
         for _ in 0..500 {
             next(&mut deliveries).await.ack().await;
         }
     }
     eprintln!(
         "10000 messages published, confirmed and consumed in {:?}",
-        begun.elapsed()
+        start.elapsed()
     );
 
-    tasks.stop(DEADLINE).await;
+    tasks.stop(TIMEOUT).await;
     broker.stop().await;
 }
 
@@ -125,70 +122,70 @@ async fn a_running_server_is_adopted_and_stopped_by_the_next_manager() {
     let broker = TestBroker::start().await;
     let pid = broker.pid();
     let tasks = Tasks::new("next manager");
-    let again = broker.supervise_again(&tasks);
-    let mut status = again.status();
+    let adopted = broker.start_new_supervisor(&tasks);
+    let mut status = adopted.status();
     let running = status.wait_for(|status| status.state == BrokerState::Running);
-    let seen = tokio::time::timeout(DEADLINE, running).await.unwrap().unwrap().clone();
+    let seen = tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().clone();
     assert_eq!((seen.pid, seen.start_ms), (Some(pid), None));
 
-    assert_listens_on_loopback_alone(pid);
+    assert_listens_only_on_loopback(pid);
     assert!(
         !std::fs::read_to_string(format!("/proc/{pid}/environ"))
             .unwrap_or_default()
             .contains(&(broker.access().passwords)()[0])
     );
 
-    // Wrong passwords and unknown authorities are refused.
-    let wrong = Access {
+    // A wrong password and the `guest` account are rejected.
+    let wrong = BrokerCredentials {
         passwords: Arc::new(|| vec!["wrong".into()]),
         ..broker.access()
     };
-    let stranger = Publisher::start(wrong, watch::channel(vec![broker.address()]).1, &tasks);
-    let guest = Access {
+    let wrong_password = Publisher::start(wrong, watch::channel(vec![broker.address()]).1, &tasks);
+    let guest = BrokerCredentials {
         username: "guest".into(),
         passwords: Arc::new(|| vec!["guest".into()]),
         ..broker.access()
     };
     let guest = Publisher::start(guest, watch::channel(vec![broker.address()]).1, &tasks);
-    let mut known = publisher(vec![broker.address()], broker.access(), &tasks).await;
-    known = known.clone();
-    assert!(known.is_connected() && !stranger.is_connected() && !guest.is_connected());
+    let mut authorized = publisher(vec![broker.address()], broker.access(), &tasks).await;
+    authorized = authorized.clone();
+    assert!(authorized.is_connected() && !wrong_password.is_connected() && !guest.is_connected());
 
-    tasks.stop(DEADLINE).await;
+    tasks.stop(TIMEOUT).await;
     assert!(
         !std::path::Path::new(&format!("/proc/{pid}/exe")).exists(),
-        "the ordinary stop ends the server"
+        "a normal shutdown stops the server"
     );
     broker.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_password_is_another_when_the_members_have_other_keys() {
+async fn member_key_rotation_changes_the_broker_password() {
     let broker = TestBroker::start().await;
-    let (pid, tasks, former) = (broker.pid(), Tasks::new("test"), (broker.access().passwords)());
+    let (pid, tasks, old_passwords) = (broker.pid(), Tasks::new("test"), (broker.access().passwords)());
     let identity = &broker.options().identity;
-    let (mut generations, own) = (identity.member_keys.generations(), &identity.credentials);
+    let (mut generations, credentials) = (identity.member_keys.generations(), &identity.credentials);
     generations.current.secret = vec![9; 32];
-    let next = MemberKeys::new(generations, own.certificate_pem(), own.key_pem());
+    let next = MemberKeys::new(generations, credentials.certificate_pem(), credentials.key_pem());
     identity.member_keys.replace(&next.unwrap());
     let mut status = broker.broker().status();
     let replaced = status.wait_for(|status| status.pid.is_some_and(|other| other != pid));
-    tokio::time::timeout(DEADLINE, replaced).await.unwrap().unwrap();
-    broker.running().await;
+    tokio::time::timeout(TIMEOUT, replaced).await.unwrap().unwrap();
+    broker.wait_running().await;
 
-    let removed = Access {
-        passwords: Arc::new(move || former.clone()),
+    let removed = BrokerCredentials {
+        passwords: Arc::new(move || old_passwords.clone()),
         ..broker.access()
     };
     let removed = Publisher::start(removed, watch::channel(vec![broker.address()]).1, &tasks);
     let member = publisher(vec![broker.address()], broker.access(), &tasks).await;
     assert!(member.is_connected() && !removed.is_connected());
-    tasks.stop(DEADLINE).await;
+    tasks.stop(TIMEOUT).await;
     broker.stop().await;
 }
 
-/// Every listening socket of the process, by the kernel's table, is on 127.0.0.1.
-fn assert_listens_on_loopback_alone(pid: i32) {
+/// Asserts that every listening socket of the process, according to the kernel's tables, is bound to 127.0.0.1.
+fn assert_listens_only_on_loopback(pid: i32) {
     let inodes: Vec<String> = std::fs::read_dir(format!("/proc/{pid}/fd"))
         .unwrap()
         .flatten()
@@ -209,13 +206,13 @@ fn assert_listens_on_loopback_alone(pid: i32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_is_short_of_memory_is_named_so_though_nobody_publishes() {
+async fn low_memory_is_reported_without_publishers() {
     let broker = TestBroker::start().await;
     let pid = broker.pid();
-    broker.call("vm_memory_monitor set_vm_memory_high_watermark [{absolute, 1}]");
-    let cause = broker.cause(true).await.unwrap();
+    broker.call_erlang("vm_memory_monitor set_vm_memory_high_watermark [{absolute, 1}]");
+    let cause = broker.wait_for_cause(true).await.unwrap();
     assert!(cause.contains("low on memory"), "{cause}");
-    broker.call("vm_memory_monitor set_vm_memory_high_watermark [{absolute, 500000000}]");
-    assert_eq!((broker.cause(false).await, broker.pid()), (None, pid));
+    broker.call_erlang("vm_memory_monitor set_vm_memory_high_watermark [{absolute, 500000000}]");
+    assert_eq!((broker.wait_for_cause(false).await, broker.pid()), (None, pid));
     broker.stop().await;
 }

@@ -1,4 +1,5 @@
-//! The agents' accounts on this node's broker. They are a copy of the record, so that agents work on while a manager or the database is away.
+//! The agents' accounts on this node's broker. They are copied from the database, so that agents keep working while a
+//! manager or the database is unavailable.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -9,26 +10,26 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 
 use super::Broker;
-use super::programs::Programs;
+use super::installation::Installation;
 use super::settings::password_hash;
 use crate::MessagingError;
 use crate::topology::{AGENT_PREFIX, MONITORING, REPLIES_QUEUE, reply_key};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What an agent logs in with.
+/// An agent's broker account.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct AgentAccount {
-    /// Its name, and that of its exchange; it begins with [`AGENT_PREFIX`].
+    /// The name of the account and of its exchange. It starts with [`AGENT_PREFIX`].
     pub queue: String,
     /// See [`Self::hash`].
     pub password_hash: String,
-    /// Whose metrics it may publish.
+    /// The deployment whose metrics the agent may publish.
     pub deployment: String,
 }
 
 impl AgentAccount {
-    /// What is kept of a password. They are random, so one salt does for all.
+    /// Returns the hash that is stored for a password. Agent passwords are random, so they can all use the same salt.
     #[must_use]
     pub fn hash(password: &str) -> String {
         password_hash(password, *b"host")
@@ -36,11 +37,12 @@ impl AgentAccount {
 }
 
 impl Broker {
-    /// Lets these agents in. Each reaches its own queues, and publishes the metrics of its deployment.
+    /// Creates accounts for these agents. Each agent can access its own queues and publish the metrics of its
+    /// deployment.
     ///
     /// # Errors
-    /// When the server does not answer, or refuses.
-    pub async fn admit(&self, accounts: &[&AgentAccount]) -> Result<(), MessagingError> {
+    /// Returns an error if the server does not respond or rejects the change.
+    pub async fn add_accounts(&self, accounts: &[&AgentAccount]) -> Result<(), MessagingError> {
         self.evaluate(
             "rabbit_definitions:import_raw(Given).",
             &definitions(accounts).to_string(),
@@ -48,11 +50,11 @@ impl Broker {
         .await
     }
 
-    /// Removes the accounts of all other agents, with their connections. Their queues expire.
+    /// Deletes all agent accounts except those in `queues`, and closes their connections. Their queues expire later.
     ///
     /// # Errors
-    /// When the server does not answer, or refuses.
-    pub async fn admit_only(&self, queues: &[&str]) -> Result<(), MessagingError> {
+    /// Returns an error if the server does not respond or rejects the change.
+    pub async fn retain_accounts(&self, queues: &[&str]) -> Result<(), MessagingError> {
         let code = format!(
             "Kept = sets:from_list(binary:split(Given, <<\" \">>, [global])),
             [begin
@@ -64,44 +66,47 @@ impl Broker {
         self.evaluate(&code, &queues.join(" ")).await
     }
 
-    /// Has the server run Erlang that answers `ok`. What is `Given` to it stays data.
-    async fn evaluate(&self, code: &str, given: &str) -> Result<(), MessagingError> {
+    /// Evaluates Erlang code on the server. The code must return `ok`. It receives `input` as the binary `Given`, which
+    /// is never interpreted as code.
+    async fn evaluate(&self, code: &str, input: &str) -> Result<(), MessagingError> {
         let layout = super::Layout::new(&self.options.data_dir);
-        let program = Programs::find(self.options.rabbitmq_dir.as_deref(), &layout)?
+        let program = Installation::find(self.options.rabbitmq_dir.as_deref(), &layout)?
             .erl
             .with_file_name("erl_call");
         let mut command = tokio::process::Command::new(&program);
-        // It finds the cookie at home; on its command line everybody would.
+        // `erl_call` reads the cookie from the home directory. On the command line, every account could read it.
         command.env_clear().env("HOME", &layout.base).kill_on_drop(true);
         command.args(["-address", &self.options.distribution.to_string(), "-R", "-e"]);
         command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        let text = format!("Given = base64:decode(\"{}\"),\n{code}\n", STANDARD.encode(given));
+        let text = format!("Given = base64:decode(\"{}\"),\n{code}\n", STANDARD.encode(input));
         let calling = async {
             let mut child = command.spawn()?;
-            if let Some(mut input) = child.stdin.take() {
-                input.write_all(text.as_bytes()).await?;
+            if let Some(mut stdin) = child.stdin.take() {
+                stdin.write_all(text.as_bytes()).await?;
             }
             child.wait_with_output().await
         };
-        let late = MessagingError::Timeout {
-            what: "changing the broker's accounts",
+        let timeout_error = MessagingError::Timeout {
+            action: "changing the broker's accounts",
             seconds: CALL_TIMEOUT.as_secs(),
         };
-        let output = tokio::time::timeout(CALL_TIMEOUT, calling).await.map_err(|_| late)?;
+        let output = tokio::time::timeout(CALL_TIMEOUT, calling)
+            .await
+            .map_err(|_| timeout_error)?;
         let output = output.map_err(|source| MessagingError::Spawn { program, source })?;
-        let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-        match said.trim() {
+        let printed = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+        match printed.trim() {
             "{ok, ok}" => Ok(()),
             other => Err(MessagingError::Accounts(other.chars().take(600).collect())),
         }
     }
 }
 
-/// A regular expression for this text alone.
-fn literal(text: &str) -> String {
+/// Returns a regular expression that matches `text` literally.
+fn escape_regex(text: &str) -> String {
     let escaped = |byte: u8| {
         if byte.is_ascii_alphanumeric() {
             char::from(byte).to_string()
@@ -113,20 +118,22 @@ fn literal(text: &str) -> String {
 }
 
 fn definitions(accounts: &[&AgentAccount]) -> Value {
-    let each = |make: &dyn Fn(&AgentAccount) -> Value| accounts.iter().map(|account| make(account)).collect::<Value>();
-    let own = |account: &AgentAccount| format!("^{}(_operation|_service|_response_.*)?$", literal(&account.queue));
+    let each =
+        |build: &dyn Fn(&AgentAccount) -> Value| accounts.iter().map(|account| build(account)).collect::<Value>();
+    let own_resources =
+        |account: &AgentAccount| format!("^{}(_operation|_service|_response_.*)?$", escape_regex(&account.queue));
     json!({
         "users": each(&|account| json!({
             "name": account.queue, "password_hash": account.password_hash, "tags": [],
             "hashing_algorithm": "rabbit_password_hashing_sha256",
         })),
         "permissions": each(&|account| json!({
-            "user": account.queue, "vhost": "/", "configure": own(account), "read": own(account),
-            "write": format!("{}|^{MONITORING}$", own(account)),
+            "user": account.queue, "vhost": "/", "configure": own_resources(account), "read": own_resources(account),
+            "write": format!("{}|^{MONITORING}$", own_resources(account)),
         })),
         "topic_permissions": each(&|account| json!({
             "user": account.queue, "vhost": "/", "exchange": MONITORING, "read": "^$",
-            "write": format!("^{}$", literal(&account.deployment)),
+            "write": format!("^{}$", escape_regex(&account.deployment)),
         })),
         "exchanges": each(&|account| json!({
             "name": account.queue, "vhost": "/", "type": "direct", "durable": true, "auto_delete": false, "internal": false,

@@ -1,4 +1,4 @@
-//! Where this node's RabbitMQ lies, and the files that it is given.
+//! The directory layout of this node's RabbitMQ, and the files that the manager writes for it.
 
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -11,9 +11,10 @@ use crate::error::MessagingError;
 /// The paths of one node's broker.
 #[derive(Debug, Clone)]
 pub(crate) struct Layout {
-    /// The server's home, owned by its account.
+    /// The server's home directory, which its account owns.
     pub(crate) base: PathBuf,
-    /// Which process it is. Outside of the home: the account must not choose whom the manager signals.
+    /// The file that identifies the server's process. It is outside the home directory, so that the server's account
+    /// cannot choose which process the manager signals.
     pub(crate) process_file: PathBuf,
 }
 
@@ -25,12 +26,12 @@ impl Layout {
         }
     }
 
-    /// Where the server's data are.
-    pub(crate) fn database(&self) -> PathBuf {
+    /// Returns the server's data directory.
+    pub(crate) fn data_dir(&self) -> PathBuf {
         self.base.join("mnesia")
     }
 
-    /// The folder of the programs that have written the data, if that is known.
+    /// Returns the directory of the RabbitMQ installation that wrote the data, if it is known.
     pub(crate) fn written_by(&self) -> Option<PathBuf> {
         std::fs::read_to_string(self.written_by_file()).ok().map(PathBuf::from)
     }
@@ -39,27 +40,29 @@ impl Layout {
         self.process_file.with_extension("version")
     }
 
-    /// Before other programs run for the first time. They begin empty: a broker's data are no record, and so no feature flag has to be enabled
-    /// first, and any version may follow any other.
-    pub(crate) fn hand_to(&self, home: &Path) -> Result<(), MessagingError> {
-        let before = self.written_by();
-        if before.as_deref() == Some(home) {
+    /// Records which RabbitMQ installation uses the data, and deletes the data if a different one wrote it. The broker
+    /// is not used for durable storage, so it can start empty. Any version can therefore follow any other, and no
+    /// feature flags have to be enabled first.
+    pub(crate) fn switch_installation(&self, home: &Path) -> Result<(), MessagingError> {
+        let previous = self.written_by();
+        if previous.as_deref() == Some(home) {
             return Ok(());
         }
-        if before.is_some() && self.database().exists() {
+        if previous.is_some() && self.data_dir().exists() {
             tracing::warn!(programs = %home.display(), "the RabbitMQ version has changed; starting the broker with empty queues");
-            std::fs::remove_dir_all(self.database()).map_err(MessagingError::file("remove", self.database()))?;
+            std::fs::remove_dir_all(self.data_dir()).map_err(MessagingError::file("remove", self.data_dir()))?;
         }
         let file = self.written_by_file();
         std::fs::write(&file, home.as_os_str().as_encoded_bytes()).map_err(MessagingError::file("write", &file))
     }
 
-    /// The folder of the server's log.
+    /// Returns the server's log directory.
     pub(crate) fn logs(&self) -> PathBuf {
         self.base.join("log")
     }
 
-    /// Stays empty: with it the server spends no time on looking through some sixty plugins that nobody enabled.
+    /// Returns the plugin directory. It stays empty, so that the server does not spend time scanning about sixty
+    /// disabled plugins.
     pub(crate) fn plugins(&self) -> PathBuf {
         self.base.join("plugins")
     }
@@ -68,7 +71,7 @@ impl Layout {
         self.base.join("enabled_plugins")
     }
 
-    /// Without the extension, as `erl -config` wants it.
+    /// Returns the path of the configuration file without its extension, as `erl -config` expects.
     pub(crate) fn config_stem(&self) -> PathBuf {
         self.base.join("sys")
     }
@@ -81,12 +84,12 @@ impl Layout {
         self.base.join("ca.pem")
     }
 
-    /// Certificate and key in one file: a renewal replaces both at once.
+    /// Returns the file that holds both the certificate and the key, so that a renewal replaces them atomically.
     pub(crate) fn certificate(&self) -> PathBuf {
         self.base.join("certificate.pem")
     }
 
-    /// What the server prints before it has a log.
+    /// Returns the file that captures the server's output from before it opens its log.
     pub(crate) fn output(&self) -> PathBuf {
         self.base.join("output.log")
     }
@@ -95,97 +98,97 @@ impl Layout {
         self.logs().join("rabbitmq.log")
     }
 
-    /// Makes the folders, and the files that do not depend on where the server listens.
+    /// Creates the directories, and the files that do not depend on the server's listen addresses.
     pub(crate) fn prepare(&self, identity: &NodeIdentity, account: &Account) -> Result<(), MessagingError> {
-        for dir in [&self.base, &self.database(), &self.logs(), &self.plugins()] {
+        for dir in [&self.base, &self.data_dir(), &self.logs(), &self.plugins()] {
             std::fs::create_dir_all(dir).map_err(MessagingError::file("create", dir))?;
             std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700))
                 .map_err(MessagingError::file("protect", dir))?;
-            account.own(dir)?;
+            account.chown(dir)?;
         }
-        // Only its owner may be able to read it, or Erlang refuses to start.
+        // Erlang does not start unless only the owner can read the cookie.
         let cookie = identity
             .cluster_key
             .derive(&format!("rabbitmq/cookie/{}", identity.node_id));
-        put(&self.base.join(".erlang.cookie"), &cookie, 0o400, account)?;
-        put(&self.enabled_plugins(), "[].\n", 0o600, account)?;
+        write_if_changed(&self.base.join(".erlang.cookie"), &cookie, 0o400, account)?;
+        write_if_changed(&self.enabled_plugins(), "[].\n", 0o600, account)?;
         self.write_certificate(identity, account)
     }
 
-    /// Writes the node's certificate and key, if they are others than before. A running server reads them anew within two
-    /// minutes, for connections to come; until then the old ones hold.
+    /// Writes the node's certificate and key if they have changed. A running server reloads them for new connections
+    /// within two minutes, and uses the old ones until then.
     pub(crate) fn write_certificate(&self, identity: &NodeIdentity, account: &Account) -> Result<(), MessagingError> {
-        put(&self.ca(), &identity.authorities.pem(), 0o600, account)?;
-        let both = identity.chain_pem() + &identity.credentials.key_pem();
-        put(&self.certificate(), &both, 0o600, account)
+        write_if_changed(&self.ca(), &identity.ca_bundle.pem(), 0o600, account)?;
+        let chain_and_key = identity.chain_pem() + &identity.credentials.key_pem();
+        write_if_changed(&self.certificate(), &chain_and_key, 0o600, account)
     }
 
-    /// What the server said of its end, for people: what it printed when it could not boot, else the errors at the end of its
-    /// log. One that was killed says nothing.
-    pub(crate) fn last_words(&self) -> String {
-        let printed = read_end(&self.output());
-        let said = if printed.contains("BOOT FAILED") {
+    /// Returns an excerpt that explains why the server exited: its output if it failed to boot, and otherwise the
+    /// errors at the end of its log. The excerpt is empty for a server that was killed.
+    pub(crate) fn exit_log_excerpt(&self) -> String {
+        let printed = read_tail(&self.output());
+        let excerpt = if printed.contains("BOOT FAILED") {
             shorten(printed.lines())
         } else {
-            let log = read_end(&self.log_file());
+            let log = read_tail(&self.log_file());
             shorten(
                 log.lines()
                     .filter(|line| line.contains("[error]") || line.contains("[critical]")),
             )
         };
-        if said.is_empty() {
+        if excerpt.is_empty() {
             String::new()
         } else {
-            format!(": {said}")
+            format!(": {excerpt}")
         }
     }
 }
 
-/// How much of the end of a log is looked at.
-const LOG_END_BYTES: usize = 8192;
-/// What of it is shown.
-const SHOWN_BYTES: usize = 600;
+/// How many bytes at the end of a log are searched.
+const LOG_TAIL_BYTES: usize = 8192;
+/// The maximum size of a log excerpt.
+const MAX_EXCERPT_BYTES: usize = 600;
 
-fn read_end(path: &Path) -> String {
+fn read_tail(path: &Path) -> String {
     let text = std::fs::read(path).unwrap_or_default();
-    String::from_utf8_lossy(&text[text.len().saturating_sub(LOG_END_BYTES)..]).into_owned()
+    String::from_utf8_lossy(&text[text.len().saturating_sub(LOG_TAIL_BYTES)..]).into_owned()
 }
 
-/// The last lines, as many as may be shown.
+/// Joins the last lines that fit into `MAX_EXCERPT_BYTES`.
 fn shorten<'a>(lines: impl Iterator<Item = &'a str>) -> String {
     let lines: Vec<&str> = lines.map(str::trim).filter(|line| !line.is_empty()).collect();
     let mut bytes = 0;
     let fits = |line: &&&str| {
         bytes += line.len();
-        bytes <= SHOWN_BYTES
+        bytes <= MAX_EXCERPT_BYTES
     };
     let mut kept: Vec<&str> = lines.iter().rev().take_while(fits).copied().collect();
     kept.reverse();
     kept.join(" | ")
 }
 
-/// Writes a file with these rights for the account, unless it is as it should be.
-pub(crate) fn put(path: &Path, text: &str, mode: u32, account: &Account) -> Result<(), MessagingError> {
+/// Atomically writes a file with this mode and owner, unless it already has this content.
+pub(crate) fn write_if_changed(path: &Path, text: &str, mode: u32, account: &Account) -> Result<(), MessagingError> {
     use std::io::Write;
     if std::fs::read_to_string(path).is_ok_and(|old| old == text) {
         return Ok(());
     }
-    let side = path.with_extension("new");
+    let temp_path = path.with_extension("new");
     let write = || {
         let mut file = std::fs::OpenOptions::new()
             .create(true)
             .write(true)
             .truncate(true)
             .mode(mode)
-            .open(&side)?;
+            .open(&temp_path)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()
     };
     // A file left from an interrupted write may be read-only even for its owner.
-    let _absent = std::fs::remove_file(&side);
-    write().map_err(MessagingError::file("write", &side))?;
-    account.own(&side)?;
-    std::fs::rename(&side, path).map_err(MessagingError::file("move into place", path))
+    let _absent = std::fs::remove_file(&temp_path);
+    write().map_err(MessagingError::file("write", &temp_path))?;
+    account.chown(&temp_path)?;
+    std::fs::rename(&temp_path, path).map_err(MessagingError::file("move into place", path))
 }
 
 #[cfg(test)]
@@ -193,33 +196,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_stay_until_other_programs_come() {
+    fn data_is_kept_until_the_version_changes() {
         let root = tempfile::tempdir().unwrap();
         let layout = Layout::new(root.path());
-        std::fs::create_dir_all(layout.database()).unwrap();
-        for (home, stays) in [("3.10", true), ("3.10", true), ("4.1", false)] {
-            layout.hand_to(Path::new(home)).unwrap();
+        std::fs::create_dir_all(layout.data_dir()).unwrap();
+        for (home, is_kept) in [("3.10", true), ("3.10", true), ("4.1", false)] {
+            layout.switch_installation(Path::new(home)).unwrap();
             assert_eq!(
-                (layout.database().exists(), layout.written_by()),
-                (stays, Some(home.into()))
+                (layout.data_dir().exists(), layout.written_by()),
+                (is_kept, Some(home.into()))
             );
         }
     }
 
     #[test]
-    fn last_words_are_about_the_end() {
+    fn exit_log_excerpt_shows_the_cause() {
         let root = tempfile::tempdir().unwrap();
         let layout = Layout::new(root.path());
-        assert_eq!(layout.last_words(), "");
+        assert_eq!(layout.exit_log_excerpt(), "");
         std::fs::create_dir_all(layout.logs()).unwrap();
         std::fs::write(
             layout.log_file(),
             "12:00 [info] a\n12:01 [error] port in use\n12:02 [info] b\n",
         )
         .unwrap();
-        assert_eq!(layout.last_words(), ": 12:01 [error] port in use");
+        assert_eq!(layout.exit_log_excerpt(), ": 12:01 [error] port in use");
         std::fs::write(layout.output(), "BOOT FAILED\n\n  no cookie  \n").unwrap();
-        assert_eq!(layout.last_words(), ": BOOT FAILED | no cookie");
+        assert_eq!(layout.exit_log_excerpt(), ": BOOT FAILED | no cookie");
         let long = format!("{}\nlast", "x".repeat(5000));
         assert_eq!(shorten(long.lines()), "last");
     }

@@ -1,15 +1,16 @@
 //! Supervises this node's `rabbitmq-server`.
 //!
-//! One task owns the server: it adopts the one that runs, or starts one, waits until it answers, watches it, and starts it
-//! anew when it has ended. The server is a process in a session of its own: a manager that is killed leaves it running, and
-//! the next one takes it over. The ordinary stop of the manager stops it, unless it is about to start again.
+//! One task owns the server. It adopts a running server or starts a new one, waits until it responds, monitors it, and
+//! restarts it when it exits. The server runs in its own session, so it survives when the manager is killed, and the
+//! next manager adopts it. A normal shutdown of the manager also stops the server, unless the manager is about to
+//! restart.
 //!
-//! Nothing waits for the broker. Whatever is wrong with it is in its [`BrokerStatus`], with the cause.
+//! No other component waits for the broker. [`BrokerStatus`] reports any problem and its cause.
 
 mod accounts;
+mod installation;
 mod layout;
 mod process;
-mod programs;
 mod settings;
 
 use std::net::{IpAddr, SocketAddr};
@@ -26,79 +27,77 @@ use tokio::process::Child;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::access::{Access, BrokerAddress, USER, password};
+use crate::access::{BrokerAddress, BrokerCredentials, MANAGER_USER, current_password};
 use crate::connection::Session;
 use crate::error::MessagingError;
 use crate::topology;
 pub use accounts::AgentAccount;
+use installation::Installation;
 use layout::Layout;
-use process::{Server, Step};
-use programs::Programs;
-use settings::{Endpoints, Launch};
+use process::{Server, StartupAction};
+use settings::{Endpoints, LaunchSettings};
 
-/// It takes two to ten seconds, and more on a machine that is busy.
+/// Timeout for a new server to respond. Startup takes two to ten seconds, and longer on a busy machine.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
-const READY_POLL: Duration = Duration::from_millis(100);
-const HOLD_MAX: Duration = Duration::from_secs(10);
-const STOP_GRACE: Duration = Duration::from_secs(12);
-const RESTART_FIRST: Duration = Duration::from_millis(200);
-const RESTART_MOST: Duration = Duration::from_secs(30);
-/// Who has run this long starts over with short delays.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_START_DELAY: Duration = Duration::from_secs(10);
+const STOP_GRACE_PERIOD: Duration = Duration::from_secs(12);
+const INITIAL_RESTART_DELAY: Duration = Duration::from_millis(200);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
+/// The restart backoff is reset after the server has run for this long.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
-const LOOK_PERIOD: Duration = Duration::from_secs(5);
-/// A server that runs and does not answer for this long is started anew.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// A running server that does not respond for this long is restarted.
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What this node's broker needs.
+/// The settings of this node's broker.
 #[derive(Debug, Clone)]
 pub struct BrokerOptions {
-    /// The node's data directory; the broker's files are in `rabbitmq` below it.
+    /// The node's data directory. The broker's files are in its `rabbitmq` subdirectory.
     pub data_dir: PathBuf,
-    /// RabbitMQ's folder; the newest installed version when absent.
+    /// RabbitMQ's installation directory. If absent, an installed version is selected automatically.
     pub rabbitmq_dir: Option<PathBuf>,
-    /// The account that it runs under when this process is root's.
+    /// The account that runs the server if this process runs as root.
     pub account: String,
-    /// Who the node is.
+    /// The node's name, certificates and keys.
     pub identity: NodeIdentity,
-    /// Where it listens.
+    /// The address to listen on.
     pub address: IpAddr,
-    /// AMQP over TLS.
+    /// The port for AMQP over TLS.
     pub port: u16,
-    /// Erlang distribution, for the broker's own tools on this machine.
+    /// The Erlang distribution address, which the broker's own tools use on this machine.
     pub distribution: SocketAddr,
-    /// A new server is held back until this turns true, for some seconds at most: on a small machine the start of a broker
-    /// takes the processors from what users wait for.
-    pub after: Option<watch::Receiver<bool>>,
+    /// Delays the start of a new server until this becomes true, for a few seconds at most. On a small machine, a
+    /// starting broker takes CPU time away from the services that users are waiting for.
+    pub start_after: Option<watch::Receiver<bool>>,
 }
 
-/// How far it is.
+/// The lifecycle state of the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum BrokerState {
-    /// It has been started and does not answer yet.
+    /// The server has been started but is not responding yet.
     Starting,
-    /// It takes messages.
+    /// The server is accepting messages.
     Running,
-    /// It does not run, or does not answer; it will be tried again.
+    /// The server is not running or not responding. The supervisor will retry.
     Failed,
 }
 
-/// What the status API shows.
+/// The broker's state for the status API.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct BrokerStatus {
-    /// How far it is.
     pub state: BrokerState,
-    /// Why it does not run.
+    /// The reason why the server is not running or not accepting messages.
     pub cause: Option<String>,
-    /// Its process.
     pub pid: Option<i32>,
-    /// How often it had to be started anew since the manager's start.
+    /// The number of server restarts since the manager started.
     pub restarts: u32,
-    /// Milliseconds from its start to its first answer; absent when it was running already.
+    /// Milliseconds from the server's start to its first response. It is absent for an adopted server.
     pub start_ms: Option<u64>,
-    /// Logs and events that wait in it.
+    /// The number of queued logs and events.
     pub backlog: Option<u32>,
-    /// A newer version that is installed beside the one in use.
+    /// A newer version that is installed alongside the one in use.
     pub newer_version: Option<String>,
 }
 
@@ -108,11 +107,11 @@ pub struct Broker {
     options: Arc<BrokerOptions>,
     status: watch::Receiver<BrokerStatus>,
     address: BrokerAddress,
-    kept: Arc<AtomicBool>,
+    keep_running: Arc<AtomicBool>,
 }
 
 impl Broker {
-    /// Starts the task; returns at once.
+    /// Starts the supervisor task and returns immediately.
     pub fn start(options: BrokerOptions, tasks: &Tasks) -> Self {
         let (broker, task) = Self::with_task(options);
         tasks.spawn("broker", task.run(tasks.shutdown()));
@@ -124,13 +123,13 @@ impl Broker {
         Self::with_task(options).0
     }
 
-    fn with_task(options: BrokerOptions) -> (Self, Task) {
+    fn with_task(options: BrokerOptions) -> (Self, Supervisor) {
         let address = BrokerAddress {
             name: options.identity.name.clone(),
             host: options.address.to_string(),
             port: options.port,
         };
-        let first = BrokerStatus {
+        let initial = BrokerStatus {
             state: BrokerState::Starting,
             cause: None,
             pid: None,
@@ -139,65 +138,64 @@ impl Broker {
             backlog: None,
             newer_version: None,
         };
-        let (publish, status) = watch::channel(first);
-        let kept = Arc::new(AtomicBool::new(false));
-        let task = Task {
-            kept: Arc::clone(&kept),
+        let (status_sender, status) = watch::channel(initial);
+        let keep_running = Arc::new(AtomicBool::new(false));
+        let task = Supervisor {
+            keep_running: Arc::clone(&keep_running),
             layout: Layout::new(&options.data_dir),
-            access: Access::of_managers(&options.identity),
+            access: BrokerCredentials::for_managers(&options.identity),
             address: address.clone(),
             options: options.clone(),
-            status: publish,
+            status: status_sender,
         };
         let broker = Self {
             options: Arc::new(options),
             status,
             address,
-            kept,
+            keep_running,
         };
         (broker, task)
     }
 
-    /// Leaves the server running when the tasks stop: the next manager, which is about to start, adopts it unless its settings or
-    /// programs have changed.
+    /// Leaves the server running when the tasks stop. The next manager, which is about to start, adopts it unless its
+    /// settings or executables have changed.
     pub fn leave_running(&self) {
-        self.kept.store(true, Ordering::Relaxed);
+        self.keep_running.store(true, Ordering::Relaxed);
     }
 
-    /// Where it is.
     pub fn address(&self) -> &BrokerAddress {
         &self.address
     }
 
-    /// How it is.
+    /// Returns a receiver for the broker's status.
     pub fn status(&self) -> watch::Receiver<BrokerStatus> {
         self.status.clone()
     }
 }
 
-struct Task {
+struct Supervisor {
     options: BrokerOptions,
     layout: Layout,
-    access: Access,
+    access: BrokerCredentials,
     address: BrokerAddress,
     status: watch::Sender<BrokerStatus>,
-    kept: Arc<AtomicBool>,
+    keep_running: Arc<AtomicBool>,
 }
 
-impl Task {
+impl Supervisor {
     async fn run(self, shutdown: Shutdown) {
-        if Server::recall(&self.layout).is_none()
-            && let Some(after) = &self.options.after
+        if Server::find_running(&self.layout).is_none()
+            && let Some(start_after) = &self.options.start_after
         {
-            let mut after = after.clone();
-            let held = tokio::time::timeout(HOLD_MAX, after.wait_for(|ready| *ready));
-            // Whether it is time or the others are late: now it starts.
-            let _now = shutdown.run_until(held).await;
+            let mut start_after = start_after.clone();
+            let delay = tokio::time::timeout(MAX_START_DELAY, start_after.wait_for(|ready| *ready));
+            // The server starts now, whether the signal arrived or the wait timed out.
+            let _ready_or_elapsed = shutdown.run_until(delay).await;
         }
-        let mut backoff = Backoff::new(RESTART_FIRST, RESTART_MOST);
+        let mut backoff = Backoff::new(INITIAL_RESTART_DELAY, MAX_RESTART_DELAY);
         loop {
-            let begun = Instant::now();
-            match shutdown.run_until(self.life()).await {
+            let start = Instant::now();
+            match shutdown.run_until(self.supervise_once()).await {
                 None => break,
                 Some(error) => {
                     let text = error.to_string();
@@ -210,31 +208,31 @@ impl Task {
                     });
                 }
             }
-            if begun.elapsed() > STABLE_AFTER {
+            if start.elapsed() > STABLE_AFTER {
                 backoff.reset();
             }
             if !shutdown.sleep(backoff.next_delay()).await {
                 break;
             }
         }
-        if let Some(server) = Server::recall(&self.layout) {
-            if self.kept.load(Ordering::Relaxed) {
+        if let Some(server) = Server::find_running(&self.layout) {
+            if self.keep_running.load(Ordering::Relaxed) {
                 tracing::info!(
                     pid = server.process.pid,
                     "leaving rabbitmq-server running for the next manager process"
                 );
                 return;
             }
-            server.stop(STOP_GRACE).await;
+            server.stop(STOP_GRACE_PERIOD).await;
             tracing::info!(pid = server.process.pid, "rabbitmq-server stopped");
         }
     }
 
-    /// One life of the server, from adoption or start to its end; returns what ended it.
-    async fn life(&self) -> MessagingError {
-        let begun = Instant::now();
-        let password = password(&self.options.identity);
-        let (server, child) = match self.bring_up(&password).await {
+    /// Adopts or starts the server, and supervises it until it exits or has to be stopped. Returns the reason.
+    async fn supervise_once(&self) -> MessagingError {
+        let start = Instant::now();
+        let password = current_password(&self.options.identity);
+        let (server, child) = match self.adopt_or_start(&password).await {
             Ok(found) => found,
             Err(error) => return error,
         };
@@ -243,38 +241,38 @@ impl Task {
             status.pid = Some(server.process.pid);
         });
         let is_new = child.is_some();
-        let why = tokio::select! {
-            how = end_of(&server, child) => MessagingError::Ended {
-                how,
-                said: self.layout.last_words(),
+        let reason = tokio::select! {
+            exit_status = wait_for_exit(&server, child) => MessagingError::Exited {
+                exit_status,
+                log_excerpt: self.layout.exit_log_excerpt(),
                 log: self.layout.log_file(),
             },
-            error = self.attend(begun, is_new) => {
-                // It runs and does not answer.
-                server.stop(STOP_GRACE).await;
+            error = self.monitor(start, is_new) => {
+                // The server is running but not responding.
+                server.stop(STOP_GRACE_PERIOD).await;
                 error
             }
-            () = self.other_password(&password) => {
-                // Whoever is logged in with the former one is cut off by this.
-                server.stop(STOP_GRACE).await;
-                MessagingError::NewPassword
+            () = self.password_changed(&password) => {
+                // The restart also disconnects all clients that logged in with the previous password.
+                server.stop(STOP_GRACE_PERIOD).await;
+                MessagingError::PasswordRotated
             }
         };
         self.status.send_modify(|status| status.pid = None);
-        why
+        reason
     }
 
-    /// Resolves when the managers' password is no longer this one.
-    async fn other_password(&self, launched: &str) {
-        while password(&self.options.identity) == launched {
-            tokio::time::sleep(LOOK_PERIOD).await;
+    /// Resolves when the managers' password differs from `launched`.
+    async fn password_changed(&self, launched: &str) {
+        while current_password(&self.options.identity) == launched {
+            tokio::time::sleep(HEALTH_CHECK_INTERVAL).await;
         }
     }
 
-    /// Adopts the running server, or starts one.
-    async fn bring_up(&self, password: &str) -> Result<(Server, Option<Child>), MessagingError> {
+    /// Adopts the running server, or starts a new one.
+    async fn adopt_or_start(&self, password: &str) -> Result<(Server, Option<Child>), MessagingError> {
         let account = Account::for_children(&self.options.account)?;
-        let programs = Programs::find(self.options.rabbitmq_dir.as_deref(), &self.layout)?;
+        let programs = Installation::find(self.options.rabbitmq_dir.as_deref(), &self.layout)?;
         self.status
             .send_modify(|status| status.newer_version.clone_from(&programs.newer));
         let identity = &self.options.identity;
@@ -284,27 +282,27 @@ impl Task {
             distribution: self.options.distribution,
         };
         let salt = salt(identity);
-        let launch = Launch::new(&self.layout, &programs, endpoints, USER, password, salt);
-        let running = Server::recall(&self.layout);
-        match (Step::decide(running.as_ref(), &launch.fingerprint()), running) {
-            (Step::Adopt, Some(server)) => {
+        let launch = LaunchSettings::new(&self.layout, &programs, endpoints, MANAGER_USER, password, salt);
+        let running = Server::find_running(&self.layout);
+        match (StartupAction::decide(running.as_ref(), &launch.fingerprint()), running) {
+            (StartupAction::Adopt, Some(server)) => {
                 tracing::info!(
                     pid = server.process.pid,
                     "rabbitmq-server is already running; adopting it"
                 );
                 return Ok((server, None));
             }
-            (Step::Replace, Some(server)) => {
+            (StartupAction::Replace, Some(server)) => {
                 tracing::info!(
                     pid = server.process.pid,
                     "rabbitmq-server is running with outdated settings; restarting it"
                 );
-                server.stop(STOP_GRACE).await;
+                server.stop(STOP_GRACE_PERIOD).await;
             }
             _ => {}
         }
         self.check_ports()?;
-        self.layout.hand_to(&programs.home)?;
+        self.layout.switch_installation(&programs.home)?;
         self.layout.prepare(identity, &account)?;
         let (server, child) = Server::start(&self.layout, &programs, &launch, &account)?;
         tracing::info!(
@@ -315,58 +313,58 @@ impl Task {
         Ok((server, Some(child)))
     }
 
-    /// The server's own words for a port that is taken are a page of Erlang.
+    /// Checks that the ports are free. The server's own error for a port in use is a page-long Erlang report.
     fn check_ports(&self) -> Result<(), MessagingError> {
         let amqps = SocketAddr::new(self.options.address, self.options.port);
-        let wanted = [
+        let ports = [
             ("ports.broker", amqps),
             ("ports.broker_distribution", self.options.distribution),
         ];
-        for (key, address) in wanted {
+        for (key, address) in ports {
             std::net::TcpListener::bind(address).map_err(|source| MessagingError::Port { key, address, source })?;
         }
         Ok(())
     }
 
-    /// Waits until the server answers, and looks after it from then on; returns when it answers no more.
-    async fn attend(&self, begun: Instant, is_new: bool) -> MessagingError {
-        let mut patience = Instant::now() + READY_TIMEOUT;
-        let mut limit = READY_TIMEOUT;
+    /// Waits until the server responds, and then monitors it. Returns when it has not responded within the timeout.
+    async fn monitor(&self, start: Instant, is_new: bool) -> MessagingError {
+        let mut deadline = Instant::now() + READY_TIMEOUT;
+        let mut timeout = READY_TIMEOUT;
         let mut is_first = true;
         loop {
             match Session::open(&self.address, &self.access, "supervisor").await {
                 Ok(session) => {
                     if std::mem::take(&mut is_first) {
-                        let start_ms = u64::try_from(begun.elapsed().as_millis()).ok().filter(|_| is_new);
+                        let start_ms = u64::try_from(start.elapsed().as_millis()).ok().filter(|_| is_new);
                         tracing::info!(start_ms, broker = %self.address, "the broker is accepting messages");
                         self.status.send_modify(|status| status.start_ms = start_ms);
                     }
-                    let why = self.watch(&session).await;
+                    let why = self.run_health_checks(&session).await;
                     tracing::warn!(why, "the connection to the broker was lost");
                     session.close().await;
-                    patience = Instant::now() + SILENCE_MAX;
-                    limit = SILENCE_MAX;
+                    deadline = Instant::now() + UNRESPONSIVE_TIMEOUT;
+                    timeout = UNRESPONSIVE_TIMEOUT;
                 }
                 Err(error) => {
                     let text = format!("it is not responding yet: {error}");
                     self.status.send_if_modified(|status| {
-                        let is_news = status.cause.as_ref() != Some(&text);
+                        let has_changed = status.cause.as_ref() != Some(&text);
                         status.cause = Some(text);
-                        is_news
+                        has_changed
                     });
                 }
             }
-            if Instant::now() >= patience {
+            if Instant::now() >= deadline {
                 return MessagingError::Timeout {
-                    what: "waiting for rabbitmq-server to respond",
-                    seconds: limit.as_secs(),
+                    action: "waiting for rabbitmq-server to respond",
+                    seconds: timeout.as_secs(),
                 };
             }
-            tokio::time::sleep(READY_POLL).await;
+            tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
     }
 
-    /// Gives the server the node's certificate when it has been renewed.
+    /// Writes the node's certificate for the server if it has been renewed.
     fn renew_certificate(&self) {
         let written = Account::for_children(&self.options.account)
             .map_err(MessagingError::from)
@@ -376,17 +374,18 @@ impl Task {
         }
     }
 
-    /// Looks at the running server until the connection is lost; returns why.
-    async fn watch(&self, session: &Session) -> String {
+    /// Runs periodic health checks until the connection is lost. Returns the reason.
+    async fn run_health_checks(&self, session: &Session) -> String {
         let mut lost = std::pin::pin!(session.lost());
-        // Only who publishes is told of a shortage, and gets no answer to anything from then on: that takes a connection of its own.
+        // The broker reports low memory or disk space only to connections that publish, and then stops responding to
+        // them. Detecting it therefore needs a separate connection.
         let canary = match Session::open(&self.address, &self.access, "canary").await {
             Ok(canary) => canary,
             Err(error) => return error.to_string(),
         };
         let why = loop {
             if !canary.is_blocked()
-                && let Err(error) = canary.publish_nothing().await
+                && let Err(error) = canary.publish_probe().await
             {
                 break error.to_string();
             }
@@ -403,7 +402,7 @@ impl Task {
             self.renew_certificate();
             tokio::select! {
                 why = &mut lost => break why,
-                () = tokio::time::sleep(LOOK_PERIOD) => {}
+                () = tokio::time::sleep(HEALTH_CHECK_INTERVAL) => {}
             }
         };
         self.status.send_modify(|status| {
@@ -416,10 +415,10 @@ impl Task {
     }
 }
 
-/// Waits for the end of the server; tells how it was, where that can be known.
-async fn end_of(server: &Server, child: Option<Child>) -> String {
+/// Waits for the server to exit. Returns its exit status for an error message, or an empty string if that is unknown.
+async fn wait_for_exit(server: &Server, child: Option<Child>) -> String {
     let Some(mut child) = child else {
-        server.ended().await;
+        server.exited().await;
         return String::new();
     };
     match child.wait().await {
@@ -428,7 +427,7 @@ async fn end_of(server: &Server, child: Option<Child>) -> String {
     }
 }
 
-/// Makes the hash of the password differ from cluster to cluster, and not from start to start.
+/// Returns the password salt. It differs between clusters, but stays the same across restarts.
 fn salt(identity: &NodeIdentity) -> [u8; 4] {
     let text = identity.cluster_key.derive("rabbitmq/salt");
     let bytes = text.as_bytes();

@@ -1,74 +1,75 @@
-//! The server's process, and what it was started with.
+//! Starts, finds and stops the `rabbitmq-server` process.
 
 use std::process::Stdio;
 use std::time::Duration;
 
 use conclave_runtime::account::Account;
-use conclave_runtime::process::{Process, Signal, own_session};
+use conclave_runtime::process::{Process, Signal, detached_command};
 use serde::{Deserialize, Serialize};
 use tokio::process::Child;
 
-use super::layout::{Layout, put};
-use super::programs::Programs;
-use super::settings::Launch;
+use super::installation::Installation;
+use super::layout::{Layout, write_if_changed};
+use super::settings::LaunchSettings;
 use crate::error::MessagingError;
 
-/// A server that was started, by this program or an earlier one.
+/// A server that this manager process or an earlier one has started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Server {
     #[serde(flatten)]
     pub(crate) process: Process,
-    /// What it was started with.
+    /// The hash of the settings that the server was started with.
     pub(crate) fingerprint: String,
 }
 
-/// What to do about the server that should run.
+/// The action that is needed to get a server with the desired settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Step {
-    /// The running one is as it should be.
+pub(crate) enum StartupAction {
+    /// The running server has the desired settings.
     Adopt,
-    /// The running one was started with other settings.
+    /// The running server was started with different settings.
     Replace,
-    /// None runs.
+    /// No server is running.
     Start,
 }
 
-impl Step {
-    pub(crate) fn decide(running: Option<&Server>, wanted: &str) -> Self {
+impl StartupAction {
+    pub(crate) fn decide(running: Option<&Server>, fingerprint: &str) -> Self {
         match running {
             None => Self::Start,
-            Some(server) if server.fingerprint == wanted => Self::Adopt,
+            Some(server) if server.fingerprint == fingerprint => Self::Adopt,
             Some(_) => Self::Replace,
         }
     }
 }
 
 impl Server {
-    /// The running server that the file names; `None` when it has ended.
-    pub(crate) fn recall(layout: &Layout) -> Option<Self> {
+    /// Returns the server that the process file identifies, or `None` if it has exited.
+    pub(crate) fn find_running(layout: &Layout) -> Option<Self> {
         let server: Self = serde_json::from_slice(&std::fs::read(&layout.process_file).ok()?).ok()?;
-        (server.process.is_running() && server.process.names(&layout.base)).then_some(server)
+        (server.process.is_running() && server.process.command_line_contains(&layout.base)).then_some(server)
     }
 
-    /// Writes the files, starts a server, and remembers it. The second value tells how it ended, once it has.
+    /// Writes the configuration, starts a server, and records it in the process file. The returned [`Child`] provides
+    /// its exit status.
     pub(crate) fn start(
         layout: &Layout,
-        programs: &Programs,
-        launch: &Launch,
+        programs: &Installation,
+        launch: &LaunchSettings,
         account: &Account,
     ) -> Result<(Self, Child), MessagingError> {
-        put(
+        write_if_changed(
             &layout.config_stem().with_extension("config"),
             &launch.config,
             0o600,
             account,
         )?;
-        put(&layout.definitions(), &launch.definitions, 0o600, account)?;
+        write_if_changed(&layout.definitions(), &launch.definitions, 0o600, account)?;
         let output = std::fs::File::create(layout.output()).map_err(MessagingError::file("write", layout.output()))?;
         let errors = output
             .try_clone()
             .map_err(MessagingError::file("share", layout.output()))?;
-        let mut command = own_session(&programs.erl);
+        let mut command = detached_command(&programs.erl);
         command
             .args(&launch.arguments)
             .env_clear()
@@ -83,9 +84,9 @@ impl Server {
             source,
         };
         let child = command.spawn().map_err(failed)?;
-        // The programs that lead to the server replace each other in this very process.
+        // The launcher programs `exec` each other, so the child's process ID is also the server's.
         let server = Self {
-            process: Process::of(&child).map_err(failed)?,
+            process: Process::from_child(&child).map_err(failed)?,
             fingerprint: launch.fingerprint(),
         };
         let text = serde_json::to_vec(&server).unwrap_or_default();
@@ -93,15 +94,16 @@ impl Server {
         Ok((server, child))
     }
 
-    /// Resolves when it has ended. For one that was adopted: who has its [`Child`] waits for that.
-    pub(crate) async fn ended(&self) {
-        self.process.ended().await;
+    /// Resolves when the server has exited. This is for an adopted server: a caller that has the [`Child`] waits on
+    /// that instead.
+    pub(crate) async fn exited(&self) {
+        self.process.wait_for_exit().await;
         self.process.reap();
     }
 
-    /// Asks it to end; kills it when it does not within `grace`.
+    /// Sends SIGTERM, and kills the server if it has not exited within `grace`.
     pub(crate) async fn stop(&self, grace: Duration) {
-        if let Err(error) = self.process.end(Signal::SIGTERM, grace).await {
+        if let Err(error) = self.process.terminate(Signal::SIGTERM, grace).await {
             tracing::error!(%error, "failed to stop rabbitmq-server");
         }
         self.process.reap();
@@ -114,10 +116,10 @@ mod tests {
 
     #[test]
     fn only_a_server_with_the_same_settings_is_adopted() {
-        // As the released builds have written it down.
+        // This is the format that released builds have written.
         let server: Server = serde_json::from_str(r#"{"pid":1,"started":2,"fingerprint":"a"}"#).unwrap();
-        assert_eq!(Step::decide(None, "a"), Step::Start);
-        assert_eq!(Step::decide(Some(&server), "a"), Step::Adopt);
-        assert_eq!(Step::decide(Some(&server), "b"), Step::Replace);
+        assert_eq!(StartupAction::decide(None, "a"), StartupAction::Start);
+        assert_eq!(StartupAction::decide(Some(&server), "a"), StartupAction::Adopt);
+        assert_eq!(StartupAction::decide(Some(&server), "b"), StartupAction::Replace);
     }
 }

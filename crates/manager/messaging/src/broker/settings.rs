@@ -1,8 +1,9 @@
-//! What the server is told: Erlang's configuration, definitions, command line, environment. Pure.
+//! Generates the server's Erlang configuration, definitions, command line and environment. It does no I/O.
 //!
-//! The settings are given to Erlang itself (`erl -config`) and not as a `rabbitmq.conf`, and the server is started by `erl`
-//! and not by Debian's scripts. Both save time at each start: no schemas of sixty plugins are read, no configuration is
-//! translated, no shell reads files of the distribution. `docs/decisions/0004-rabbitmq-started-directly.md` has the figures.
+//! The settings are passed directly to Erlang (`erl -config`) instead of through `rabbitmq.conf`, and the server is
+//! started with `erl` instead of Debian's scripts. Both shorten every start: the server does not read the schemas of
+//! sixty plugins or translate a configuration, and no shell reads the distribution's files.
+//! `docs/decisions/0004-rabbitmq-started-directly.md` has the measurements.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -11,47 +12,48 @@ use base64::Engine;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use super::installation::Installation;
 use super::layout::Layout;
-use super::programs::Programs;
 use crate::topology::{AGENT_PREFIX, LOGS_EVENTS_QUEUE, METRICS_PREFIX};
 
-/// The broker's name in Erlang. Every node's is the same: they never speak to each other, and data that are named after an
-/// address would be lost with it.
-const NODE: &str = "rabbit@localhost";
-/// The server blocks publishers when it takes more memory than this; it idles at 110 MB.
-const MEMORY_BYTES_MAX: u64 = 512 << 20;
-/// It blocks publishers when the disk has less than this.
-const DISK_BYTES_MIN: u64 = 200 << 20;
-const LOG_BYTES_MAX: u64 = 10 << 20;
+/// The broker's Erlang node name. It is the same on every node, because brokers never communicate with each other, and
+/// data stored under an address would be lost when the address changes.
+const ERLANG_NODE_NAME: &str = "rabbit@localhost";
+/// The server blocks publishers when it uses more memory than this. It uses 110 MB when idle.
+const MAX_MEMORY_BYTES: u64 = 512 << 20;
+/// The server blocks publishers when free disk space falls below this.
+const MIN_FREE_DISK_BYTES: u64 = 200 << 20;
+const MAX_LOG_BYTES: u64 = 10 << 20;
 const LOG_FILES: u32 = 3;
-/// When the record does not take logs and events for long, the oldest go first.
-const QUEUE_BYTES_MAX: u64 = 512 << 20;
+/// The size limit of the queue of logs and events. During a long database outage, the oldest messages are dropped
+/// first.
+const MAX_QUEUE_BYTES: u64 = 512 << 20;
 
-/// Where the broker listens.
+/// The addresses that the broker listens on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Endpoints {
     pub(crate) address: IpAddr,
-    /// AMQP over TLS.
+    /// The port for AMQP over TLS.
     pub(crate) amqps: u16,
-    /// Erlang distribution.
+    /// The Erlang distribution address.
     pub(crate) distribution: SocketAddr,
 }
 
-/// Everything that makes a running server this server. When it changes, the server is started anew.
+/// All settings that a server is started with. The server is restarted when any of them changes.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Launch {
+pub(crate) struct LaunchSettings {
     pub(crate) arguments: Vec<String>,
     pub(crate) environment: Vec<(&'static str, String)>,
     pub(crate) config: String,
     pub(crate) definitions: String,
-    /// Of the programs: whoever updates them means the running server as well.
-    pub(crate) edition: String,
+    /// The revision of the installed files, so that a package update also restarts the running server.
+    pub(crate) revision: String,
 }
 
-impl Launch {
+impl LaunchSettings {
     pub(crate) fn new(
         layout: &Layout,
-        programs: &Programs,
+        installation: &Installation,
         endpoints: Endpoints,
         user: &str,
         password: &str,
@@ -59,14 +61,14 @@ impl Launch {
     ) -> Self {
         Self {
             arguments: arguments(layout, endpoints),
-            environment: environment(layout, programs),
+            environment: environment(layout, installation),
             config: config(layout, endpoints),
             definitions: definitions(user, password, salt).to_string(),
-            edition: programs.edition.clone(),
+            revision: installation.revision.clone(),
         }
     }
 
-    /// A name for all of it.
+    /// Returns a hash of all settings.
     pub(crate) fn fingerprint(&self) -> String {
         let mut hash = Sha256::new();
         for (key, value) in &self.environment {
@@ -75,7 +77,7 @@ impl Launch {
         for part in self
             .arguments
             .iter()
-            .chain([&self.config, &self.definitions, &self.edition])
+            .chain([&self.config, &self.definitions, &self.revision])
         {
             hash.update(part);
             hash.update([0]);
@@ -85,24 +87,25 @@ impl Launch {
 }
 
 fn arguments(layout: &Layout, endpoints: Endpoints) -> Vec<String> {
-    // The manager's settings have to win over those of the environment, which prelaunch derives (a plain listener on 5672
-    // among them). The monitor of epmd starts an Erlang machine a minute to keep an epmd alive that nobody wants.
+    // The manager's settings must override those that prelaunch derives from the environment, which include a plaintext
+    // listener on port 5672. The epmd monitor is removed, because it starts an Erlang VM every minute to keep an unused
+    // epmd running.
     const BOOT: &str = "{ok, _} = application:ensure_all_started(rabbitmq_prelaunch, transient), \
         ok = application:set_env(rabbit, tcp_listeners, [], [{persistent, true}]), \
         rabbit:boot(), \
         supervisor:terminate_child(rabbit_sup, rabbit_epmd_monitor_sup), \
         supervisor:delete_child(rabbit_sup, rabbit_epmd_monitor_sup).";
     let distribution = endpoints.distribution.port().to_string();
-    let interface = tuple(endpoints.distribution.ip());
+    let interface = erlang_address(endpoints.distribution.ip());
     let config = layout.config_stem().display().to_string();
     #[rustfmt::skip]
     let arguments = [
         "-noinput", "-boot", "start_sasl", "-config", &config,
-        // Idle schedulers sleep, and there are few of them: a manager's broker is not a message hub.
+        // Use few schedulers and let idle ones sleep, because a manager's broker has little traffic.
         "+W", "w", "+S", "2:2", "+SDio", "4", "+sbwt", "none", "+sbwtdcpu", "none", "+sbwtdio", "none",
         "+MBas", "ageffcbf", "+MHas", "ageffcbf", "+MBlmbcs", "512", "+MHlmbcs", "512", "+MMmcs", "30",
         "+B", "i",
-        "-sname", NODE, "-start_epmd", "false", "-erl_epmd_port", &distribution,
+        "-sname", ERLANG_NODE_NAME, "-start_epmd", "false", "-erl_epmd_port", &distribution,
         "-kernel", "inet_dist_use_interface", &interface,
         "-kernel", "prevent_overlapping_partitions", "false",
         "-syslog", "logger", "[]", "-syslog", "syslog_error_logger", "false",
@@ -111,33 +114,33 @@ fn arguments(layout: &Layout, endpoints: Endpoints) -> Vec<String> {
     arguments.into_iter().map(str::to_owned).collect()
 }
 
-fn environment(layout: &Layout, programs: &Programs) -> Vec<(&'static str, String)> {
+fn environment(layout: &Layout, installation: &Installation) -> Vec<(&'static str, String)> {
     let text = |path: &Path| path.display().to_string();
-    let nothing = text(&layout.base.join("none"));
+    let missing_file = text(&layout.base.join("none"));
     vec![
         ("HOME", text(&layout.base)),
         ("LANG", "C.UTF-8".into()),
         ("PATH", "/usr/local/bin:/usr/bin:/bin".into()),
-        ("ERL_LIBS", text(&programs.home.join("plugins"))),
-        // Nobody listens there. With a fixed port for distribution Erlang does without epmd.
+        ("ERL_LIBS", text(&installation.home.join("plugins"))),
+        // Nothing listens on this port. Erlang does not need epmd when the distribution port is fixed.
         ("ERL_EPMD_PORT", "1".into()),
         ("ERL_CRASH_DUMP_SECONDS", "0".into()),
         ("SYS_PREFIX", String::new()),
-        ("RABBITMQ_HOME", text(&programs.home)),
-        ("RABBITMQ_NODENAME", NODE.into()),
+        ("RABBITMQ_HOME", text(&installation.home)),
+        ("RABBITMQ_NODENAME", ERLANG_NODE_NAME.into()),
         ("RABBITMQ_CONF_ENV_FILE", "/dev/null".into()),
-        ("RABBITMQ_CONFIG_FILE", nothing.clone()),
-        ("RABBITMQ_CONFIG_FILES", nothing.clone()),
-        ("RABBITMQ_ADVANCED_CONFIG_FILE", nothing),
+        ("RABBITMQ_CONFIG_FILE", missing_file.clone()),
+        ("RABBITMQ_CONFIG_FILES", missing_file.clone()),
+        ("RABBITMQ_ADVANCED_CONFIG_FILE", missing_file),
         ("RABBITMQ_ENABLED_PLUGINS_FILE", text(&layout.enabled_plugins())),
         ("RABBITMQ_PLUGINS_DIR", text(&layout.plugins())),
-        ("RABBITMQ_MNESIA_BASE", text(&layout.database())),
+        ("RABBITMQ_MNESIA_BASE", text(&layout.data_dir())),
         ("RABBITMQ_LOG_BASE", text(&layout.logs())),
     ]
 }
 
 fn config(layout: &Layout, endpoints: Endpoints) -> String {
-    let file = |path: &Path| string(&path.display().to_string());
+    let file = |path: &Path| erlang_string(&path.display().to_string());
     format!(
         "%% Written by Conclave before each start; changes are lost.\n\
          [{{rabbit, [\n\
@@ -147,12 +150,12 @@ fn config(layout: &Layout, endpoints: Endpoints) -> String {
          \x20 {{verify, verify_peer}}, {{fail_if_no_peer_cert, false}}, {{versions, ['tlsv1.3', 'tlsv1.2']}}]}},\n\
          {{load_definitions, {definitions}}},\n\
          {{consumer_timeout, undefined}},\n\
-         {{vm_memory_high_watermark, {{absolute, {MEMORY_BYTES_MAX}}}}},\n\
-         {{disk_free_limit, {DISK_BYTES_MIN}}},\n\
+         {{vm_memory_high_watermark, {{absolute, {MAX_MEMORY_BYTES}}}}},\n\
+         {{disk_free_limit, {MIN_FREE_DISK_BYTES}}},\n\
          {{log, [{{console, [{{enabled, false}}]}},\n\
-         \x20 {{file, [{{file, \"rabbitmq.log\"}}, {{level, info}}, {{size, {LOG_BYTES_MAX}}}, {{count, {LOG_FILES}}}]}}]}}\n\
+         \x20 {{file, [{{file, \"rabbitmq.log\"}}, {{level, info}}, {{size, {MAX_LOG_BYTES}}}, {{count, {LOG_FILES}}}]}}]}}\n\
          ]}}].\n",
-        address = string(&endpoints.address.to_string()),
+        address = erlang_string(&endpoints.address.to_string()),
         port = endpoints.amqps,
         ca = file(&layout.ca()),
         certificate = file(&layout.certificate()),
@@ -160,7 +163,8 @@ fn config(layout: &Layout, endpoints: Endpoints) -> String {
     )
 }
 
-/// Users and the virtual host; with them the server makes no `guest`.
+/// Returns the definitions of users, the virtual host and policies. With definitions, the server does not create
+/// `guest`.
 fn definitions(user: &str, password: &str, salt: [u8; 4]) -> Value {
     json!({
         "users": [{
@@ -172,7 +176,7 @@ fn definitions(user: &str, password: &str, salt: [u8; 4]) -> Value {
         "policies": [{
             "vhost": "/", "name": "bounded logs and events", "pattern": format!("^{LOGS_EVENTS_QUEUE}$"),
             "apply-to": "queues", "priority": 0,
-            "definition": {"max-length-bytes": QUEUE_BYTES_MAX, "overflow": "drop-head"},
+            "definition": {"max-length-bytes": MAX_QUEUE_BYTES, "overflow": "drop-head"},
         }, {
             "vhost": "/", "name": "bounded queues of agents and of metrics", "pattern": format!("^({AGENT_PREFIX}|{METRICS_PREFIX})"),
             "apply-to": "queues", "priority": 0,
@@ -182,19 +186,19 @@ fn definitions(user: &str, password: &str, salt: [u8; 4]) -> Value {
     })
 }
 
-/// As RabbitMQ stores passwords: the salt and the hash of salt and password, in base 64.
+/// Hashes a password in RabbitMQ's format: Base64 of the salt followed by the hash of the salt and password.
 pub(super) fn password_hash(password: &str, salt: [u8; 4]) -> String {
     let hash = Sha256::new().chain_update(salt).chain_update(password).finalize();
     base64::engine::general_purpose::STANDARD.encode([salt.as_slice(), hash.as_slice()].concat())
 }
 
-/// A string of Erlang.
-fn string(text: &str) -> String {
+/// Formats an Erlang string literal.
+fn erlang_string(text: &str) -> String {
     format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
 }
 
-/// An address of Erlang.
-fn tuple(address: IpAddr) -> String {
+/// Formats an IP address as an Erlang tuple.
+fn erlang_address(address: IpAddr) -> String {
     let parts: Vec<String> = match address {
         IpAddr::V4(address) => address.octets().iter().map(ToString::to_string).collect(),
         IpAddr::V6(address) => address.segments().iter().map(ToString::to_string).collect(),
@@ -206,16 +210,16 @@ fn tuple(address: IpAddr) -> String {
 mod tests {
     use super::*;
 
-    fn launch(port: u16) -> Launch {
-        launch_of(port, "1 2")
+    fn launch(port: u16) -> LaunchSettings {
+        launch_with_revision(port, "1 2")
     }
 
-    fn launch_of(port: u16, edition: &str) -> Launch {
+    fn launch_with_revision(port: u16, revision: &str) -> LaunchSettings {
         let layout = Layout::new(Path::new("/data"));
-        let programs = Programs {
+        let installation = Installation {
             home: "/usr/lib/rabbitmq/lib/rabbitmq_server-3.10.8".into(),
             erl: "/usr/lib/erlang/bin/erl".into(),
-            edition: edition.into(),
+            revision: revision.into(),
             newer: None,
         };
         let endpoints = Endpoints {
@@ -223,46 +227,49 @@ mod tests {
             amqps: port,
             distribution: SocketAddr::from(([127, 0, 0, 1], 25672)),
         };
-        Launch::new(&layout, &programs, endpoints, "cloudify", "secret", [1, 2, 3, 4])
+        LaunchSettings::new(&layout, &installation, endpoints, "cloudify", "secret", [1, 2, 3, 4])
     }
 
     #[test]
-    fn users_come_to_the_nodes_address_and_erlang_to_this_machine() {
+    fn amqp_listens_on_the_node_address_and_distribution_on_loopback() {
         let launch = launch(5671);
         assert!(launch.config.contains("{ssl_listeners, [{\"10.0.0.21\", 5671}]}"));
         assert!(launch.config.contains("{tcp_listeners, []}"));
-        let place = launch
+        let index = launch
             .arguments
             .iter()
             .position(|argument| argument == "inet_dist_use_interface");
-        assert_eq!(launch.arguments[place.unwrap() + 1], "{127,0,0,1}");
+        assert_eq!(launch.arguments[index.unwrap() + 1], "{127,0,0,1}");
     }
 
     #[test]
     fn no_secret_is_on_the_command_line_or_in_the_environment() {
         let launch = launch(5671);
-        let shown = format!("{:?} {:?}", launch.arguments, launch.environment);
-        assert!(!shown.contains("secret") && !launch.definitions.contains("secret"));
-        assert!(!shown.contains("cookie"));
+        let visible = format!("{:?} {:?}", launch.arguments, launch.environment);
+        assert!(!visible.contains("secret") && !launch.definitions.contains("secret"));
+        assert!(!visible.contains("cookie"));
     }
 
     #[test]
     fn the_fingerprint_changes_with_the_settings_and_the_programs() {
         assert_eq!(launch(5671).fingerprint(), launch(5671).fingerprint());
         assert_ne!(launch(5671).fingerprint(), launch(5672).fingerprint());
-        assert_ne!(launch(5671).fingerprint(), launch_of(5671, "1 3").fingerprint());
+        assert_ne!(
+            launch(5671).fingerprint(),
+            launch_with_revision(5671, "1 3").fingerprint()
+        );
     }
 
     #[test]
     fn passwords_are_hashed_as_rabbitmq_documents() {
-        // The example of RabbitMQ's documentation on credentials.
+        // This is the example from RabbitMQ's documentation on credentials.
         let hash = password_hash("test12", [0x90, 0x8d, 0xc6, 0x0a]);
         assert_eq!(hash, "kI3GCqW5JLMJa4iX1lo7X4D6XbYqlLgxIs30+P6tENUV2POR");
     }
 
     #[test]
-    fn texts_are_quoted_for_erlang() {
-        assert_eq!(string("/a \"b\"\\c"), "\"/a \\\"b\\\"\\\\c\"");
-        assert_eq!(tuple("::1".parse().unwrap()), "{0,0,0,0,0,0,0,1}");
+    fn strings_and_addresses_are_formatted_for_erlang() {
+        assert_eq!(erlang_string("/a \"b\"\\c"), "\"/a \\\"b\\\"\\\\c\"");
+        assert_eq!(erlang_address("::1".parse().unwrap()), "{0,0,0,0,0,0,0,1}");
     }
 }
