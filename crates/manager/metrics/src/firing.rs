@@ -1,33 +1,34 @@
-//! From a policy that fires to the executions of its triggers.
+//! Starts the workflows of a policy's triggers when the policy fires.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use conclave_auth::Principal;
-use conclave_executor::{NewRequest, StartError};
+use conclave_executor::{StartError, StartExecutionRequest};
 use conclave_runtime::clock;
-use conclave_store::{Restraints, StoreError, Watched};
+use conclave_store::{PolicyConditions, PolicyDeployment, StoreError};
 use conclave_types::{EventKind, EventRecord, ExecutionId};
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use crate::Metrics;
-use crate::watch::{Fired, POLL};
+use crate::watch::{POLL_INTERVAL, PolicyFiring};
 
-/// Seconds within which the two watchers of a deployment mean the same occasion.
-const INTERVAL_MIN: f64 = 5.0;
+/// Minimum interval between firings, in seconds. Within it, firings from the two managers that watch a deployment count
+/// as the same incident.
+const MIN_FIRING_INTERVAL: f64 = 5.0;
 
 impl Metrics {
-    pub(crate) async fn fire(&self, mut firings: mpsc::Receiver<Fired>) {
+    pub(crate) async fn run_triggers(&self, mut firings: mpsc::Receiver<PolicyFiring>) {
         while let Some(fired) = firings.recv().await {
             match self.start_workflows(&fired).await {
-                // If it is still so afterwards, it fires again.
+                // If the condition persists, the policy fires again later.
                 Ok(())
                 | Err(
                     StartError::Running(_) | StartError::Store(StoreError::Unavailable(_) | StoreError::UnknownOutcome),
                 ) => {}
                 Err(error) => {
                     let policy = &fired.firing.policy;
-                    self.complain(
+                    self.report_failure(
                         &fired.deployment,
                         format!(
                             "Trigger failed: groups.{}.policies.{}: {error}",
@@ -42,22 +43,23 @@ impl Metrics {
 
     async fn start_workflows(
         &self,
-        Fired {
+        PolicyFiring {
             deployment,
             firing,
-            is_doubtful,
-        }: &Fired,
+            may_have_missed_points,
+        }: &PolicyFiring,
     ) -> Result<(), StartError> {
         let (store, policy, (creator, username)) = (&self.options.store, &firing.policy, &deployment.creator);
-        // Heartbeats take another way than points.
-        if *is_doubtful {
+        // This manager may have missed points. Heartbeats take a different route, so they show whether the host is
+        // really down.
+        if *may_have_missed_points {
             let agent = store
                 .agent_get(&deployment.tenant, &firing.host)
                 .await?
-                .filter(|agent| agent.life.is_some());
-            if agent
-                .is_none_or(|agent| agent.silence.unwrap_or_default().as_secs_f64() < 2.0 * f64::from(agent.heartbeat))
-            {
+                .filter(|agent| agent.incarnation.is_some());
+            if agent.is_none_or(|agent| {
+                agent.since_last_seen.unwrap_or_default().as_secs_f64() < 2.0 * f64::from(agent.heartbeat)
+            }) {
                 return Ok(());
             }
         }
@@ -75,7 +77,7 @@ impl Metrics {
         event["deployment_id"] = deployment.id.as_str().into();
         let (mut executions, mut events) = (Vec::new(), Vec::new());
         for trigger in &policy.triggers {
-            let request = NewRequest {
+            let request = StartExecutionRequest {
                 tenant: deployment.tenant.clone(),
                 deployment: deployment.id.clone(),
                 workflow: trigger.workflow.clone(),
@@ -90,13 +92,13 @@ impl Metrics {
                 wait_after_fail: 600,
             };
             let execution = self.options.executor.prepare(request).await?;
-            let what = match firing.silence {
+            let observation = match firing.silence {
                 Some(seconds) => format!("no metrics were received for {seconds} s"),
                 None => format!("{} is {}", event["service"], event["metric"]),
             };
-            let why = format!("{}: {what}", event["diagnose"].as_str().unwrap_or("fired"));
+            let reason = format!("{}: {observation}", event["diagnose"].as_str().unwrap_or("fired"));
             let processing = format!(
-                "Processing trigger {} of policy {} of group {} ({why})",
+                "Processing trigger {} of policy {} of group {} ({reason})",
                 trigger.name, policy.name, policy.group
             );
             for (kind, text) in [
@@ -110,14 +112,14 @@ impl Metrics {
             }
             executions.push(execution);
         }
-        let restraints = Restraints {
+        let conditions = PolicyConditions {
             subject: &firing.subject,
-            interval: policy.interval.max(INTERVAL_MIN),
+            interval: policy.interval.max(MIN_FIRING_INTERVAL),
             started: policy.needs_started.then_some(&firing.instance),
-            // The watchers may not have seen yet what a workflow has changed.
-            calm: (2 * POLL).as_secs_f64(),
+            // The watching managers may not have loaded a recent workflow's changes yet.
+            quiet_period: (2 * POLL_INTERVAL).as_secs_f64(),
         };
-        if store.policy_fire(restraints, &executions, &events).await? {
+        if store.policy_fire(conditions, &executions, &events).await? {
             tracing::info!(
                 deployment = deployment.id,
                 policy = policy.name,
@@ -144,8 +146,9 @@ impl Metrics {
         }
     }
 
-    /// Among the deployment's events; the same words once an hour, whoever says them.
-    pub(crate) async fn complain(&self, deployment: &Watched, text: String) {
+    /// Adds a `trigger_failed` event to the deployment's events. The same message is stored once per hour, whichever
+    /// manager reports it.
+    pub(crate) async fn report_failure(&self, deployment: &PolicyDeployment, text: String) {
         let Some(creation) = deployment.creation else {
             return tracing::warn!(deployment = deployment.id, text);
         };

@@ -1,11 +1,11 @@
-//! What the parts share.
+//! The `Metrics` handle, which holds the state that the metrics tasks share.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use conclave_executor::{Executor, Resources};
-use conclave_messaging::{Access, BrokerAddress};
+use conclave_messaging::{BrokerAddress, BrokerCredentials};
 use conclave_net::NodeIdentity;
 use conclave_runtime::Tasks;
 use conclave_store::Store;
@@ -13,73 +13,73 @@ use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::influx::{Influx, MetricsError};
-use crate::pending::Pending;
-use crate::rollups::Rollups;
+use crate::rollup_cache::RollupCache;
 use crate::watch::Watches;
+use crate::write_buffer::WriteBuffer;
 
-/// Firings that wait for the record. What goes on being so fires again.
-const FIRINGS: usize = 1024;
+/// Capacity of the queue of firings that wait to be written to the database. A dropped firing is repeated if its
+/// condition persists.
+const FIRING_QUEUE_CAPACITY: usize = 1024;
 
-/// What metrics need.
+/// Configuration and dependencies of the metrics service.
 pub struct MetricsOptions {
-    /// Who this node is.
     pub identity: NodeIdentity,
-    /// For InfluxDB alone.
-    pub folder: PathBuf,
-    /// What it runs under when this process is root's.
+    /// The data directory, used only by InfluxDB.
+    pub dir: PathBuf,
+    /// The system account that InfluxDB runs as if the manager runs as root.
     pub account: String,
-    /// For how many days points are kept; 0 is for ever.
-    pub days: u16,
-    /// The record.
+    /// Retention period for points, in days. 0 keeps them forever.
+    pub retention_days: u16,
     pub store: Store,
-    /// Whether it is as this program needs it.
+    /// Whether the database is ready for this program to use.
     pub ready: watch::Receiver<bool>,
     /// Starts workflows.
     pub executor: Executor,
-    /// Where policies' sources are.
+    /// Provides the source files of policies.
     pub resources: Arc<dyn Resources>,
-    /// One on each node.
+    /// The broker addresses, one per node.
     pub brokers: watch::Receiver<Vec<BrokerAddress>>,
-    /// Where nodes show their own metrics.
+    /// The port on which nodes serve their own Prometheus metrics.
     pub status_port: u16,
     /// Names of the managers that are alive.
     pub live: watch::Receiver<Vec<String>>,
 }
 
-/// Whose metrics are meant.
+/// Selects the metrics that a query reads.
 #[derive(Debug, Clone, Copy)]
-pub enum Whose<'a> {
-    /// Those of a tenant's deployments.
+pub enum MetricsScope<'a> {
+    /// The metrics of a tenant's deployments.
     Tenant(&'a str),
-    /// The managers' own.
+    /// The managers' own metrics.
     Managers,
 }
 
-/// The metrics of this node.
+/// This node's metrics service.
 pub struct Metrics {
     pub(crate) options: MetricsOptions,
     pub(crate) influx: Influx,
-    pub(crate) pending: Pending,
+    pub(crate) pending: WriteBuffer,
     pub(crate) watches: Mutex<Watches>,
-    /// Locked while thousands of series are gone through: no thread that serves may block on it.
-    pub(crate) rollups: Arc<tokio::sync::Mutex<Rollups>>,
-    pub(crate) awaited_are_read: Notify,
-    /// How many rollups there are, for the cluster's own threads, which ask for the health.
-    pub(crate) held: AtomicU64,
-    /// Queries that they have answered.
-    pub(crate) recalled: AtomicU64,
-    /// Points, since the start.
+    /// An async mutex, because it is held while thousands of series are scanned and threads that serve requests must
+    /// not block on it.
+    pub(crate) rollups: Arc<tokio::sync::Mutex<RollupCache>>,
+    pub(crate) awaited_rollups_loaded: Notify,
+    /// Number of loaded rollups. The control-plane threads read this for the health report instead of taking the lock.
+    pub(crate) rollup_count: AtomicU64,
+    /// Number of queries served from rollups.
+    pub(crate) rollup_hits: AtomicU64,
+    /// Number of points stored since startup.
     pub(crate) stored: AtomicU64,
     pub(crate) dropped: AtomicU64,
     pub(crate) is_disk_full: AtomicBool,
-    /// Messages that are malformed, and points of nothing that is known.
+    /// Number of malformed messages and of points for unknown node instances.
     pub(crate) rejected: AtomicU64,
-    /// Deployments whose policies are at work here.
+    /// Number of deployments whose policies this manager evaluates.
     pub(crate) watched: AtomicU64,
 }
 
-pub(crate) fn lock<T>(what: &Mutex<T>) -> MutexGuard<'_, T> {
-    what.lock().unwrap_or_else(PoisonError::into_inner)
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Metrics {
@@ -88,12 +88,12 @@ impl Metrics {
         Arc::new(Self {
             influx: Influx::new(&options),
             options,
-            pending: Pending::default(),
+            pending: WriteBuffer::default(),
             watches: Mutex::default(),
             rollups: Arc::default(),
-            awaited_are_read: Notify::new(),
-            held: AtomicU64::new(0),
-            recalled: AtomicU64::new(0),
+            awaited_rollups_loaded: Notify::new(),
+            rollup_count: AtomicU64::new(0),
+            rollup_hits: AtomicU64::new(0),
             stored: AtomicU64::new(0),
             dropped: AtomicU64::new(0),
             is_disk_full: AtomicBool::new(false),
@@ -102,63 +102,66 @@ impl Metrics {
         })
     }
 
-    /// Starts InfluxDB and the tasks.
+    /// Starts InfluxDB and the background tasks.
     pub fn start(options: MetricsOptions, tasks: &Tasks) -> Arc<Self> {
         let metrics = Self::unstarted(options);
         let (this, owner) = (Arc::clone(&metrics), tasks.clone());
         tasks.spawn("metrics", async move {
-            let working = async {
+            let run = async {
                 drop(this.options.ready.clone().wait_for(|ready| *ready).await);
-                let (fired, firings) = mpsc::channel(FIRINGS);
-                let access = Access::of_managers(&this.options.identity);
+                let (fired, firings) = mpsc::channel(FIRING_QUEUE_CAPACITY);
+                let access = BrokerCredentials::for_managers(&this.options.identity);
                 tokio::join!(
-                    this.keep_server(),
-                    this.take_in(access, fired, &owner),
-                    this.write(),
-                    this.keep_watches(),
-                    this.fire(firings),
+                    this.supervise_server(),
+                    this.ingest(access, fired, &owner),
+                    this.run_writer(),
+                    this.poll_watches(),
+                    this.run_triggers(firings),
                     this.scrape()
                 );
             };
-            // The server ends with its future; its log has all that it has acknowledged.
-            owner.shutdown().run_until(Box::pin(working)).await;
+            // Dropping the future kills InfluxDB. Its write-ahead log contains every write that it has acknowledged.
+            owner.shutdown().run_until(Box::pin(run)).await;
         });
         metrics
     }
 
-    /// Asks InfluxDB with the parameters of its `/query`, as somebody who reads one database and nothing else. Answers status and JSON.
+    /// Runs a query with the parameters of InfluxDB's `/query` endpoint, as a user that can read only the selected
+    /// database. Returns the HTTP status and the JSON body.
     ///
     /// # Errors
-    /// When it does not run, or the tenant is unknown.
+    /// Fails if InfluxDB is not running or the tenant is unknown.
     pub async fn query(
         &self,
-        whose: Whose<'_>,
+        scope: MetricsScope<'_>,
         parameters: &[(String, String)],
     ) -> Result<(u16, String), MetricsError> {
-        let Whose::Tenant(name) = whose else {
-            return self.influx.query(crate::managers::MARK, parameters).await;
+        let MetricsScope::Tenant(name) = scope else {
+            return self.influx.query(crate::scrape::MANAGERS_KEY, parameters).await;
         };
-        let mark = self.options.store.tenant_mark(name).await?;
-        match self.recall(&mark, parameters).await {
-            Ok(Some(answer)) => return Ok((200, answer)),
+        let tenant_key = self.options.store.tenant_unique_key(name).await?;
+        match self.query_rollups(&tenant_key, parameters).await {
+            Ok(Some(response)) => return Ok((200, response)),
             Ok(None) => {}
-            // What is wrong with the query or with itself, InfluxDB says best.
+            // The query falls back to InfluxDB, which gives the best error message for a bad query or for its own
+            // failure.
             Err(error) => tracing::debug!(%error, "rollups cannot serve this query"),
         }
-        self.influx.query(&mark, parameters).await
+        self.influx.query(&tenant_key, parameters).await
     }
 
-    /// What is wrong, and figures. A node without InfluxDB is well: its policies work.
+    /// Returns the current problem, if any, and the counters. A node without InfluxDB installed is healthy, because its
+    /// policies still work.
     pub fn health(&self) -> (Option<String>, Value) {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let state = self.influx.state.borrow().clone();
         let details = json!({
             "influxdb": state.to_string(), "stored": count(&self.stored), "dropped": count(&self.dropped),
             "rejected": count(&self.rejected), "watched": count(&self.watched),
-            "rollups": count(&self.held), "recalled": count(&self.recalled),
+            "rollups": count(&self.rollup_count), "recalled": count(&self.rollup_hits),
         });
         let cause = match state {
-            crate::server::State::Failed(why) => Some(why),
+            crate::server::ServerState::Failed(reason) => Some(reason),
             _ if self.is_disk_full.load(Ordering::Relaxed) => Some(MetricsError::DiskFull.to_string()),
             _ => None,
         };

@@ -1,4 +1,5 @@
-//! Speaks to InfluxDB, over its Unix socket. Each tenant has a database there, and an account that reads it alone.
+//! InfluxDB client that connects over the server's Unix socket. Each tenant has a database and an account that can read
+//! only that database.
 
 use std::collections::HashSet;
 use std::os::fd::AsRawFd;
@@ -13,65 +14,65 @@ use hyper_util::rt::TokioIo;
 use tokio::sync::{Mutex, watch};
 
 use crate::MetricsOptions;
-use crate::server::State;
+use crate::server::ServerState;
 
 pub(crate) const SOCKET: &str = "socket";
-const ADMINISTRATOR: &str = "conclave";
-/// Longer than a query may take.
-const TIMEOUT: Duration = Duration::from_secs(40);
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const ADMIN_USER: &str = "conclave";
+/// Timeout for one request. It is longer than InfluxDB's query timeout.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// Why metrics are not stored or shown.
+/// An error from storing or querying metrics.
 #[derive(Debug, thiserror::Error)]
 pub enum MetricsError {
-    /// It does not run, or does not answer.
+    /// InfluxDB is not running or does not respond.
     #[error("InfluxDB on this node: {0}; the other nodes have the same metrics")]
     Unavailable(String),
-    /// It does not do that.
-    #[error("InfluxDB refuses: {0}")]
-    Refused(String),
-    /// What is left of it is for others.
+    /// InfluxDB rejected the request.
+    #[error("InfluxDB rejected the request: {0}")]
+    Rejected(String),
+    /// The disk is nearly full, and the remaining space is reserved for other data.
     #[error(
         "metrics are being dropped because the disk has less than {} MiB free: free some space, or lower \
          retention.metrics_days",
-        crate::writer::FREE_BYTES_MIN >> 20
+        crate::writer::MIN_FREE_BYTES >> 20
     )]
     DiskFull,
-    /// It would answer with a part only.
+    /// The query reaches the row limit, so InfluxDB would return a truncated result.
     #[error(
         "the query reads {} samples or more: choose fewer series or a shorter time range, or use $__rate_interval \
          as its window",
-        crate::server::ROWS_MAX
+        crate::server::MAX_ROWS
     )]
     TooManyRows,
-    /// It answers with something else than rows.
-    #[error("InfluxDB's answer: {0}")]
-    Unreadable(#[from] serde_json::Error),
-    /// Reading its answer has failed.
+    /// InfluxDB's response cannot be parsed as rows.
+    #[error("failed to parse InfluxDB's response: {0}")]
+    InvalidResponse(#[from] serde_json::Error),
+    /// The task that parses the response failed.
     #[error(transparent)]
     Failed(#[from] conclave_runtime::TaskFailed),
-    /// The record.
+    /// The manager's database returned an error.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
 pub(crate) struct Influx {
-    pub(crate) state: watch::Sender<State>,
-    folder: PathBuf,
+    pub(crate) state: watch::Sender<ServerState>,
+    dir: PathBuf,
     key: ClusterKey,
-    days: u16,
-    /// Databases that are as they should be.
+    retention_days: u16,
+    /// The databases that have been set up since InfluxDB started.
     prepared: Mutex<HashSet<String>>,
 }
 
 impl Influx {
     pub(crate) fn new(options: &MetricsOptions) -> Self {
-        let (folder, key) = (options.folder.clone(), options.identity.cluster_key.clone());
+        let (dir, key) = (options.dir.clone(), options.identity.cluster_key.clone());
         Self {
             state: watch::Sender::default(),
-            folder,
+            dir,
             key,
-            days: options.days,
+            retention_days: options.retention_days,
             prepared: Mutex::default(),
         }
     }
@@ -82,12 +83,11 @@ impl Influx {
 
     async fn post(&self, path: &str, user: &str, body: Bytes) -> Result<(u16, String), MetricsError> {
         let exchange = async {
-            // The path of a socket may have a hundred bytes only.
-            let folder = std::fs::File::open(&self.folder)?;
-            let stream =
-                tokio::net::UnixStream::connect(format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd())).await?;
+            // A socket path is limited to about 100 bytes, so this connects through the directory's file descriptor.
+            let dir = std::fs::File::open(&self.dir)?;
+            let stream = tokio::net::UnixStream::connect(format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd())).await?;
             let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-            let kind = if path.starts_with("/write") {
+            let content_type = if path.starts_with("/write") {
                 "text/plain"
             } else {
                 "application/x-www-form-urlencoded"
@@ -95,60 +95,64 @@ impl Influx {
             let request = http::Request::post(format!("{path}&u={user}&p={}", self.password(user)));
             let request = request
                 .header("host", "influxdb")
-                .header("content-type", kind)
+                .header("content-type", content_type)
                 .body(Full::new(body))?;
-            let asking = async move {
+            let send = async move {
                 let (head, body) = sender.send_request(request).await?.into_parts();
-                let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await?.to_bytes();
+                let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?.to_bytes();
                 Ok::<_, Box<dyn std::error::Error + Send + Sync>>((
                     head.status.as_u16(),
                     String::from_utf8_lossy(&body).into_owned(),
                 ))
             };
-            tokio::join!(asking, connection).0
+            tokio::join!(send, connection).0
         };
-        let answer = tokio::time::timeout(TIMEOUT, exchange)
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, exchange)
             .await
-            .unwrap_or_else(|late| Err(late.into()));
-        answer.map_err(|error| MetricsError::Unavailable(error.to_string()))
+            .unwrap_or_else(|elapsed| Err(elapsed.into()));
+        response.map_err(|error| MetricsError::Unavailable(error.to_string()))
     }
 
-    async fn administer(&self, statements: &str) -> Result<(), MetricsError> {
-        match self.post("/query?", ADMINISTRATOR, form([("q", statements)])).await? {
-            (200, answer) if !answer.contains("\"error\"") => Ok(()),
-            (_, answer) => Err(MetricsError::Refused(answer.trim().to_owned())),
+    async fn execute_as_admin(&self, statements: &str) -> Result<(), MetricsError> {
+        match self
+            .post("/query?", ADMIN_USER, form_encode([("q", statements)]))
+            .await?
+        {
+            (200, response) if !response.contains("\"error\"") => Ok(()),
+            (_, response) => Err(MetricsError::Rejected(response.trim().to_owned())),
         }
     }
 
-    /// Takes over a server that has just started.
-    pub(crate) async fn begin(&self) -> Result<(), MetricsError> {
+    /// Initializes a server that has just started by creating the admin user.
+    pub(crate) async fn initialize(&self) -> Result<(), MetricsError> {
         self.prepared.lock().await.clear();
-        self.administer(&format!(
-            "CREATE USER {ADMINISTRATOR} WITH PASSWORD '{}' WITH ALL PRIVILEGES",
-            self.password(ADMINISTRATOR)
+        self.execute_as_admin(&format!(
+            "CREATE USER {ADMIN_USER} WITH PASSWORD '{}' WITH ALL PRIVILEGES",
+            self.password(ADMIN_USER)
         ))
         .await
     }
 
-    /// Whether it answers anything at all.
-    pub(crate) async fn answers(&self) -> bool {
-        self.post("/query?", ADMINISTRATOR, form([("q", "SHOW USERS")]))
+    /// Returns whether InfluxDB sends any response to a request.
+    pub(crate) async fn is_responding(&self) -> bool {
+        self.post("/query?", ADMIN_USER, form_encode([("q", "SHOW USERS")]))
             .await
             .is_ok()
     }
 
-    /// The database and the account of a tenant, made if need be and with the configured retention. Their name cannot be guessed, so that no query can ask for another's.
-    pub(crate) async fn database(&self, mark: &str) -> Result<String, MetricsError> {
+    /// Returns the name of a tenant's database and account. If necessary, this creates both and applies the configured
+    /// retention. The name cannot be guessed, so a query cannot refer to another tenant's database.
+    pub(crate) async fn ensure_database(&self, tenant_key: &str) -> Result<String, MetricsError> {
         let state = self.state.borrow().clone();
-        if state != State::Running {
+        if state != ServerState::Running {
             return Err(MetricsError::Unavailable(state.to_string()));
         }
-        let name = format!("t{:.32}", self.key.derive(&format!("influxdb/database/{mark}")));
+        let name = format!("t{:.32}", self.key.derive(&format!("influxdb/database/{tenant_key}")));
         let mut prepared = self.prepared.lock().await;
         if !prepared.contains(&name) {
-            let (days, password) = (self.days, self.password(&name));
-            self.administer(&format!(
-                "CREATE DATABASE {name}; ALTER RETENTION POLICY autogen ON {name} DURATION {days}d SHARD DURATION 1d;
+            let (retention_days, password) = (self.retention_days, self.password(&name));
+            self.execute_as_admin(&format!(
+                "CREATE DATABASE {name}; ALTER RETENTION POLICY autogen ON {name} DURATION {retention_days}d SHARD DURATION 1d;
                 CREATE USER {name} WITH PASSWORD '{password}'; GRANT READ ON {name} TO {name}"
             ))
             .await?;
@@ -157,42 +161,45 @@ impl Influx {
         Ok(name)
     }
 
-    /// Stores lines whose times are milliseconds.
-    pub(crate) async fn write(&self, mark: &str, lines: Bytes) -> Result<(), MetricsError> {
+    /// Writes points in line protocol, with timestamps in milliseconds.
+    pub(crate) async fn write(&self, tenant_key: &str, lines: Bytes) -> Result<(), MetricsError> {
         match self
             .post(
-                &format!("/write?precision=ms&db={}", self.database(mark).await?),
-                ADMINISTRATOR,
+                &format!("/write?precision=ms&db={}", self.ensure_database(tenant_key).await?),
+                ADMIN_USER,
                 lines,
             )
             .await?
         {
             (204, _) => Ok(()),
-            (_, answer) => Err(MetricsError::Refused(answer.chars().take(300).collect())),
+            (_, response) => Err(MetricsError::Rejected(response.chars().take(300).collect())),
         }
     }
 
-    /// The parameter `db` is what the caller calls the database, in the query and in the answer.
+    /// Runs a query against a tenant's database. The `db` parameter is the caller's alias for the database, and is used
+    /// in both the query and the response.
     pub(crate) async fn query(
         &self,
-        mark: &str,
+        tenant_key: &str,
         parameters: &[(String, String)],
     ) -> Result<(u16, String), MetricsError> {
-        let database = self.database(mark).await?;
+        let database = self.ensure_database(tenant_key).await?;
         let alias = parameters
             .iter()
             .find(|(name, _)| name == "db")
             .map_or("cloudify", |(_, alias)| alias);
-        let named = regex::Regex::new(&format!(r#"\b(?i:on)\s+("{0}"|{0}\b)"#, regex::escape(alias)));
-        let named = named.map_err(|error| MetricsError::Refused(error.to_string()))?;
-        let given = parameters.iter().filter(|(name, _)| name != "db");
-        let body = form(given.map(|(name, value)| (name, named.replace_all(value, format!("ON {database}")))));
-        let (status, answer) = self.post(&format!("/query?db={database}"), &database, body).await?;
-        Ok((status, answer.replace(&database, alias)))
+        let alias_pattern = regex::Regex::new(&format!(r#"\b(?i:on)\s+("{0}"|{0}\b)"#, regex::escape(alias)));
+        let alias_pattern = alias_pattern.map_err(|error| MetricsError::Rejected(error.to_string()))?;
+        let forwarded = parameters.iter().filter(|(name, _)| name != "db");
+        let body = form_encode(
+            forwarded.map(|(name, value)| (name, alias_pattern.replace_all(value, format!("ON {database}")))),
+        );
+        let (status, response) = self.post(&format!("/query?db={database}"), &database, body).await?;
+        Ok((status, response.replace(&database, alias)))
     }
 }
 
-fn form(pairs: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Bytes {
+fn form_encode(pairs: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Bytes {
     let encoded =
         |text: &str| percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string();
     pairs

@@ -1,25 +1,27 @@
-//! Metrics: from all brokers into this node's InfluxDB and past the policies, and out again by queries (docs/metrics.md).
+//! Consumes metrics from all brokers, stores them in this node's InfluxDB, feeds them to policies, and serves queries
+//! (docs/metrics.md).
 //!
-//! Every node has all of them, and none is the record: what cannot be stored is dropped and counted. Policies go on without InfluxDB.
+//! Every node stores all metrics, and no copy is authoritative. Points that cannot be stored are dropped and counted.
+//! Policies keep working without InfluxDB.
 //!
-//! Must not know: who may read what, HTTP routes.
+//! This crate must not depend on authorization of reads or on HTTP routes.
 
 mod firing;
 mod handle;
 mod influx;
-mod intake;
-mod lines;
-mod managers;
+mod ingest;
+mod line_protocol;
 mod panel;
-mod pending;
-mod rolling;
 mod rollup;
-mod rollups;
+mod rollup_cache;
+mod rollup_sync;
 mod rows;
 mod samples;
+mod scrape;
 mod server;
 mod watch;
+mod write_buffer;
 mod writer;
 
-pub use handle::{Metrics, MetricsOptions, Whose};
+pub use handle::{Metrics, MetricsOptions, MetricsScope};
 pub use influx::MetricsError;

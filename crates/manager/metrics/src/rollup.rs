@@ -1,51 +1,52 @@
-//! The last day of one series, as a sum and a count for each minute. Pure.
+//! The last day of one series, stored as a sum and a count per minute. This module does no I/O.
 
 use std::ops::RangeInclusive;
 
-/// In milliseconds.
+/// One minute in milliseconds.
 pub(crate) const MINUTE: i64 = 60_000;
-/// A day and an hour.
-pub(crate) const MINUTES: i64 = 1500;
+/// Number of minutes that a rollup holds: one day plus one hour.
+pub(crate) const ROLLUP_MINUTES: i64 = 1500;
 
-/// A ring of minutes, 18 kB. It has every point from the minute `since` on, exactly once.
+/// A ring buffer with one slot per minute (18 kB). It counts every point from the minute `since` onward exactly once.
 pub(crate) struct Rollup {
     sums: Vec<f64>,
     counts: Vec<u32>,
     since: i64,
-    /// Milliseconds; no point is later.
+    /// Upper bound of the timestamps of all added points, in milliseconds.
     latest: i64,
 }
 
-fn place(minute: i64) -> usize {
-    minute.rem_euclid(MINUTES) as usize
+fn slot(minute: i64) -> usize {
+    minute.rem_euclid(ROLLUP_MINUTES) as usize
 }
 
 impl Rollup {
-    /// Without a point.
+    /// Creates an empty rollup that starts at `minute`.
     pub(crate) fn since(minute: i64) -> Self {
         Self {
-            sums: vec![0.0; MINUTES as usize],
-            counts: vec![0; MINUTES as usize],
+            sums: vec![0.0; ROLLUP_MINUTES as usize],
+            counts: vec![0; ROLLUP_MINUTES as usize],
             since: minute,
             latest: minute * MINUTE - 1,
         }
     }
 
-    /// Adds points of one minute, the last of them at `time`. Refuses those that are not later than all before: in InfluxDB
-    /// they may have taken the place of one that is counted here.
+    /// Adds points that fall in one minute; `time` is the timestamp of the last one. Returns `false` if they are in the
+    /// covered range but not later than all previous points, because in InfluxDB they may have overwritten a point that
+    /// is already counted here.
     #[must_use]
     pub(crate) fn add(&mut self, time: i64, sum: f64, count: u32) -> bool {
         let minute = time.div_euclid(MINUTE);
         if time <= self.latest {
             return minute < self.since;
         }
-        self.since = self.since.max(minute - MINUTES + 1);
-        for begun in self.since.max(self.latest.div_euclid(MINUTE) + 1)..=minute {
-            (self.sums[place(begun)], self.counts[place(begun)]) = (0.0, 0);
+        self.since = self.since.max(minute - ROLLUP_MINUTES + 1);
+        for new_minute in self.since.max(self.latest.div_euclid(MINUTE) + 1)..=minute {
+            (self.sums[slot(new_minute)], self.counts[slot(new_minute)]) = (0.0, 0);
         }
         self.latest = time;
-        self.sums[place(minute)] += sum;
-        self.counts[place(minute)] += count;
+        self.sums[slot(minute)] += sum;
+        self.counts[slot(minute)] += count;
         true
     }
 
@@ -53,12 +54,12 @@ impl Rollup {
         *minutes.start() >= self.since
     }
 
-    /// Of the points in minutes that it covers, if there are any.
+    /// Returns the mean of the points in `minutes`, or `None` if there are none. The rollup must cover the range.
     pub(crate) fn mean(&self, minutes: &RangeInclusive<i64>) -> Option<f64> {
         let (mut sum, mut count) = (0.0, 0);
         for minute in *minutes.start()..(minutes.end().min(&self.latest.div_euclid(MINUTE)) + 1) {
-            sum += self.sums[place(minute)];
-            count += self.counts[place(minute)];
+            sum += self.sums[slot(minute)];
+            count += self.counts[slot(minute)];
         }
         (count > 0).then(|| sum / f64::from(count))
     }
@@ -73,15 +74,15 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// InfluxDB is a map from times to values.
+        /// InfluxDB is modelled as a map from times to values.
         #[test]
-        fn means_are_those_of_the_points_until_one_is_refused(
+        fn means_match_points_until_one_is_rejected(
             points in prop::collection::vec((prop_oneof![9 => 1..MINUTE, 9 => 1..900 * MINUTE, 1 => -MINUTE..1], 0..100u8), 0..40),
             ranges in prop::collection::vec((-100..1600i64, 0..1600i64), 20),
         ) {
             let (mut rollup, mut stored, mut time) = (Rollup::since(10_000), BTreeMap::new(), 9_999 * MINUTE);
-            for (later, value) in points {
-                time += later;
+            for (delta, value) in points {
+                time += delta;
                 if !rollup.add(time, value.into(), 1) {
                     prop_assert!(stored.range(time..).next().is_some());
                     break;
@@ -95,7 +96,7 @@ mod tests {
                 if rollup.covers(&(first..=first + length)) {
                     prop_assert_eq!(rollup.mean(&(first..=first + length)), expected);
                 } else {
-                    prop_assert!(first < 10_000 || ago > MINUTES - 50);
+                    prop_assert!(first < 10_000 || ago > ROLLUP_MINUTES - 50);
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! InfluxDB's answers to the manager's own queries.
+//! Parses InfluxDB's responses to the manager's own queries.
 
 use std::collections::BTreeMap;
 
@@ -7,49 +7,53 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::influx::{Influx, MetricsError};
-use crate::server::ROWS_MAX;
+use crate::server::MAX_ROWS;
 
 #[derive(Deserialize)]
 #[serde(bound = "Row: DeserializeOwned")]
-struct Answer<Row> {
+struct QueryResponse<Row> {
     #[serde(default)]
-    results: Vec<Answer<Row>>,
+    results: Vec<QueryResponse<Row>>,
     #[serde(default)]
-    series: Vec<Rows<Row>>,
+    series: Vec<SeriesRows<Row>>,
     error: Option<String>,
 }
 
-/// Of one series.
+/// The rows of one series.
 #[derive(Deserialize)]
-pub(crate) struct Rows<Row> {
+pub(crate) struct SeriesRows<Row> {
     pub(crate) name: String,
     #[serde(default)]
     pub(crate) tags: BTreeMap<String, String>,
     pub(crate) values: Vec<Row>,
 }
 
-fn read<Row: DeserializeOwned>(text: &str) -> Result<Vec<Rows<Row>>, MetricsError> {
-    let mut answer: Answer<Row> = serde_json::from_str(text)?;
-    // An error is the request's or the statement's, in the same form.
-    let answer = answer.results.pop().unwrap_or(answer);
-    if let Some(why) = answer.error {
-        return Err(MetricsError::Refused(why));
+fn parse_response<Row: DeserializeOwned>(text: &str) -> Result<Vec<SeriesRows<Row>>, MetricsError> {
+    let mut response: QueryResponse<Row> = serde_json::from_str(text)?;
+    // Request errors and statement errors have the same format.
+    let response = response.results.pop().unwrap_or(response);
+    if let Some(message) = response.error {
+        return Err(MetricsError::Rejected(message));
     }
-    // It does not always say that it has cut an answer off.
-    if answer.series.iter().map(|series| series.values.len()).sum::<usize>() >= ROWS_MAX {
+    // InfluxDB does not always report that it has truncated a response.
+    if response.series.iter().map(|series| series.values.len()).sum::<usize>() >= MAX_ROWS {
         return Err(MetricsError::TooManyRows);
     }
-    Ok(answer.series)
+    Ok(response.series)
 }
 
 impl Influx {
-    /// All rows of one statement, with times in milliseconds.
-    pub(crate) async fn rows<Row>(&self, mark: &str, query: String) -> Result<Vec<Rows<Row>>, MetricsError>
+    /// Runs one statement and returns all of its rows, with times in milliseconds.
+    pub(crate) async fn query_rows<Row>(
+        &self,
+        tenant_key: &str,
+        query: String,
+    ) -> Result<Vec<SeriesRows<Row>>, MetricsError>
     where
         Row: DeserializeOwned + Send + 'static,
     {
         let parameters = [("q".into(), query), ("epoch".into(), "ms".into())];
-        let (_, answer) = self.query(mark, &parameters).await?;
-        compute(move || read(&answer)).await?
+        let (_, response) = self.query(tenant_key, &parameters).await?;
+        compute(move || parse_response(&response)).await?
     }
 }

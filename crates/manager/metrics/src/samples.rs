@@ -1,109 +1,116 @@
 //! Reads the managers' own metrics for PromQL.
 
-use conclave_promql::{Kept, Labels, NAME, Sample, Selection, Series, Thinning};
+use conclave_promql::{DownsampleMethod, Downsampling, Labels, NAME_LABEL, Sample, Selection, Series};
 
-use crate::managers::{MARK, label_of, tag_of};
-use crate::rows::Rows;
-use crate::server::ROWS_MAX;
+use crate::rows::SeriesRows;
+use crate::scrape::{MANAGERS_KEY, label_to_tag, tag_to_label};
+use crate::server::MAX_ROWS;
 use crate::{Metrics, MetricsError};
 
-/// A regular expression in InfluxQL. It has no slash or line break within, whatever a user has written.
-fn literal(pattern: &str) -> String {
-    let (mut text, mut letters) = (String::from("/"), pattern.chars());
-    while let Some(letter) = letters.next() {
-        let escaped = (letter == '\\').then(|| letters.next().unwrap_or(letter));
-        match escaped.unwrap_or(letter) {
-            letter @ ('/' | '\\' | '\0'..' ') => text += &format!("\\x{:02x}", u32::from(letter)),
-            _ => text.extend([letter].into_iter().chain(escaped)),
+/// Converts a pattern to an InfluxQL regular expression literal. The result contains no inner slash or line break,
+/// whatever the user wrote.
+fn regex_literal(pattern: &str) -> String {
+    let (mut text, mut characters) = (String::from("/"), pattern.chars());
+    while let Some(character) = characters.next() {
+        let escaped = (character == '\\').then(|| characters.next().unwrap_or(character));
+        match escaped.unwrap_or(character) {
+            character @ ('/' | '\\' | '\0'..' ') => text += &format!("\\x{:02x}", u32::from(character)),
+            _ => text.extend([character].into_iter().chain(escaped)),
         }
     }
     text + "/"
 }
 
-/// `FROM` and `WHERE`. They may name more series than are selected.
-fn chosen(selection: &Selection) -> String {
+/// Returns the `FROM` and `WHERE` clauses. They may match more series than the selection does.
+fn from_where_clauses(selection: &Selection) -> String {
     let mut source = "/./".to_owned();
     let mut conditions = format!(
         "time > {}ms AND time <= {}ms",
         selection.after.max(0),
         selection.until.max(0)
     );
-    for (label, pattern) in selection.required() {
-        if label == NAME {
-            source = literal(&pattern);
+    for (label, pattern) in selection.required_labels() {
+        if label == NAME_LABEL {
+            source = regex_literal(&pattern);
         } else if label
             .chars()
-            .all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
+            .all(|character| character.is_ascii_alphanumeric() || character == '_')
         {
-            conditions += &format!(" AND \"{}\"::tag =~ {}", tag_of(label), literal(&pattern));
+            conditions += &format!(" AND \"{}\"::tag =~ {}", label_to_tag(label), regex_literal(&pattern));
         }
     }
     format!("FROM {source} WHERE {conditions}")
 }
 
-/// The query, and what brings the time of a row to that of its sample.
-fn query(selection: &Selection) -> (String, i64) {
-    let chosen = chosen(selection);
-    let Some(Thinning { interval, kept }) = selection.thinning else {
-        return (format!("SELECT value {chosen} GROUP BY *"), 0);
+/// Returns the query, and the offset to add to each row's time to get the time of its sample.
+fn build_query(selection: &Selection) -> (String, i64) {
+    let clauses = from_where_clauses(selection);
+    let Some(Downsampling { interval, method }) = selection.downsampling else {
+        return (format!("SELECT value {clauses} GROUP BY *"), 0);
     };
-    let function = match kept {
-        Kept::Last => "last",
-        Kept::Min => "min",
-        Kept::Max => "max",
-        Kept::Mean => "mean",
+    let function = match method {
+        DownsampleMethod::Last => "last",
+        DownsampleMethod::Min => "min",
+        DownsampleMethod::Max => "max",
+        DownsampleMethod::Mean => "mean",
     };
-    // InfluxDB's intervals begin with the time that they go by; those of PromQL end with it.
+    // InfluxDB labels an interval with its start time, whereas PromQL uses its end time.
     let offset = (selection.until + 1).rem_euclid(interval);
     (
-        format!("SELECT {function}(value) {chosen} GROUP BY time({interval}ms, {offset}ms), * fill(none)"),
+        format!("SELECT {function}(value) {clauses} GROUP BY time({interval}ms, {offset}ms), * fill(none)"),
         interval - 1,
     )
 }
 
-fn series(rows: Rows<Sample>) -> Series {
+fn to_series(rows: SeriesRows<Sample>) -> Series {
     let tags = rows.tags.into_iter().filter(|(_, value)| !value.is_empty());
-    let labels = tags.map(|(tag, value)| (label_of(&tag).to_owned(), value));
+    let labels = tags.map(|(tag, value)| (tag_to_label(&tag).to_owned(), value));
     Series {
-        labels: labels.chain([(NAME.to_owned(), rows.name)]).collect(),
+        labels: labels.chain([(NAME_LABEL.to_owned(), rows.name)]).collect(),
         samples: rows.values,
     }
 }
 
 impl Metrics {
-    /// The series of each selection, and maybe others.
+    /// Returns the series of each selection. The result may include additional series.
     ///
     /// # Errors
-    /// When InfluxDB does not answer, or they have a million samples together.
+    /// Fails if InfluxDB does not respond, or if the series have a million samples or more in total.
     pub async fn samples(&self, selections: &[Selection]) -> Result<Vec<Vec<Series>>, MetricsError> {
-        let (mut read, mut count) = (Vec::new(), 0);
+        let (mut results, mut count) = (Vec::new(), 0);
         for selection in selections {
-            let (query, later) = query(selection);
-            let mut found = Vec::from_iter(self.influx.rows(MARK, query).await?.into_iter().map(series));
+            let (query, time_offset) = build_query(selection);
+            let mut found = Vec::from_iter(
+                self.influx
+                    .query_rows(MANAGERS_KEY, query)
+                    .await?
+                    .into_iter()
+                    .map(to_series),
+            );
             for (time, _) in found.iter_mut().flat_map(|series| &mut series.samples) {
-                *time += later;
+                *time += time_offset;
                 count += 1;
             }
-            if count >= ROWS_MAX {
+            if count >= MAX_ROWS {
                 return Err(MetricsError::TooManyRows);
             }
-            read.push(found);
+            results.push(found);
         }
-        Ok(read)
+        Ok(results)
     }
 
-    /// The selected series that have a sample.
+    /// Returns the label sets of the selected series that have at least one sample.
     ///
     /// # Errors
-    /// When InfluxDB does not answer.
+    /// Fails if InfluxDB does not respond.
     pub async fn labels(&self, selection: &Selection) -> Result<Vec<Labels>, MetricsError> {
-        let query = format!("SELECT last(value) {} GROUP BY *", chosen(selection));
+        let query = format!("SELECT last(value) {} GROUP BY *", from_where_clauses(selection));
         let found = self
             .influx
-            .rows(MARK, query)
+            .query_rows(MANAGERS_KEY, query)
             .await?
             .into_iter()
-            .map(|rows| series(rows).labels);
+            .map(|rows| to_series(rows).labels);
         Ok(found.filter(|labels| selection.matches(labels)).collect())
     }
 }
@@ -114,12 +121,12 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn a_pattern_stays_one_literal_and_means_the_same(pattern in r"[ad/\\\n.|]{0,6}", text in r"[ad1/\\\n]{0,3}") {
-            let literal = super::literal(&pattern);
-            let within = &literal[1..literal.len() - 1];
-            assert!(!within.contains(['/', '\n']) && !within.ends_with('\\'), "{literal}");
-            if let Ok(meant) = Regex::new(&pattern) {
-                assert_eq!(Regex::new(within).unwrap().find(&text), meant.find(&text));
+        fn escaped_pattern_is_one_equivalent_literal(pattern in r"[ad/\\\n.|]{0,6}", text in r"[ad1/\\\n]{0,3}") {
+            let regex_literal = super::regex_literal(&pattern);
+            let inner = &regex_literal[1..regex_literal.len() - 1];
+            assert!(!inner.contains(['/', '\n']) && !inner.ends_with('\\'), "{regex_literal}");
+            if let Ok(original) = Regex::new(&pattern) {
+                assert_eq!(Regex::new(inner).unwrap().find(&text), original.find(&text));
             }
         }
     }

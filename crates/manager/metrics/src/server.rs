@@ -1,4 +1,5 @@
-//! Supervises this node's `influxd`. It ends with the manager: it starts in a moment, and points wait in the brokers meanwhile.
+//! Supervises this node's `influxd`. It stops with the manager, because it starts quickly and the brokers buffer points
+//! in the meantime.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::process::Stdio;
@@ -10,32 +11,33 @@ use tokio::process::{Child, Command};
 
 use crate::Metrics;
 use crate::influx::SOCKET;
-use crate::rollups::Rollups;
+use crate::rollup_cache::RollupCache;
 
-/// Of one answer.
-pub(crate) const ROWS_MAX: usize = 1_000_000;
+/// Maximum number of rows in one response.
+pub(crate) const MAX_ROWS: usize = 1_000_000;
 const PROGRAM: &str = "influxd";
-const READY_POLL: Duration = Duration::from_millis(200);
-/// It reads its log first, which may be long.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Timeout for startup. InfluxDB first replays its write-ahead log, which may be long.
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
-const PING_PERIOD: Duration = Duration::from_secs(2);
-/// One that answers nothing for so long hangs.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+/// InfluxDB is considered hung if it does not respond for this long.
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum State {
+pub(crate) enum ServerState {
     #[default]
     #[error("starting")]
     Starting,
     #[error("running")]
     Running,
     #[error("not installed: install the package influxdb")]
-    Absent,
+    NotInstalled,
     #[error("{0}")]
     Failed(String),
 }
 
-/// Paths start in its folder. The ports are nobody's: it cannot do without them.
+/// Returns the InfluxDB configuration. Paths are relative to its data directory. The TCP ports are unused, but InfluxDB
+/// cannot run without them.
 fn config(address: &str) -> String {
     format!(
         "# Written by Conclave before each start; changes are lost.\n\
@@ -46,51 +48,48 @@ fn config(address: &str) -> String {
          [monitor]\nstore-enabled = false\n[subscriber]\nenabled = false\n[continuous_queries]\nenabled = false\n\
          [logging]\nlevel = \"warn\"\nsuppress-logo = true\n\
          [http]\nbind-address = \"{address}:0\"\nunix-socket-enabled = true\nbind-socket = \"{SOCKET}\"\nauth-enabled = true\n\
-         log-enabled = false\npprof-enabled = false\nmax-row-limit = {ROWS_MAX}\nmax-body-size = 0\n"
+         log-enabled = false\npprof-enabled = false\nmax-row-limit = {MAX_ROWS}\nmax-body-size = 0\n"
     )
 }
 
 impl Metrics {
-    pub(crate) async fn keep_server(&self) {
+    pub(crate) async fn supervise_server(&self) {
         let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(30));
         let state = &self.influx.state;
         loop {
             let path = std::env::var_os("PATH").unwrap_or_default();
-            if std::env::split_paths(&path).any(|folder| folder.join(PROGRAM).exists()) {
-                let why = match self.spawn().await {
-                    Ok(child) => self.attend(child).await,
-                    Err(error) => format!(
-                        "InfluxDB cannot be started in {}: {error}",
-                        self.options.folder.display()
-                    ),
+            if std::env::split_paths(&path).any(|dir| dir.join(PROGRAM).exists()) {
+                let reason = match self.spawn().await {
+                    Ok(child) => self.monitor(child).await,
+                    Err(error) => format!("InfluxDB cannot be started in {}: {error}", self.options.dir.display()),
                 };
-                *self.rollups.lock().await = Rollups::default();
-                tracing::warn!(why, "restarting InfluxDB");
-                if state.send_replace(State::Failed(why)) == State::Running {
+                *self.rollups.lock().await = RollupCache::default();
+                tracing::warn!(reason, "restarting InfluxDB");
+                if state.send_replace(ServerState::Failed(reason)) == ServerState::Running {
                     backoff.reset();
                 }
             } else {
-                state.send_replace(State::Absent);
+                state.send_replace(ServerState::NotInstalled);
             }
             tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 
     async fn spawn(&self) -> std::io::Result<Child> {
-        let (folder, account) = (
-            &self.options.folder,
+        let (dir, account) = (
+            &self.options.dir,
             Account::for_children(&self.options.account).map_err(std::io::Error::other)?,
         );
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-        account.own(folder).map_err(std::io::Error::other)?;
-        // Its port for backups asks for no password, so it gets a network of its own where it can.
-        let is_apart = Command::new("unshare")
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        account.chown(dir).map_err(std::io::Error::other)?;
+        // InfluxDB's backup port has no authentication, so the server runs in its own network namespace where possible.
+        let is_isolated = Command::new("unshare")
             .args(["--net", "true"])
             .output()
             .await
             .is_ok_and(|output| output.status.success());
         let mut command = Command::new("nice");
-        if is_apart {
+        if is_isolated {
             command.args(["unshare", "--net"]);
         } else if account.ids().is_some() {
             tracing::warn!(
@@ -103,54 +102,60 @@ impl Metrics {
                 .args([format!("--reuid={user}"), format!("--regid={group}")])
                 .arg("--clear-groups");
         }
-        let settings = std::path::absolute(folder.with_extension("conf"))?;
-        std::fs::write(&settings, config(if is_apart { "" } else { "127.0.0.1" }))?;
-        account.own(&settings).map_err(std::io::Error::other)?;
+        let config_path = std::path::absolute(dir.with_extension("conf"))?;
+        std::fs::write(&config_path, config(if is_isolated { "" } else { "127.0.0.1" }))?;
+        account.chown(&config_path).map_err(std::io::Error::other)?;
         command
             .args([PROGRAM, "run", "-config"])
-            .arg(settings)
-            .current_dir(folder)
+            .arg(config_path)
+            .current_dir(dir)
             .kill_on_drop(true);
         command
             .env_clear()
             .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
-            .env("HOME", folder);
-        command
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(std::fs::File::create(folder.with_extension("log"))?)
-            .spawn()
+            .env("HOME", dir);
+        // The log can contain tenants' queries.
+        let log = std::fs::File::create(dir.with_extension("log"))?;
+        log.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn()
     }
 
-    async fn an_answer(&self) {
-        while !self.influx.answers().await {
-            tokio::time::sleep(READY_POLL).await;
+    async fn wait_for_response(&self) {
+        while !self.influx.is_responding().await {
+            tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
     }
 
-    /// Why it is of no use any more; it is killed then.
-    async fn attend(&self, mut child: Child) -> String {
+    /// Monitors the server until it exits, fails to start or hangs, and returns the reason. The process is killed on
+    /// return.
+    async fn monitor(&self, mut child: Child) -> String {
         let serving = async {
-            let begun = Instant::now();
-            while let Err(error) = self.influx.begin().await {
-                if begun.elapsed() > READY_TIMEOUT {
+            let started_at = Instant::now();
+            while let Err(error) = self.influx.initialize().await {
+                if started_at.elapsed() > READY_TIMEOUT {
                     return error.to_string();
                 }
-                tokio::time::sleep(READY_POLL).await;
+                tokio::time::sleep(READY_POLL_INTERVAL).await;
             }
-            self.influx.state.send_replace(State::Running);
-            while tokio::time::timeout(SILENCE_MAX, self.an_answer()).await.is_ok() {
-                tokio::time::sleep(PING_PERIOD).await;
+            self.influx.state.send_replace(ServerState::Running);
+            while tokio::time::timeout(UNRESPONSIVE_TIMEOUT, self.wait_for_response())
+                .await
+                .is_ok()
+            {
+                tokio::time::sleep(PING_INTERVAL).await;
             }
-            format!("InfluxDB has not responded for {} s", SILENCE_MAX.as_secs())
+            format!("InfluxDB has not responded for {} s", UNRESPONSIVE_TIMEOUT.as_secs())
         };
-        let ended = tokio::select! {
-            why = serving => return why,
-            ended = child.wait() => ended.map_or_else(|error| error.to_string(), |status| status.to_string()),
+        let exit_status = tokio::select! {
+            reason = serving => return reason,
+            exit_status = child.wait() => exit_status.map_or_else(|error| error.to_string(), |status| status.to_string()),
         };
-        let log = tokio::fs::read_to_string(self.options.folder.with_extension("log"))
+        let log = tokio::fs::read_to_string(self.options.dir.with_extension("log"))
             .await
             .unwrap_or_default();
-        format!("InfluxDB exited ({ended}) {}", log.lines().last().unwrap_or_default())
+        format!(
+            "InfluxDB exited ({exit_status}) {}",
+            log.lines().last().unwrap_or_default()
+        )
     }
 }

@@ -1,7 +1,7 @@
-//! The deployments whose policies are at work on this manager.
+//! Tracks the deployments whose policies this manager evaluates.
 //!
-//! Two managers watch each, the ring's first and its second. Both see all points and both fire; the record lets one through. So the death of one
-//! loses neither a window nor a second.
+//! Two managers watch each deployment: the first and the second on the hash ring. Both see all points and both fire,
+//! and the database accepts only one firing. If one manager fails, no window state is lost and no firing is delayed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,109 +11,113 @@ use std::time::Duration;
 use conclave_executor::Ring;
 use conclave_operations::ServiceError;
 use conclave_policies::{Engine, Firing, Point};
-use conclave_store::{StoreError, Watched};
+use conclave_store::{PolicyDeployment, StoreError};
 
 use crate::Metrics;
 use crate::handle::lock;
 
-/// Between two looks at the record.
-pub(crate) const POLL: Duration = Duration::from_secs(2);
+/// Interval between polls of the database.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(crate) struct Watches {
-    /// Seconds for which this manager has listened.
+    /// The policy clock: the number of seconds for which this manager has been receiving points.
     now: f64,
-    /// When it last may have missed points.
-    deaf: f64,
-    /// How often policies were read.
+    /// The last time on the policy clock at which this manager may have missed points.
+    last_gap: f64,
+    /// Number of times that a deployment's policies have been loaded.
     pub(crate) loaded: u64,
-    /// By their rows.
+    /// The watched deployments, by row ID.
     deployments: HashMap<i64, Watch>,
 }
 
 struct Watch {
-    stamp: i64,
-    deployment: Arc<Watched>,
+    config_hash: i64,
+    deployment: Arc<PolicyDeployment>,
     engine: Engine,
 }
 
-pub(crate) struct Fired {
-    pub(crate) deployment: Arc<Watched>,
+pub(crate) struct PolicyFiring {
+    pub(crate) deployment: Arc<PolicyDeployment>,
     pub(crate) firing: Firing,
-    /// Whether the silence may be this manager's deafness.
-    pub(crate) is_doubtful: bool,
+    /// Whether the host may only appear silent because this manager missed its points.
+    pub(crate) may_have_missed_points: bool,
 }
 
 impl Watches {
-    pub(crate) fn take(&mut self, deployment: i64, point: &Point<'_>, is_stale: bool) -> Vec<Fired> {
+    pub(crate) fn process_point(&mut self, deployment: i64, point: &Point<'_>, is_stale: bool) -> Vec<PolicyFiring> {
         let Some(Watch { deployment, engine, .. }) = self.deployments.get_mut(&deployment) else {
             return Vec::new();
         };
-        let fired = |firing| Fired {
+        let fired = |firing| PolicyFiring {
             deployment: Arc::clone(deployment),
             firing,
-            is_doubtful: false,
+            may_have_missed_points: false,
         };
-        engine.take(self.now, point, is_stale).into_iter().map(fired).collect()
+        engine
+            .process_point(self.now, point, is_stale)
+            .into_iter()
+            .map(fired)
+            .collect()
     }
 
-    pub(crate) fn tick(&mut self, passed: Duration, hears_all: bool) -> Vec<Fired> {
-        self.now += passed.as_secs_f64();
-        if !hears_all {
-            self.deaf = self.now;
+    pub(crate) fn tick(&mut self, elapsed: Duration, is_fully_connected: bool) -> Vec<PolicyFiring> {
+        self.now += elapsed.as_secs_f64();
+        if !is_fully_connected {
+            self.last_gap = self.now;
         }
-        let mut all = Vec::new();
+        let mut firings = Vec::new();
         for watch in self.deployments.values_mut() {
-            all.extend(watch.engine.tick(self.now).into_iter().map(|firing| Fired {
+            firings.extend(watch.engine.tick(self.now).into_iter().map(|firing| PolicyFiring {
                 deployment: Arc::clone(&watch.deployment),
-                is_doubtful: firing.silence.is_some_and(|seconds| self.now - self.deaf < seconds),
+                may_have_missed_points: firing.silence.is_some_and(|seconds| self.now - self.last_gap < seconds),
                 firing,
             }));
         }
-        all
+        firings
     }
 }
 
 impl Metrics {
-    pub(crate) async fn keep_watches(&self) {
+    pub(crate) async fn poll_watches(&self) {
         loop {
-            if let Err(error) = self.look().await {
+            if let Err(error) = self.refresh_watches().await {
                 tracing::debug!(%error, "failed to load policies");
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn look(&self) -> Result<(), StoreError> {
+    async fn refresh_watches(&self) -> Result<(), StoreError> {
         let (store, me) = (&self.options.store, &self.options.identity.name);
-        let all = store.watched_list().await?;
+        let all = store.policy_deployments_list().await?;
         let live = self.options.live.borrow().clone();
-        // During an election all stay what they are.
+        // During an election every manager keeps its current deployments.
         if live.is_empty() {
             return Ok(());
         }
-        // It is the first or the second of what is its own once any one other is gone.
+        // This manager is first or second for a deployment if it would be first after any one other manager fails.
         let rings: Vec<Ring<'_>> = live
             .iter()
-            .map(|gone| Ring::of(live.iter().filter(|name| *name == me || *name != gone)))
+            .map(|failed| Ring::of(live.iter().filter(|name| *name == me || *name != failed)))
             .collect();
-        let mine: HashMap<i64, i64> = all
+        let assigned: HashMap<i64, i64> = all
             .into_iter()
-            .filter(|(row, _)| rings.iter().any(|ring| ring.first(row) == Some(me)))
+            .filter(|(row, _)| rings.iter().any(|ring| ring.owner_of(row) == Some(me)))
             .collect();
         lock(&self.watches)
             .deployments
-            .retain(|row, watch| mine.get(row) == Some(&watch.stamp));
-        for (row, stamp) in &mine {
+            .retain(|row, watch| assigned.get(row) == Some(&watch.config_hash));
+        for (row, config_hash) in &assigned {
             if !lock(&self.watches).deployments.contains_key(row)
-                && let Some(deployment) = store.watched_get(*row).await?
-                && let Some(engine) = self.engine(&deployment).await
+                && let Some(deployment) = store.policy_deployment_get(*row).await?
+                && let Some(engine) = self.build_engine(&deployment).await
             {
                 let mut watches = lock(&self.watches);
                 watches.deployments.insert(
                     *row,
                     Watch {
-                        stamp: *stamp,
+                        config_hash: *config_hash,
                         deployment: deployment.into(),
                         engine,
                     },
@@ -121,9 +125,9 @@ impl Metrics {
                 watches.loaded += 1;
             }
         }
-        self.watched.store(mine.len() as u64, Relaxed);
-        for rows in Vec::from_iter(mine.into_keys()).chunks(100) {
-            for (row, instances) in store.watched_instances(rows).await? {
+        self.watched.store(assigned.len() as u64, Relaxed);
+        for rows in Vec::from_iter(assigned.into_keys()).chunks(100) {
+            for (row, instances) in store.policy_deployment_instances(rows).await? {
                 let instances =
                     serde_json::from_value(instances).map_err(|error| StoreError::Internal(error.to_string()))?;
                 let watches = &mut *lock(&self.watches);
@@ -135,8 +139,8 @@ impl Metrics {
         Ok(())
     }
 
-    /// None while a file cannot be had.
-    async fn engine(&self, deployment: &Watched) -> Option<Engine> {
+    /// Builds the policy engine of a deployment. Returns `None` while a source file is temporarily unavailable.
+    async fn build_engine(&self, deployment: &PolicyDeployment) -> Option<Engine> {
         let mut files = HashMap::new();
         for source in conclave_policies::sources(&deployment.plan) {
             match self
@@ -155,11 +159,11 @@ impl Metrics {
             }
         }
         let mut policies = Vec::new();
-        for policy in conclave_policies::read(&deployment.plan, Some(&deployment.plan["inputs"]), &files) {
+        for policy in conclave_policies::parse_policies(&deployment.plan, Some(&deployment.plan["inputs"]), &files) {
             match policy {
                 Ok(policy) => policies.push(policy),
                 Err(error) => {
-                    self.complain(deployment, format!("The policy is inactive: {error}"))
+                    self.report_failure(deployment, format!("The policy is inactive: {error}"))
                         .await
                 }
             }

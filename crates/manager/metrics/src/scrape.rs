@@ -1,4 +1,4 @@
-//! Stores what all managers show to Prometheus, by the same names.
+//! Scrapes the Prometheus metrics of all managers and stores them under the same names.
 
 use std::time::Duration;
 
@@ -6,32 +6,32 @@ use conclave_net::HttpsClient;
 use conclave_operations::ApiAccess;
 use conclave_runtime::clock;
 
-use crate::{Metrics, lines};
+use crate::{Metrics, line_protocol};
 
-/// In the place of a tenant's.
-pub(crate) const MARK: &str = "managers";
-const PERIOD: Duration = Duration::from_secs(10);
-const TIMEOUT: Duration = Duration::from_secs(3);
+/// The key that the managers' own metrics use instead of a tenant key.
+pub(crate) const MANAGERS_KEY: &str = "managers";
+const SCRAPE_INTERVAL: Duration = Duration::from_secs(10);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// InfluxDB's field is called `value`, so no tag can be.
-pub(crate) fn tag_of(label: &str) -> &str {
+/// Maps a Prometheus label to an InfluxDB tag. The field is named `value`, so a tag cannot have that name.
+pub(crate) fn label_to_tag(label: &str) -> &str {
     if label == "value" { "text" } else { label }
 }
 
-pub(crate) fn label_of(tag: &str) -> &str {
+pub(crate) fn tag_to_label(tag: &str) -> &str {
     if tag == "text" { "value" } else { tag }
 }
 
-/// Adds a line of Prometheus' text format, if it is a sample.
-fn convert(text: &mut String, line: &str, node: &str, milliseconds: i64) -> Option<()> {
+/// Converts a line of the Prometheus text format and appends it to `text`. Returns `None` if the line is not a sample.
+fn append_sample(text: &mut String, line: &str, node: &str, milliseconds: i64) -> Option<()> {
     let (series, value) = line.rsplit_once(' ').filter(|_| !line.starts_with('#'))?;
     let (name, labels) = series.trim_end_matches("\"}").split_once('{').unwrap_or((series, ""));
     let labels = labels.split("\",").filter_map(|label| label.split_once("=\""));
     let tags: Vec<_> = labels
-        .map(|(name, text)| (tag_of(name), text))
+        .map(|(name, text)| (label_to_tag(name), text))
         .chain([("instance", node)])
         .collect();
-    lines::add(text, &[name], &tags, value.parse().ok()?, milliseconds).then_some(())
+    line_protocol::add(text, &[name], &tags, value.parse().ok()?, milliseconds).then_some(())
 }
 
 impl Metrics {
@@ -39,13 +39,13 @@ impl Metrics {
         let access = ApiAccess::new(
             Vec::new(),
             self.options.status_port,
-            self.options.identity.authorities.clone(),
+            self.options.identity.ca_bundle.clone(),
         );
         let client = match HttpsClient::trusting(&access.authorities) {
             Ok(client) => client,
             Err(error) => return tracing::error!(%error, "failed to store the managers' own metrics"),
         };
-        let mut ticks = tokio::time::interval(PERIOD);
+        let mut ticks = tokio::time::interval(SCRAPE_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         loop {
             ticks.tick().await;
@@ -55,16 +55,18 @@ impl Metrics {
                 else {
                     continue;
                 };
-                let page = match client.send(request, TIMEOUT).await {
-                    Ok(answer) if answer.status == 200 => format!("up 1\n{}", String::from_utf8_lossy(&answer.body)),
+                let page = match client.send(request, SCRAPE_TIMEOUT).await {
+                    Ok(response) if response.status == 200 => {
+                        format!("up 1\n{}", String::from_utf8_lossy(&response.body))
+                    }
                     _ => "up 0".to_owned(),
                 };
                 let (mut text, now) = (String::new(), clock::now().as_millisecond());
                 let count = page
                     .lines()
-                    .filter_map(|line| convert(&mut text, line, &node.name, now))
+                    .filter_map(|line| append_sample(&mut text, line, &node.name, now))
                     .count();
-                self.store(MARK, &text, count as u64).await;
+                self.enqueue_lines(MANAGERS_KEY, &text, count as u64).await;
             }
         }
     }
