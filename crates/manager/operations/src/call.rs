@@ -1,43 +1,41 @@
-//! What is to be run: the operation's context (docs/reference/operation-protocol.md#the-context), its inputs and its node instances.
+//! The description of an operation to run: its context (docs/reference/operation-protocol.md#the-context), its inputs
+//! and its node instances.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::PluginNeed;
+use crate::PluginSpec;
 
 /// One attempt at an operation.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct OperationCall {
-    /// Who asks, in which execution, what function.
+    /// Identifies the tenant, the execution and the function to call.
     pub context: OperationContext,
-    /// The operation's inputs, evaluated.
+    /// The operation's inputs, with intrinsic functions evaluated.
     pub inputs: Map<String, Value>,
-    /// What it works on, as read from the record before the call.
+    /// The object that the operation acts on, as read from the database before the call.
     pub subject: Subject,
-    /// The plugin that its function is of.
-    pub plugin: PluginNeed,
-    /// The execution's token, for the calls that its plugin makes to the REST API.
+    /// The plugin that provides the function.
+    pub plugin: PluginSpec,
+    /// The execution token, which the plugin uses to call the REST API.
     pub token: String,
 }
 
-/// What an operation works on.
+/// The object that an operation acts on.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Subject {
-    /// The deployment as a whole.
+    /// The deployment itself.
     Deployment,
-    /// A node instance.
-    NodeInstance(Box<End>),
+    NodeInstance(Box<NodeWithInstance>),
     /// A relationship between two node instances.
     Relationship {
-        /// Where it starts.
-        source: Box<End>,
-        /// Where it leads.
-        target: Box<End>,
+        source: Box<NodeWithInstance>,
+        target: Box<NodeWithInstance>,
     },
 }
 
 impl Subject {
-    pub(crate) fn end(&self, which: EndOfRelationship) -> Option<&End> {
+    pub(crate) fn end(&self, which: EndOfRelationship) -> Option<&NodeWithInstance> {
         match (self, which) {
             (Self::NodeInstance(end), EndOfRelationship::Own) => Some(end),
             (Self::Relationship { source, .. }, EndOfRelationship::Source) => Some(source),
@@ -46,7 +44,7 @@ impl Subject {
         }
     }
 
-    pub(crate) fn end_mut(&mut self, which: EndOfRelationship) -> Option<&mut End> {
+    pub(crate) fn end_mut(&mut self, which: EndOfRelationship) -> Option<&mut NodeWithInstance> {
         match (self, which) {
             (Self::NodeInstance(end), EndOfRelationship::Own) => Some(end),
             (Self::Relationship { source, .. }, EndOfRelationship::Source) => Some(source),
@@ -56,10 +54,10 @@ impl Subject {
     }
 }
 
-/// Which node instance of the subject is meant.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Selects one node instance of a [`Subject`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EndOfRelationship {
-    /// The only one, in an operation on a node instance.
+    /// The only instance, in an operation on a node instance.
     Own,
     /// A relationship's source.
     Source,
@@ -69,103 +67,92 @@ pub enum EndOfRelationship {
 
 /// A node instance with its node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct End {
-    /// The node.
+pub struct NodeWithInstance {
     pub node: NodeView,
-    /// The instance.
     pub instance: InstanceView,
 }
 
-/// What an operation sees of a node. Its properties are read-only.
+/// The fields of a node that an operation can read. They are read-only.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct NodeView {
-    /// The node's id, which is also its name.
+    /// The node's ID, which is also its name.
     pub id: String,
-    /// Its type.
     pub type_name: String,
-    /// Its type and the types that it is derived from, the root first.
+    /// The node's type and its ancestors, starting with the root type.
     pub type_hierarchy: Vec<String>,
-    /// Its properties, evaluated.
+    /// The properties, with intrinsic functions evaluated.
     pub properties: Map<String, Value>,
-    /// How many instances it has.
     pub number_of_instances: u32,
 }
 
-/// What an operation sees of a node instance. Its runtime properties may be changed.
+/// The fields of a node instance that an operation can read. The operation may change the runtime properties.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct InstanceView {
-    /// Its id.
     pub id: String,
-    /// The version that was read; an update names it.
+    /// The version that was read. An update must specify it.
     pub version: i32,
-    /// Its number within the node, from 1.
+    /// The instance's number within its node, starting at 1.
     pub index: i32,
-    /// The instance that it runs on.
+    /// The ID of the host instance that this instance runs on.
     pub host_id: Option<String>,
-    /// The address of that instance: its runtime property `ip`, else its node's property `ip`.
+    /// The host's address: its runtime property `ip`, or else its node's property `ip`.
     pub host_ip: Option<String>,
-    /// Its runtime properties, evaluated.
+    /// The runtime properties, with intrinsic functions evaluated.
     pub runtime_properties: Map<String, Value>,
-    /// Its system properties.
     pub system_properties: Map<String, Value>,
-    /// Its relationships, as the API lists them.
+    /// The relationships, in the format of the REST API.
     pub relationships: Vec<Value>,
-    /// The scaling groups that it belongs to.
+    /// The scaling groups that the instance belongs to.
     pub scaling_groups: Vec<Value>,
 }
 
-/// The fields of `__cloudify_context` that decide something here; the rest is kept for `ctx` to read.
+/// The parsed `__cloudify_context`. The fields that this crate uses are typed, and the rest are kept for `ctx` to read.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct OperationContext {
-    /// The attempt's id.
+    /// The ID of this attempt.
     pub task_id: Option<String>,
     /// Dotted path of the function, such as `script_runner.tasks.run`.
     pub task_name: String,
-    /// The execution that it belongs to.
     pub execution_id: Option<String>,
-    /// The deployment.
     pub deployment_id: Option<String>,
-    /// What tells it from others that had its name before.
+    /// Distinguishes the deployment from earlier deployments with the same ID.
     pub deployment_number: Option<i64>,
-    /// The blueprint.
     pub blueprint_id: Option<String>,
-    /// The tenant that it belongs to: the operation's own, unless it is a global one of another.
+    /// The tenant that owns the blueprint. It differs from `tenant` only for another tenant's global blueprint.
     pub blueprint_tenant: Option<String>,
-    /// The tenant.
     pub tenant: Option<String>,
-    /// `interface.operation`.
+    /// The name in the form `interface.operation`.
     pub operation_name: Option<String>,
-    /// Seconds after which the process is killed.
+    /// Timeout in seconds, after which the process is killed.
     pub timeout: Option<f64>,
-    /// Whether a timeout may be retried.
+    /// Whether the operation may be retried after a timeout.
     pub timeout_recoverable: bool,
     /// Extra environment variables.
     pub execution_env: Vec<(String, String)>,
-    /// All fields as they came.
+    /// All fields, as they were received.
     pub fields: Map<String, Value>,
 }
 
-/// The context of an operation can't be read.
+/// An error from parsing an operation's context.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ContextError {
-    /// A field is absent.
+    /// A required field is missing.
     #[error("the operation's context has no {0:?}")]
     Missing(&'static str),
-    /// A field has another form than the protocol says.
+    /// A field does not have the type that the protocol specifies.
     #[error("the operation's context has a {field:?} that is not {expected}")]
     Malformed {
-        /// The field.
         field: &'static str,
-        /// What it should be.
+        /// A description of the expected type.
         expected: &'static str,
     },
 }
 
 impl OperationContext {
-    /// Reads the context. Unknown fields are kept, known ones must have their form.
+    /// Parses and validates the context. Unknown fields are kept.
     ///
     /// # Errors
-    /// When `task_name` is absent or a known field has another form.
+    /// Fails if `task_name` is missing or a known field has the wrong type.
     pub fn parse(context: &Value) -> Result<Self, ContextError> {
         let fields = context.as_object().ok_or(ContextError::Malformed {
             field: "__cloudify_context",
@@ -182,20 +169,20 @@ impl OperationContext {
             }
         };
         let tenant = match fields.get("tenant") {
-            Some(Value::Object(tenant)) => text(tenant, "name")?,
-            _ => text(fields, "tenant_name")?,
+            Some(Value::Object(tenant)) => string_field(tenant, "name")?,
+            _ => string_field(fields, "tenant_name")?,
         };
         Ok(Self {
-            task_id: text(fields, "task_id")?,
-            task_name: text(fields, "task_name")?.ok_or(ContextError::Missing("task_name"))?,
-            execution_id: text(fields, "execution_id")?,
-            deployment_id: text(fields, "deployment_id")?,
+            task_id: string_field(fields, "task_id")?,
+            task_name: string_field(fields, "task_name")?.ok_or(ContextError::Missing("task_name"))?,
+            execution_id: string_field(fields, "execution_id")?,
+            deployment_id: string_field(fields, "deployment_id")?,
             deployment_number: None,
-            blueprint_id: text(fields, "blueprint_id")?,
+            blueprint_id: string_field(fields, "blueprint_id")?,
             blueprint_tenant: tenant.clone(),
             tenant,
             operation_name: operation
-                .map(|operation| text(operation, "name"))
+                .map(|operation| string_field(operation, "name"))
                 .transpose()?
                 .flatten(),
             timeout: timeout(fields)?,
@@ -203,22 +190,23 @@ impl OperationContext {
                 .get("timeout_recoverable")
                 .and_then(Value::as_bool)
                 .unwrap_or(false),
-            execution_env: environment(fields)?,
+            execution_env: parse_execution_env(fields)?,
             fields: fields.clone(),
         })
     }
 }
 
 impl OperationCall {
-    /// Whose operation it is: in a relationship, the end that the context names.
+    /// Returns the instance that owns the operation. For a relationship, this is the end that the context's `node_id`
+    /// names.
     pub(crate) fn own_end(&self) -> Option<EndOfRelationship> {
         match &self.subject {
             Subject::Deployment => None,
             Subject::NodeInstance(_) => Some(EndOfRelationship::Own),
             Subject::Relationship { source, target } => {
                 let named = self.context.fields.get("node_id").and_then(Value::as_str);
-                let of_target = source != target && named == Some(target.instance.id.as_str());
-                Some(if of_target {
+                let is_target = source != target && named == Some(target.instance.id.as_str());
+                Some(if is_target {
                     EndOfRelationship::Target
                 } else {
                     EndOfRelationship::Source
@@ -227,7 +215,8 @@ impl OperationCall {
         }
     }
 
-    /// The `kwargs` of its message to a Python agent, which finds the managers at these addresses.
+    /// Returns the `kwargs` of the task message for a Python agent. `hosts` and `port` are the addresses of the
+    /// managers.
     #[must_use]
     pub fn to_kwargs(&self, hosts: &[String], port: u16) -> Value {
         let context = crate::context::fields(self, &Map::new(), hosts, port);
@@ -238,7 +227,7 @@ impl OperationCall {
             .collect()
     }
 
-    /// The call of an operation's message: its `kwargs`, with the context among them as `__cloudify_context`.
+    /// Builds a call from the `kwargs` of a task message, which contain the context as `__cloudify_context`.
     ///
     /// # Errors
     /// See [`OperationContext::parse`].
@@ -247,18 +236,18 @@ impl OperationCall {
             .shift_remove("__cloudify_context")
             .ok_or(ContextError::Missing("__cloudify_context"))?;
         let context = OperationContext::parse(&context)?;
-        let token = text(&context.fields, "execution_token")?.unwrap_or_default();
+        let token = string_field(&context.fields, "execution_token")?.unwrap_or_default();
         Ok(Self {
             context,
             inputs: kwargs,
             subject,
-            plugin: PluginNeed::default(),
+            plugin: PluginSpec::default(),
             token,
         })
     }
 }
 
-fn text(fields: &Map<String, Value>, field: &'static str) -> Result<Option<String>, ContextError> {
+fn string_field(fields: &Map<String, Value>, field: &'static str) -> Result<Option<String>, ContextError> {
     match fields.get(field) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone())),
@@ -279,13 +268,15 @@ fn timeout(fields: &Map<String, Value>) -> Result<Option<f64>, ContextError> {
         Some(value) => match crate::python_text::seconds(value) {
             // Python treats zero as "no timeout".
             Some(0.0) => Ok(None),
+            // Adding more than 30 years to the current time could overflow.
+            Some(seconds) if seconds > 1e9 => Ok(None),
             Some(seconds) if seconds > 0.0 => Ok(Some(seconds)),
             _ => Err(malformed),
         },
     }
 }
 
-fn environment(fields: &Map<String, Value>) -> Result<Vec<(String, String)>, ContextError> {
+fn parse_execution_env(fields: &Map<String, Value>) -> Result<Vec<(String, String)>, ContextError> {
     match fields.get("execution_env") {
         None | Some(Value::Null) => Ok(Vec::new()),
         Some(Value::Object(variables)) => Ok(variables
@@ -306,7 +297,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_a_context_and_leaves_the_inputs() {
+    fn a_huge_timeout_means_no_timeout() {
+        let fields = json!({"timeout": 1e20});
+        assert_eq!(timeout(fields.as_object().unwrap()).unwrap(), None);
+    }
+
+    #[test]
+    fn from_kwargs_separates_context_from_inputs() {
         let kwargs = json!({
             "script_path": "a.sh",
             "__cloudify_context": {
@@ -327,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn names_what_is_wrong() {
+    fn context_errors_name_the_invalid_field() {
         let parse = |value: Value| OperationContext::parse(&value).map(|_| ()).unwrap_err();
         assert_eq!(parse(json!({})), ContextError::Missing("task_name"));
         assert!(parse(json!({"task_name": 1})).to_string().contains("task_name"));

@@ -1,4 +1,5 @@
-//! The one program under its other names: `ctx` for operations, the minder of scripts, and what fetches them.
+//! Multi-call entry point. Depending on `argv[0]`, this program acts as `ctx` or as the helper that launches,
+//! supervises, downloads or renders for an operation.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -7,50 +8,55 @@ use std::time::{Duration, Instant};
 
 use conclave_runtime::account::Account;
 
-use crate::workplace::WorkplaceError;
-use crate::{ctx_command, fetch, scripts::minder};
+use crate::directories::create_dir_with_mode;
+use crate::execution_environment::ExecutionEnvironmentError;
+use crate::{ctx_command, fetch, render, sandbox::launcher, scripts::supervisor};
 
-const BUSY_LIMIT: Duration = Duration::from_secs(5);
+const TEXT_BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// If this process was started as one of the commands of operations: runs it and answers its exit code.
+/// Runs the command that `argv[0]` names and returns its exit code. Returns `None` if `argv[0]` is not one of these
+/// commands.
 pub fn run_as_command() -> Option<i32> {
     let name = std::env::args_os().next()?;
     let name = Path::new(&name).file_name()?.to_str()?;
     match name {
         "ctx" => Some(ctx_command::run(std::env::args().skip(1))),
-        minder::NAME => Some(minder::main()),
+        supervisor::NAME => Some(supervisor::main()),
         fetch::NAME => Some(fetch::main()),
+        render::NAME => Some(render::main()),
+        launcher::NAME => Some(launcher::main()),
         _ => None,
     }
 }
 
-/// Puts the commands into `folder`. `ctx` is such that the account can run it: a link, or a copy where the program lies in a folder that the
-/// account can't enter.
-pub(crate) fn install(folder: &Path, program: &Path, account: &Account) -> Result<(), WorkplaceError> {
-    let (ctx, minder) = (folder.join("ctx"), folder.join(minder::NAME));
-    let failed = |source| WorkplaceError::Command {
+/// Installs `ctx` in `dir` so that the account can run it. This is a symlink, or a hard link or copy if the account
+/// cannot enter the program's directory.
+pub(crate) fn install(dir: &Path, program: &Path, account: &Account) -> Result<(), ExecutionEnvironmentError> {
+    let ctx = dir.join("ctx");
+    let failed = |source| ExecutionEnvironmentError::Command {
         account: account.name().to_owned(),
         path: ctx.clone(),
         source,
     };
-    for old in [&ctx, &minder] {
-        match std::fs::remove_file(old) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(failed(error)),
-            _ => {}
+    // The operations of an earlier worker may still be running, so `ctx` is replaced atomically.
+    let new = dir.join("new").join("ctx");
+    create_dir_with_mode(&dir.join("new"), 0o711).map_err(failed)?;
+    match std::fs::remove_file(&new) {
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(failed(error)),
+        _ => {}
+    }
+    std::os::unix::fs::symlink(program, &new).map_err(failed)?;
+    if check_executable(&new, account).is_err() {
+        std::fs::remove_file(&new).map_err(failed)?;
+        if std::fs::hard_link(program, &new).is_err() {
+            std::fs::copy(program, &new).map_err(failed)?;
         }
-        std::os::unix::fs::symlink(program, old).map_err(failed)?;
+        check_executable(&new, account).map_err(failed)?;
     }
-    if runs(&ctx, account).is_ok() {
-        return Ok(());
-    }
-    std::fs::remove_file(&ctx).map_err(failed)?;
-    if std::fs::hard_link(program, &ctx).is_err() {
-        std::fs::copy(program, &ctx).map_err(failed)?;
-    }
-    runs(&ctx, account).map_err(failed)
+    std::fs::rename(&new, &ctx).map_err(failed)
 }
 
-fn runs(ctx: &Path, account: &Account) -> std::io::Result<()> {
+fn check_executable(ctx: &Path, account: &Account) -> std::io::Result<()> {
     use std::os::unix::process::CommandExt;
     let mut command = std::process::Command::new(ctx);
     if let Some((user, group)) = account.ids() {
@@ -58,11 +64,12 @@ fn runs(ctx: &Path, account: &Account) -> std::io::Result<()> {
     }
     command.arg("--help").current_dir("/").stdin(Stdio::null());
     command.stdout(Stdio::null()).stderr(Stdio::null());
-    // A copy is busy as long as a process that was started meanwhile still has it open: until it runs its own program.
-    let begun = Instant::now();
+    // Executing a new copy fails with `ETXTBSY` while a concurrently forked process still has the file open. That lasts
+    // until the process calls `exec`.
+    let started = Instant::now();
     let status = loop {
         match command.status() {
-            Err(error) if error.kind() == ErrorKind::ExecutableFileBusy && begun.elapsed() < BUSY_LIMIT => {
+            Err(error) if error.kind() == ErrorKind::ExecutableFileBusy && started.elapsed() < TEXT_BUSY_TIMEOUT => {
                 std::thread::sleep(Duration::from_millis(10));
             }
             status => break status?,

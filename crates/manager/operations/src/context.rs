@@ -1,14 +1,15 @@
-//! What an operation is told of itself: the fields of Cloudify's context (docs/reference/operation-protocol.md#the-context). Pure.
+//! Builds the Cloudify context that is passed to an operation (docs/reference/operation-protocol.md#the-context). Does
+//! no I/O.
 
 use serde_json::{Map, Value, json};
 
 use crate::api::ApiAccess;
-use crate::call::{End, EndOfRelationship, OperationCall, Subject};
+use crate::call::{EndOfRelationship, NodeWithInstance, OperationCall, Subject};
 
-/// The queue and the worker of operations that managers run themselves.
-const MANAGEMENT: &str = "cloudify.management";
+/// The queue and worker name for operations that run on a manager.
+const MANAGEMENT_QUEUE: &str = "cloudify.management";
 
-/// The content of `input.json`.
+/// Returns the content of `input.json`.
 pub(crate) fn input(call: &OperationCall, installed: &Map<String, Value>, api: &ApiAccess, is_workflow: bool) -> Value {
     let mut context = fields(call, installed, &api.hosts(), api.port);
     if is_workflow {
@@ -17,7 +18,7 @@ pub(crate) fn input(call: &OperationCall, installed: &Map<String, Value>, api: &
     json!({"cloudify_context": context, "args": [], "kwargs": call.inputs})
 }
 
-/// The fields; `installed` is what is known of the installed plugin.
+/// Returns the context fields. `installed` is the metadata of the installed plugin.
 pub(crate) fn fields(
     call: &OperationCall,
     installed: &Map<String, Value>,
@@ -26,8 +27,8 @@ pub(crate) fn fields(
 ) -> Map<String, Value> {
     let mut fields = call.context.fields.clone();
     for (name, central) in [
-        ("task_queue", MANAGEMENT),
-        ("task_target", MANAGEMENT),
+        ("task_queue", MANAGEMENT_QUEUE),
+        ("task_target", MANAGEMENT_QUEUE),
         ("executor", "central_deployment_agent"),
     ] {
         fields.entry(name).or_insert(central.into());
@@ -41,7 +42,7 @@ pub(crate) fn fields(
         "rest_token": call.token,
         "rest_host": hosts,
         "rest_port": port,
-        // They are evaluated by now.
+        // The intrinsic functions have already been evaluated.
         "has_intrinsic_functions": false,
     });
     fields.extend(own.as_object().cloned().unwrap_or_default());
@@ -50,13 +51,13 @@ pub(crate) fn fields(
             fields.shift_remove("node_id");
             fields.shift_remove("node_name");
         }
-        Subject::NodeInstance(end) => fields.extend(ends(end)),
+        Subject::NodeInstance(end) => fields.extend(instance_fields(end)),
         Subject::Relationship { source, target } => {
-            // The operation is of the end that the context names; the other one is related.
+            // The operation belongs to the end that the context names. The other end becomes `related`.
             let of_target = call.own_end() == Some(EndOfRelationship::Target);
             let (own, other) = if of_target { (target, source) } else { (source, target) };
-            fields.extend(ends(own));
-            let mut related = ends(other);
+            fields.extend(instance_fields(own));
+            let mut related = instance_fields(other);
             related.insert("is_target".into(), json!(!of_target));
             fields.insert("related".into(), Value::Object(related));
             if let Some(operation) = fields.get_mut("operation").and_then(Value::as_object_mut) {
@@ -68,12 +69,12 @@ pub(crate) fn fields(
     fields
 }
 
-fn ends(end: &End) -> Map<String, Value> {
+fn instance_fields(end: &NodeWithInstance) -> Map<String, Value> {
     let fields = json!({"node_id": end.instance.id, "node_name": end.node.id, "host_id": end.instance.host_id});
     fields.as_object().cloned().unwrap_or_default()
 }
 
-/// As the blueprint declares it, with what was installed for it.
+/// Returns the plugin as the blueprint declares it, merged with the metadata of the installed plugin.
 fn plugin(call: &OperationCall, installed: &Map<String, Value>) -> Map<String, Value> {
     let mut plugin = call.plugin.describe();
     let declared = call.context.fields.get("plugin").and_then(Value::as_object);
@@ -85,10 +86,10 @@ fn plugin(call: &OperationCall, installed: &Map<String, Value>) -> Map<String, V
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{InstanceView, NodeView, OperationContext, PluginNeed};
+    use crate::{InstanceView, NodeView, OperationContext, PluginSpec};
 
-    fn end(node: &str) -> Box<End> {
-        Box::new(End {
+    fn end(node: &str) -> Box<NodeWithInstance> {
+        Box::new(NodeWithInstance {
             node: NodeView {
                 id: node.into(),
                 ..NodeView::default()
@@ -101,17 +102,17 @@ mod tests {
     }
 
     fn fields(node_id: &str, subject: Subject) -> Map<String, Value> {
-        let given = json!({
+        let context = json!({
             "task_name": "p.f", "node_id": node_id, "operation": {"name": "i.o"},
             "plugin": {"properties": {"region": {"value": "eu"}}},
         });
         let call = OperationCall {
-            context: OperationContext::parse(&given).unwrap(),
+            context: OperationContext::parse(&context).unwrap(),
             inputs: Map::new(),
             subject,
-            plugin: PluginNeed {
+            plugin: PluginSpec {
                 name: "aws".into(),
-                ..PluginNeed::default()
+                ..PluginSpec::default()
             },
             token: "secret".into(),
         };
@@ -120,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_instance_is_named_and_its_plugin_described() {
+    fn context_includes_node_instance_and_plugin() {
         let fields = fields("a_1", Subject::NodeInstance(end("a")));
         assert_eq!((&fields["node_id"], &fields["node_name"]), (&json!("a_1"), &json!("a")));
         assert_eq!(fields["plugin"]["name"], "aws");
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn the_other_end_of_a_relationship_is_related() {
+    fn relationship_context_lists_other_end_as_related() {
         let between = || Subject::Relationship {
             source: end("a"),
             target: end("b"),
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_of_a_deployment_has_no_node() {
+    fn deployment_context_has_no_node_id() {
         assert!(!fields("a_1", Subject::Deployment).contains_key("node_id"));
     }
 }

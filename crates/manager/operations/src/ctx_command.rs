@@ -1,6 +1,6 @@
-//! The `ctx` command, which scripts use to talk to the manager (docs/reference/operation-protocol.md#ctx-requests).
+//! The `ctx` command, which scripts use to call the manager (docs/reference/operation-protocol.md#ctx-requests).
 //!
-//! A start takes about a millisecond: one request over a plain socket, without a runtime.
+//! One invocation takes about a millisecond, because it sends one request over a plain socket without an async runtime.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use crate::python_text;
 
-/// Seconds that an answer may take, unless told otherwise.
-const TIMEOUT: u64 = 30;
+/// Default request timeout, in seconds.
+const DEFAULT_TIMEOUT_SECS: u64 = 30;
 
 const USAGE: &str =
     "usage: ctx [-t|--timeout SECONDS] [--socket-url URL] [-j|--json-output] [--json-arg-prefix PREFIX] WORD...
@@ -22,16 +22,16 @@ ctx operation retry MESSAGE SECONDS, ctx abort-operation MESSAGE, ...
 A word with the prefix (default @) is read as JSON.
 ";
 
-/// What the command line asks for.
+/// The parsed command line.
 #[derive(Debug, PartialEq)]
 struct Options {
     timeout: Duration,
     url: String,
     json_output: bool,
-    words: Vec<Value>,
+    args: Vec<Value>,
 }
 
-/// Why the command fails; the text goes to the error output.
+/// An error of the command. Its message is printed to standard error.
 #[derive(Debug, thiserror::Error)]
 enum CommandError {
     #[error("{USAGE}")]
@@ -43,19 +43,19 @@ enum CommandError {
     #[error("ctx can't reach the operation at {url}: {source}")]
     Unreachable { url: String, source: std::io::Error },
     #[error("ctx received an invalid response: {0}")]
-    BadAnswer(String),
+    InvalidResponse(String),
     #[error("{type_name}: {message}")]
-    Refused { type_name: String, message: String },
+    Rejected { type_name: String, message: String },
     #[error("{0}")]
     Stop(String),
 }
 
-/// Runs the command with the words after its name; answers the exit code: 0, or 1 for any error, also when the word was to
-/// end the operation.
+/// Runs the command with the arguments that follow the program name. Returns exit code 0 on success, and 1 after an
+/// error or a request that stops the operation.
 pub fn run(arguments: impl IntoIterator<Item = String>) -> i32 {
     let environment = std::env::var("CTX_SOCKET_URL").ok();
-    match answer(arguments, environment) {
-        // No end of line, as in the original: a setter leaves no trace in the script's output.
+    match execute(arguments, environment) {
+        // As in Cloudify, no newline is printed, so a setter adds nothing to the script's output.
         Ok(text) => match write!(std::io::stdout(), "{text}").and_then(|()| std::io::stdout().flush()) {
             Ok(()) => 0,
             Err(_) => 1,
@@ -72,22 +72,22 @@ pub fn run(arguments: impl IntoIterator<Item = String>) -> i32 {
 }
 
 fn print_error(text: &str) {
-    // Nobody is left to tell when the error output is closed.
+    // If standard error is closed, the error cannot be reported anywhere.
     let _ = writeln!(std::io::stderr(), "{}", text.trim_end());
 }
 
-fn answer(arguments: impl IntoIterator<Item = String>, url: Option<String>) -> Result<String, CommandError> {
+fn execute(arguments: impl IntoIterator<Item = String>, url: Option<String>) -> Result<String, CommandError> {
     let options = Options::parse(arguments, url)?;
-    let body = json!({"args": options.words}).to_string();
+    let body = json!({"args": options.args}).to_string();
     let reply = post(&options.url, &body, options.timeout)?;
     let payload = reply.get("payload").cloned().unwrap_or(Value::Null);
-    let part = |name: &str| payload.get(name).map(python_text::display).unwrap_or_default();
+    let field = |name: &str| payload.get(name).map(python_text::display).unwrap_or_default();
     match reply.get("type").and_then(Value::as_str) {
-        Some("error") => Err(CommandError::Refused {
-            type_name: part("type"),
-            message: part("message"),
+        Some("error") => Err(CommandError::Rejected {
+            type_name: field("type"),
+            message: field("message"),
         }),
-        Some("stop_operation") => Err(CommandError::Stop(part("message"))),
+        Some("stop_operation") => Err(CommandError::Stop(field("message"))),
         _ if options.json_output => Ok(python_text::json(&payload)),
         _ if python_text::is_falsy(&payload) => Ok(String::new()),
         _ => Ok(python_text::display(&payload)),
@@ -95,11 +95,12 @@ fn answer(arguments: impl IntoIterator<Item = String>, url: Option<String>) -> R
 }
 
 impl Options {
-    /// Options may stand anywhere until `--`; a word that only looks like an option is a word.
+    /// Parses the command line. Options may appear anywhere before `--`. An unknown option is treated as a positional
+    /// argument.
     fn parse(arguments: impl IntoIterator<Item = String>, url: Option<String>) -> Result<Self, CommandError> {
         let mut arguments = arguments.into_iter();
-        let (mut timeout, mut url, mut json_output, mut prefix) = (TIMEOUT, url, false, String::from("@"));
-        let mut words = Vec::new();
+        let (mut timeout, mut url, mut json_output, mut prefix) = (DEFAULT_TIMEOUT_SECS, url, false, String::from("@"));
+        let mut args = Vec::new();
         while let Some(argument) = arguments.next() {
             let (name, inline) = match argument.split_once('=') {
                 Some((name, value)) if name.starts_with("--") => (name, Some(value.to_owned())),
@@ -121,35 +122,35 @@ impl Options {
                 "--socket-url" => url = Some(value(name)?),
                 "--json-arg-prefix" => prefix = value(name)?,
                 "-j" | "--json-output" => json_output = true,
-                "-h" | "--help" if words.is_empty() => return Err(CommandError::Help),
-                "--" => words.extend(arguments.by_ref()),
-                _ => words.push(argument),
+                "-h" | "--help" if args.is_empty() => return Err(CommandError::Help),
+                "--" => args.extend(arguments.by_ref()),
+                _ => args.push(argument),
             }
         }
-        let words = words
+        let args = args
             .into_iter()
-            .map(|word| read_word(word, &prefix))
+            .map(|arg| parse_arg(arg, &prefix))
             .collect::<Result<_, _>>()?;
         let url = url.filter(|url| !url.is_empty()).ok_or(CommandError::NoAddress)?;
         Ok(Self {
             timeout: Duration::from_secs(timeout.max(1)),
             url,
             json_output,
-            words,
+            args,
         })
     }
 }
 
-fn read_word(word: String, prefix: &str) -> Result<Value, CommandError> {
-    match word.strip_prefix(prefix).filter(|_| !prefix.is_empty()) {
+fn parse_arg(arg: String, prefix: &str) -> Result<Value, CommandError> {
+    match arg.strip_prefix(prefix).filter(|_| !prefix.is_empty()) {
         Some(text) => {
-            serde_json::from_str(text).map_err(|error| CommandError::Usage(format!("{word:?} is not JSON: {error}")))
+            serde_json::from_str(text).map_err(|error| CommandError::Usage(format!("{arg:?} is not JSON: {error}")))
         }
-        None => Ok(Value::String(word)),
+        None => Ok(Value::String(arg)),
     }
 }
 
-/// One HTTP request, the connection closed after it.
+/// Sends one HTTP POST request and closes the connection.
 fn post(url: &str, body: &str, timeout: Duration) -> Result<Value, CommandError> {
     let (host, path) = match url
         .strip_prefix("http://")
@@ -173,25 +174,25 @@ fn post(url: &str, body: &str, timeout: Duration) -> Result<Value, CommandError>
         );
         stream.write_all(head.as_bytes())?;
         stream.write_all(body.as_bytes())?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer)?;
-        Ok(answer)
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response)?;
+        Ok(response)
     };
-    parse_answer(&exchange().map_err(unreachable)?)
+    parse_response(&exchange().map_err(unreachable)?)
 }
 
-fn parse_answer(answer: &[u8]) -> Result<Value, CommandError> {
-    let bad = |what: &str| CommandError::BadAnswer(what.to_owned());
-    let end = answer
+fn parse_response(response: &[u8]) -> Result<Value, CommandError> {
+    let bad = |reason: &str| CommandError::InvalidResponse(reason.to_owned());
+    let end = response
         .windows(4)
         .position(|window| window == b"\r\n\r\n")
         .ok_or_else(|| bad("its headers are incomplete"))?;
-    let head = String::from_utf8_lossy(&answer[..end]);
+    let head = String::from_utf8_lossy(&response[..end]);
     let status = head.lines().next().unwrap_or_default();
     if status.split(' ').nth(1) != Some("200") {
         return Err(bad(status));
     }
-    serde_json::from_slice(&answer[end + 4..]).map_err(|error| bad(&error.to_string()))
+    serde_json::from_slice(&response[end + 4..]).map_err(|error| bad(&error.to_string()))
 }
 
 #[cfg(test)]
@@ -206,12 +207,12 @@ mod tests {
     }
 
     #[test]
-    fn options_and_words() {
+    fn parses_options_and_arguments() {
         let options = parse(&["-j", "-t", "5", "instance", "runtime-properties", "k", "@{\"a\": 1}"]).unwrap();
         assert_eq!(options.timeout, Duration::from_secs(5));
         assert!(options.json_output);
         assert_eq!(
-            options.words,
+            options.args,
             [
                 json!("instance"),
                 json!("runtime-properties"),
@@ -220,12 +221,12 @@ mod tests {
             ]
         );
         let options = parse(&["--json-arg-prefix=%", "a", "@b", "%5", "--", "-t"]).unwrap();
-        assert_eq!(options.words, [json!("a"), json!("@b"), json!(5), json!("-t")]);
-        assert_eq!(parse(&["logger", "info", "-5"]).unwrap().words.len(), 3);
+        assert_eq!(options.args, [json!("a"), json!("@b"), json!(5), json!("-t")]);
+        assert_eq!(parse(&["logger", "info", "-5"]).unwrap().args.len(), 3);
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn usage_errors_explain_the_problem() {
         assert!(parse(&["a", "@{"]).unwrap_err().to_string().contains("is not JSON"));
         assert!(parse(&["-t"]).unwrap_err().to_string().contains("needs a value"));
         assert!(
@@ -247,16 +248,16 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_read_with_care() {
+    fn invalid_responses_are_rejected() {
         let body = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}";
-        assert_eq!(parse_answer(body).unwrap(), json!({}));
+        assert_eq!(parse_response(body).unwrap(), json!({}));
         assert!(
-            parse_answer(b"HTTP/1.1 404 Not Found\r\n\r\n")
+            parse_response(b"HTTP/1.1 404 Not Found\r\n\r\n")
                 .unwrap_err()
                 .to_string()
                 .contains("404")
         );
-        assert!(parse_answer(b"").is_err());
-        assert!(parse_answer(b"HTTP/1.1 200 OK\r\n\r\n{").is_err());
+        assert!(parse_response(b"").is_err());
+        assert!(parse_response(b"HTTP/1.1 200 OK\r\n\r\n{").is_err());
     }
 }

@@ -2,40 +2,42 @@
 //!
 //! ```text
 //! deployments/TENANT/DEPLOYMENT            the working directory
-//! resources/deployments/TENANT/DEPLOYMENT  the resource directory, which the file server shows
+//! resources/deployments/TENANT/DEPLOYMENT  the resource directory, which the file server serves
 //! resources/blueprints/TENANT/BLUEPRINT    a copy of the blueprint
 //! ```
 //!
-//! The account of operations owns the last component of each path and nothing above it.
+//! The tenant's account owns the last component of each path and nothing above it. Only its group can enter `TENANT`.
 
 use std::fs::Permissions;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use conclave_runtime::account::Account;
+use conclave_runtime::remove_tree;
 
 use crate::call::OperationContext;
+use crate::sandbox::TenantAccounts;
 
 /// The subdirectory of a working directory that holds downloads without a target, and other temporary files.
-pub(crate) const TEMPORARY: &str = ".tmp";
-/// Records, for each deployment, the number of the deployment that its directories belong to.
-const NUMBERS: &str = ".numbers";
+pub(crate) const TEMP_DIR: &str = ".tmp";
+/// The directory that records, for each deployment ID, which deployment number owns the directories.
+const NUMBERS_DIR: &str = ".numbers";
 
 /// A kind of directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Area {
     /// The current directory and `HOME` of a deployment's operations.
     Work,
-    /// The files of a deployment that the file server shows.
+    /// The files of a deployment that the file server serves.
     Resources,
     /// The files of a blueprint.
     Blueprints,
 }
 
 impl Area {
-    const ALL: [Self; 3] = [Self::Work, Self::Resources, Self::Blueprints];
+    pub(crate) const ALL: [Self; 3] = [Self::Work, Self::Resources, Self::Blueprints];
 
     /// Returns the area's path below the root of the layout.
     pub fn path(self) -> &'static Path {
@@ -99,20 +101,43 @@ impl DirectoryName {
 #[derive(Debug)]
 pub struct Directories {
     root: PathBuf,
-    account: Account,
+    accounts: Arc<TenantAccounts>,
     /// Serializes creation and removal.
     lock: Mutex<()>,
 }
 
 impl Directories {
     /// Creates the areas. Operations may enter them but not list them.
-    pub(crate) fn prepare(root: PathBuf, account: Account) -> io::Result<Self> {
-        make_directory(&root.join("resources"), 0o711)?;
+    ///
+    /// # Errors
+    /// Fails on a file system error.
+    pub fn prepare(root: PathBuf, accounts: Arc<TenantAccounts>) -> io::Result<Self> {
+        create_dir_with_mode(&root, 0o711)?;
+        create_dir_with_mode(&root.join("resources"), 0o711)?;
         for area in Area::ALL {
-            make_directory(&root.join(area.path()), 0o711)?;
+            create_dir_with_mode(&root.join(area.path()), 0o711)?;
         }
         let lock = Mutex::default();
-        Ok(Self { root, account, lock })
+        let directories = Self { root, accounts, lock };
+        directories.restrict_legacy_tenants()?;
+        Ok(directories)
+    }
+
+    /// Restricts tenant directories from earlier releases, in which one account owned the files of all tenants. The
+    /// files inside change owner when they are first used.
+    fn restrict_legacy_tenants(&self) -> io::Result<()> {
+        for area in Area::ALL.map(|area| self.root.join(area.path())) {
+            for tenant in subdirectories(&area)? {
+                let path = area.join(&tenant);
+                if path.metadata()?.mode() & 0o007 != 0
+                    && let Err(error) = self.create_tenant(&tenant)
+                {
+                    tracing::warn!(tenant, %error, "failed to give a tenant's directories to its account");
+                    create_dir_with_mode(&path, 0o700)?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns the root of the layout.
@@ -120,9 +145,9 @@ impl Directories {
         &self.root
     }
 
-    /// Returns the account that owns the directories.
-    pub fn account(&self) -> &Account {
-        &self.account
+    /// Returns the accounts that own the directories.
+    pub fn accounts(&self) -> &Arc<TenantAccounts> {
+        &self.accounts
     }
 
     /// Returns the absolute path of a directory.
@@ -130,11 +155,11 @@ impl Directories {
         self.root.join(name.path_in(area))
     }
 
-    /// Creates the directories of a deployment. If they belong to a deployment of the same name but another `number`,
-    /// they are replaced by empty ones.
+    /// Creates the directories of a deployment. If they belong to a deployment with the same name but a different
+    /// `number`, they are replaced by empty ones.
     ///
     /// # Errors
-    /// When the file system fails.
+    /// Fails on a file system error.
     pub fn create_deployment(&self, name: &DirectoryName, number: Option<i64>) -> io::Result<()> {
         let _lock = self.lock();
         let before = self.number(name)?;
@@ -143,7 +168,7 @@ impl Directories {
                 self.discard(Area::Work, name)?;
                 self.discard(Area::Resources, name)?;
             }
-            self.create_tenant(name)?;
+            self.create_tenant(&name.tenant)?;
             std::fs::write(self.number_file(name), number.to_string())?;
         }
         self.create(Area::Work, name)?;
@@ -153,7 +178,7 @@ impl Directories {
     /// Creates the directory for the copy of a blueprint.
     ///
     /// # Errors
-    /// When the file system fails.
+    /// Fails on a file system error.
     pub fn create_blueprint(&self, name: &DirectoryName) -> io::Result<()> {
         let _lock = self.lock();
         self.create(Area::Blueprints, name)
@@ -162,7 +187,7 @@ impl Directories {
     /// Removes the directories of a deployment, unless its number has changed. Returns whether it removed them.
     ///
     /// # Errors
-    /// When the file system fails.
+    /// Fails on a file system error.
     pub fn remove_deployment(&self, name: &DirectoryName, number: Option<i64>) -> io::Result<bool> {
         let _lock = self.lock();
         if self.number(name)? != number {
@@ -170,14 +195,14 @@ impl Directories {
         }
         self.discard(Area::Work, name)?;
         self.discard(Area::Resources, name)?;
-        if_present(std::fs::remove_file(self.number_file(name)))?;
+        ignore_not_found(std::fs::remove_file(self.number_file(name)))?;
         Ok(true)
     }
 
     /// Removes the copy of a blueprint.
     ///
     /// # Errors
-    /// When the file system fails.
+    /// Fails on a file system error.
     pub fn remove_blueprint(&self, name: &DirectoryName) -> io::Result<()> {
         let _lock = self.lock();
         self.discard(Area::Blueprints, name)
@@ -186,16 +211,16 @@ impl Directories {
     /// Returns the number of the deployment that the directories belong to, if one was recorded.
     ///
     /// # Errors
-    /// When the file system fails.
+    /// Fails on a file system error.
     pub fn number(&self, name: &DirectoryName) -> io::Result<Option<i64>> {
-        let text = if_present(std::fs::read_to_string(self.number_file(name)))?;
+        let text = ignore_not_found(std::fs::read_to_string(self.number_file(name)))?;
         Ok(text.and_then(|text| text.parse().ok()))
     }
 
     /// Lists the directories of an area.
     ///
     /// # Errors
-    /// When the file system fails.
+    /// Fails on a file system error.
     pub fn list(&self, area: Area) -> io::Result<Vec<DirectoryName>> {
         let area = self.root.join(area.path());
         let mut names = Vec::new();
@@ -212,40 +237,46 @@ impl Directories {
 
     fn number_file(&self, name: &DirectoryName) -> PathBuf {
         let tenant = self.root.join(Area::Work.path()).join(&name.tenant);
-        tenant.join(NUMBERS).join(&name.id)
+        tenant.join(NUMBERS_DIR).join(&name.id)
     }
 
-    /// A tenant's directories are never removed, because the sandbox of its fork servers refers to their inodes.
-    fn create_tenant(&self, name: &DirectoryName) -> io::Result<()> {
+    /// Creates a tenant's directories. They are never removed, because the sandbox of its fork servers refers to their
+    /// inodes.
+    fn create_tenant(&self, tenant: &str) -> io::Result<()> {
+        let group = self.accounts.get(tenant)?.ids().map(|(_, group)| group);
         for area in Area::ALL {
-            make_directory(&self.root.join(area.path()).join(&name.tenant), 0o711)?;
+            let path = self.root.join(area.path()).join(tenant);
+            std::fs::create_dir_all(&path)?;
+            std::os::unix::fs::chown(&path, Some(rustix::process::geteuid().as_raw()), group)?;
+            create_dir_with_mode(&path, 0o710)?;
         }
-        make_directory(
-            &self.root.join(Area::Work.path()).join(&name.tenant).join(NUMBERS),
-            0o700,
-        )
+        create_dir_with_mode(&self.root.join(Area::Work.path()).join(tenant).join(NUMBERS_DIR), 0o700)
     }
 
     fn create(&self, area: Area, name: &DirectoryName) -> io::Result<()> {
-        let path = self.path(area, name);
-        if path.exists() {
+        let (path, account) = (self.path(area, name), self.accounts.get(&name.tenant)?);
+        let owner = ignore_not_found(path.symlink_metadata())?.map(|metadata| metadata.uid());
+        if owner.is_some_and(|owner| account.ids().is_none_or(|(user, _)| user == owner)) {
             return Ok(());
         }
-        self.create_tenant(name)?;
-        make_directory(&path, 0o700)?;
-        self.account.own(&path).map_err(io::Error::other)
+        self.create_tenant(&name.tenant)?;
+        match owner {
+            Some(old_owner) => change_owner(&path, old_owner, &account),
+            None => create_dir_with_mode(&path, 0o700).and_then(|()| account.chown(&path).map_err(io::Error::other)),
+        }
     }
 
-    /// Moves a directory away at once, and deletes it in the background. The next start deletes what remains.
+    /// Renames a directory immediately and deletes it in the background. Anything that remains is deleted at the next
+    /// startup.
     fn discard(&self, area: Area, name: &DirectoryName) -> io::Result<()> {
-        let aside = self
+        let trash_path = self
             .root
             .join("scripts")
             .join(uuid::Uuid::new_v4().simple().to_string());
-        if if_present(std::fs::rename(self.path(area, name), &aside))?.is_some() {
+        if ignore_not_found(std::fs::rename(self.path(area, name), &trash_path))?.is_some() {
             tokio::task::spawn_blocking(move || {
-                if let Err(error) = std::fs::remove_dir_all(&aside) {
-                    tracing::warn!(path = %aside.display(), %error, "failed to delete an unused directory");
+                if let Err(error) = remove_tree(&trash_path) {
+                    tracing::warn!(path = %trash_path.display(), %error, "failed to delete an unused directory");
                 }
             });
         }
@@ -253,10 +284,33 @@ impl Directories {
     }
 }
 
-/// Returns whether a name, directly in a working directory, belongs to this node alone and must not be replicated.
+/// Transfers the files of `old_owner` to an account. `chown` follows no symlinks and changes the root last, so an
+/// interrupted run is repeated.
+fn change_owner(root: &Path, old_owner: u32, account: &Account) -> io::Result<()> {
+    let Some((user, group)) = account.ids() else {
+        return Ok(());
+    };
+    let mut chown = std::process::Command::new("chown");
+    chown.args([
+        "-R",
+        "-P",
+        "-h",
+        &format!("--from=+{old_owner}"),
+        &format!("+{user}:+{group}"),
+    ]);
+    let output = chown.arg(root).output()?;
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(io::Error::other(
+            String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+        )),
+    }
+}
+
+/// Returns whether a top-level entry of a working directory is local to this node and must not be replicated.
 pub fn is_node_local(name: &[u8]) -> bool {
     const NAMES: [&str; 5] = [
-        TEMPORARY,
+        TEMP_DIR,
         "operations.log",
         "operations.log.1",
         "services.log",
@@ -266,19 +320,19 @@ pub fn is_node_local(name: &[u8]) -> bool {
     name.starts_with(b".operation-") || NAMES.iter().any(|local| local.as_bytes() == name)
 }
 
-pub(crate) fn make_directory(path: &Path, mode: u32) -> io::Result<()> {
+pub(crate) fn create_dir_with_mode(path: &Path, mode: u32) -> io::Result<()> {
     std::fs::create_dir_all(path)?;
     std::fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
-fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
     }
 }
 
-/// Returns the subdirectories that can be those of tenants, deployments or blueprints.
+/// Returns the names of the subdirectories that can belong to tenants, deployments or blueprints.
 fn subdirectories(parent: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(parent)? {
@@ -293,7 +347,7 @@ fn subdirectories(parent: &Path) -> io::Result<Vec<String>> {
 
 /// Turns an ID into exactly one path component that does not start with a dot.
 fn as_file_name(id: &str) -> String {
-    let name = id.replace(|letter: char| letter == '/' || letter.is_control(), "_");
+    let name = id.replace(|c: char| c == '/' || c.is_control(), "_");
     if name.is_empty() || name.starts_with('.') {
         format!("_{name}")
     } else {

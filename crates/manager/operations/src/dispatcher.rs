@@ -1,4 +1,4 @@
-//! Decides who runs an operation.
+//! Dispatches each operation to the Python runner or the script runner.
 
 use std::sync::Arc;
 
@@ -7,44 +7,51 @@ use serde_json::{Map, Value};
 
 use crate::api::ManagerApi;
 use crate::call::OperationCall;
-use crate::directories::Directories;
-use crate::fetch::is_address;
+use crate::directories::{Directories, DirectoryName};
+use crate::disk_limit::DiskLimit;
+use crate::execution_environment::{ExecutionEnvironment, ExecutionEnvironmentError, ExecutionEnvironmentOptions};
+use crate::fetch::is_url;
 use crate::outcome::{OperationError, Outcome};
-use crate::python::{PythonOptions, PythonRunner, Talk};
-use crate::script_language::{is_python, names_library};
+use crate::python::{PythonOptions, PythonRunner, WorkflowChannels};
+use crate::script_language::{is_python, mentions_cloudify};
 use crate::scripts::ScriptRunner;
 use crate::services::{OperationServices, Origin};
-use crate::workplace::{Workplace, WorkplaceError, WorkplaceOptions};
 
-/// The function that runs scripts.
+/// The task name of script operations.
 pub const SCRIPT_TASK: &str = "script_runner.tasks.run";
 
-/// Who runs an operation.
+/// The runner that is selected for an operation.
 enum Runner {
     Python,
     Process,
 }
 
-/// Runs operations, any number at a time. A cheap handle.
+/// Runs any number of operations concurrently. Cheap to clone.
 #[derive(Clone)]
 pub struct Dispatcher {
     scripts: ScriptRunner,
     python: PythonRunner,
     directories: Arc<Directories>,
+    disk_limit: Option<Arc<DiskLimit>>,
 }
 
 impl Dispatcher {
     /// Prepares the working directory and the runners.
     ///
     /// # Errors
-    /// When the machine refuses.
-    pub fn new(options: WorkplaceOptions, python: PythonOptions) -> Result<Self, WorkplaceError> {
-        let workplace = Arc::new(Workplace::prepare(options)?);
+    /// Fails if the working directory or the `ctx` command cannot be set up.
+    pub fn new(options: ExecutionEnvironmentOptions, python: PythonOptions) -> Result<Self, ExecutionEnvironmentError> {
+        let execution_environment = Arc::new(ExecutionEnvironment::prepare(options)?);
         let api = ManagerApi::new(python.api.clone());
+        let root = execution_environment.directories().root().to_owned();
         Ok(Self {
-            directories: Arc::clone(workplace.directories()),
-            scripts: ScriptRunner::new(Arc::clone(&workplace), api),
-            python: PythonRunner::new(workplace, python)?,
+            disk_limit: execution_environment
+                .sandboxes()
+                .limits()
+                .map(|limits| Arc::new(DiskLimit::new(root, limits.disk))),
+            directories: Arc::clone(execution_environment.directories()),
+            scripts: ScriptRunner::new(Arc::clone(&execution_environment), api),
+            python: PythonRunner::new(execution_environment, python)?,
         })
     }
 
@@ -53,9 +60,45 @@ impl Dispatcher {
         Arc::clone(&self.directories)
     }
 
-    /// Runs one attempt at an operation until its end, its timeout, or until `shutdown` asks for its end.
+    /// Runs one attempt at an operation until it finishes, times out or is cancelled through `shutdown`.
     pub async fn run(&self, call: OperationCall, services: Arc<dyn OperationServices>, shutdown: Shutdown) -> Outcome {
-        match shutdown.run_until(self.choose(call, &*services)).await {
+        let name = DirectoryName::of_deployment(&call.context);
+        self.run_with_disk_limit(name.tenant(), &shutdown, |shutdown| {
+            self.dispatch(call, services, shutdown)
+        })
+        .await
+    }
+
+    /// Loads the tenant's account and runs `work`. Stops the work if the tenant exceeds its disk limit.
+    async fn run_with_disk_limit<F: Future<Output = Outcome>>(
+        &self,
+        tenant: &str,
+        shutdown: &Shutdown,
+        work: impl FnOnce(Shutdown) -> F,
+    ) -> Outcome {
+        if let Err(error) = self.directories.accounts().load(tenant).await {
+            return Outcome::Failed(OperationError::recoverable(error.to_string()));
+        }
+        let Some(limit) = &self.disk_limit else {
+            return work(shutdown.clone()).await;
+        };
+        if let Err(error) = limit.check(tenant).await {
+            return Outcome::Failed(error);
+        }
+        let stop = shutdown.child();
+        let mut running = std::pin::pin!(work(stop.signal()));
+        tokio::select! {
+            outcome = &mut running => outcome,
+            error = limit.exceeded(tenant) => {
+                stop.fire();
+                running.await;
+                Outcome::Failed(error)
+            }
+        }
+    }
+
+    async fn dispatch(&self, call: OperationCall, services: Arc<dyn OperationServices>, shutdown: Shutdown) -> Outcome {
+        match shutdown.run_until(self.select_runner(call, &*services)).await {
             None => Outcome::Cancelled,
             Some(Err(error)) => Outcome::Failed(error),
             Some(Ok((Runner::Python, call))) => self.python.run(call, services, shutdown).await,
@@ -63,29 +106,31 @@ impl Dispatcher {
         }
     }
 
-    /// A file of this machine, as a script of that context would find it.
+    /// Reads a local file with the working directory and permissions of a script in this context.
     ///
     /// # Errors
-    /// When such a script could not read it.
+    /// Fails if such a script could not read the file.
     pub async fn read_file(&self, context: &crate::OperationContext, path: &str) -> std::io::Result<Vec<u8>> {
         self.scripts.read_file(context, path).await
     }
 
-    /// Runs the code of a plugin's workflow until its end, or until `shutdown` asks for that. Who holds the other ends of `talk` runs its
-    /// operations.
+    /// Runs the code of a plugin workflow until it finishes or is cancelled through `shutdown`. The owner of the other
+    /// ends of `channels` runs the workflow's operations.
     pub async fn run_workflow(
         &self,
         call: OperationCall,
         services: Arc<dyn OperationServices>,
-        talk: Talk,
+        channels: WorkflowChannels,
         shutdown: Shutdown,
     ) -> Outcome {
-        self.python.run_workflow(call, services, talk, shutdown).await
+        let name = DirectoryName::of_deployment(&call.context);
+        let run = |shutdown| self.python.run_workflow(call, services, channels, shutdown);
+        self.run_with_disk_limit(name.tenant(), &shutdown, run).await
     }
 
-    /// Functions of plugins, and Python scripts that use Cloudify's library, are run by it. Every other script is a process, which needs
-    /// no library.
-    async fn choose(
+    /// Selects the runner. Plugin functions and Python scripts that use Cloudify's library go to the Python runner.
+    /// Every other script runs as a plain process.
+    async fn select_runner(
         &self,
         mut call: OperationCall,
         services: &dyn OperationServices,
@@ -97,32 +142,28 @@ impl Dispatcher {
             return Ok((Runner::Process, call));
         }
         let text = |name: &str| call.inputs.get(name).and_then(Value::as_str).map(str::to_owned);
-        let is_for_library = match (text("script_source"), text("script_path")) {
-            (Some(source), _) => names_library(source.as_bytes()),
-            (None, Some(path)) if is_address(&path) => {
+        let uses_library = match (text("script_source"), text("script_path")) {
+            (Some(source), _) => mentions_cloudify(source.as_bytes()),
+            (None, Some(path)) if is_url(&path) => {
                 let script = self.scripts.fetch(&call, &path).await?;
-                let is_for_library = names_library(&script);
-                make_inline(&mut call.inputs, &script);
-                is_for_library
+                let uses_library = mentions_cloudify(&script);
+                inline_script(&mut call.inputs, &script);
+                uses_library
             }
-            // Who runs scripts says what is wrong with one that cannot be read.
+            // If the script cannot be read, the script runner reports the error.
             (None, Some(path)) => {
                 let script = services.resource(&path, Origin::Script).await;
-                script.is_ok_and(|script| names_library(&script))
+                script.is_ok_and(|script| mentions_cloudify(&script))
             }
             (None, None) => false,
         };
-        let runner = if is_for_library {
-            Runner::Python
-        } else {
-            Runner::Process
-        };
+        let runner = if uses_library { Runner::Python } else { Runner::Process };
         Ok((runner, call))
     }
 }
 
-/// Puts a Python script that has been fetched in the place of its address.
-fn make_inline(inputs: &mut Map<String, Value>, script: &[u8]) {
+/// Replaces the URL of a Python script in the inputs with its downloaded source.
+fn inline_script(inputs: &mut Map<String, Value>, script: &[u8]) {
     inputs.retain(|name, _| name != "script_path" && name != "ssl_cert_content");
     inputs.insert("script_source".into(), String::from_utf8_lossy(script).into());
     let process = inputs.entry("process").or_insert(Value::Null);

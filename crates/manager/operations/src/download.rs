@@ -1,4 +1,4 @@
-//! Files at addresses that users name, on servers that are not the cluster's.
+//! Downloads files from user-supplied URLs on servers outside the cluster.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,126 +6,127 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use conclave_net::{HttpsClient, Reach};
+use conclave_net::{EgressFilter, HttpsClient};
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
-/// Until a server answers.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Code hosts lead from a branch's address to the file's.
-const REDIRECTS_MAX: usize = 5;
+/// Timeout for receiving the response headers.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of redirects. Code hosting sites redirect from a branch URL to the file's URL.
+const MAX_REDIRECTS: usize = 5;
 
-/// How much is taken.
+/// Size and time limits for a download.
 #[derive(Debug, Clone, Copy)]
 pub struct DownloadLimits {
-    /// The largest file.
-    pub bytes: u64,
-    /// For all of it.
-    pub time: Duration,
+    /// Maximum file size.
+    pub max_bytes: u64,
+    /// Timeout for the entire download.
+    pub timeout: Duration,
 }
 
-/// Why there is no file.
+/// An error from downloading a file.
 #[derive(Debug, thiserror::Error)]
 pub enum DownloadError {
-    /// It is no address of http or https.
+    /// The URL is not a valid HTTP or HTTPS URL.
     #[error("{0} is not an http or https URL")]
-    Address(String),
-    /// The server has an answer, which is not the file.
-    #[error("{at} responded with {status}")]
-    Refused {
-        /// Where.
-        at: String,
-        /// Its answer.
-        status: StatusCode,
-    },
-    /// Servers lead on and on.
-    #[error("too many redirects (limit: {REDIRECTS_MAX})")]
-    Redirects,
-    /// It is too large.
+    InvalidUrl(String),
+    /// The server responded with a status other than 200 or a redirect.
+    #[error("{url} responded with {status}")]
+    HttpStatus { url: String, status: StatusCode },
+    #[error("too many redirects (limit: {MAX_REDIRECTS})")]
+    TooManyRedirects,
+    /// The file exceeds the size limit.
     #[error("it is larger than {0} bytes")]
-    Large(u64),
-    /// It comes too slowly.
+    TooLarge(u64),
     #[error("the download timed out after {} s", .0.as_secs())]
-    Slow(Duration),
-    /// The server cannot be reached, or is not who it should be, or breaks off.
+    Timeout(Duration),
+    /// The connection failed, the certificate was not trusted, or the transfer was interrupted.
     #[error("{0}")]
-    Broken(String),
-    /// It cannot be kept.
+    Connection(String),
+    /// The file could not be written.
     #[error("failed to store the download: {0}")]
     Disk(std::io::Error),
 }
 
-/// Writes what is at an address into `sink`. The server is verified by the authorities in the file `certificates` (PEM), else by those that
-/// the system trusts.
+/// Downloads a URL into `sink`. The server is verified with the CAs in the PEM file `certificates`, or else with the
+/// system's trusted CAs.
 ///
 /// # Errors
-/// When there is no whole file; `sink` may have a part of it then.
+/// Fails if the complete file cannot be downloaded. `sink` may then contain part of it.
 pub async fn download(
     url: &str,
     certificates: Option<&Path>,
     limits: DownloadLimits,
-    reach: Reach,
+    egress_filter: EgressFilter,
     sink: &mut (impl AsyncWrite + Unpin),
 ) -> Result<(), DownloadError> {
-    let client = HttpsClient::within(reach, certificates, true).map_err(broken)?;
+    let client = HttpsClient::with_egress_filter(egress_filter, certificates, true).map_err(connection_error)?;
     let downloading = async {
-        let body = follow(&client, url).await?;
-        save(body, limits.bytes, sink).await
+        let body = get_following_redirects(&client, url).await?;
+        save(body, limits.max_bytes, sink).await
     };
-    match tokio::time::timeout(limits.time, downloading).await {
+    match tokio::time::timeout(limits.timeout, downloading).await {
         Ok(done) => done,
-        Err(_) => Err(DownloadError::Slow(limits.time)),
+        Err(_) => Err(DownloadError::Timeout(limits.timeout)),
     }
 }
 
-fn broken(error: impl std::fmt::Display) -> DownloadError {
-    DownloadError::Broken(error.to_string())
+fn connection_error(error: impl std::fmt::Display) -> DownloadError {
+    DownloadError::Connection(error.to_string())
 }
 
-async fn follow(client: &HttpsClient, url: &str) -> Result<Incoming, DownloadError> {
+async fn get_following_redirects(client: &HttpsClient, url: &str) -> Result<Incoming, DownloadError> {
     let mut target = url.to_owned();
-    for _ in 0..=REDIRECTS_MAX {
-        let (at, credentials) = without_credentials(&target)?;
-        let mut request = Request::get(&at).header(header::USER_AGENT, "conclave");
+    for _ in 0..=MAX_REDIRECTS {
+        let (request_url, credentials) = split_credentials(&target)?;
+        let mut request = Request::get(&request_url).header(header::USER_AGENT, "conclave");
         if let Some(credentials) = credentials {
             request = request.header(header::AUTHORIZATION, credentials);
         }
-        let request = request.body(Full::<Bytes>::default()).map_err(broken)?;
-        let answer = client.open(request, ANSWER_TIMEOUT).await.map_err(broken)?;
-        let location = answer.headers().get(header::LOCATION);
-        match (answer.status(), location.and_then(|location| location.to_str().ok())) {
-            (StatusCode::OK, _) => return Ok(answer.into_body()),
-            (status, Some(location)) if status.is_redirection() => target = absolute(&target, location),
-            (status, _) => return Err(DownloadError::Refused { at, status }),
+        let request = request.body(Full::<Bytes>::default()).map_err(connection_error)?;
+        let response = client
+            .send_streaming(request, RESPONSE_TIMEOUT)
+            .await
+            .map_err(connection_error)?;
+        let location = response.headers().get(header::LOCATION);
+        match (response.status(), location.and_then(|location| location.to_str().ok())) {
+            (StatusCode::OK, _) => return Ok(response.into_body()),
+            (status, Some(location)) if status.is_redirection() => target = resolve_redirect(&target, location),
+            (status, _) => {
+                return Err(DownloadError::HttpStatus {
+                    url: request_url,
+                    status,
+                });
+            }
         }
     }
-    Err(DownloadError::Redirects)
+    Err(DownloadError::TooManyRedirects)
 }
 
-async fn save(mut body: Incoming, bytes_max: u64, sink: &mut (impl AsyncWrite + Unpin)) -> Result<(), DownloadError> {
+async fn save(mut body: Incoming, max_bytes: u64, sink: &mut (impl AsyncWrite + Unpin)) -> Result<(), DownloadError> {
     let mut received: u64 = 0;
     while let Some(frame) = body.frame().await {
-        let Ok(piece) = frame.map_err(broken)?.into_data() else {
+        let Ok(chunk) = frame.map_err(connection_error)?.into_data() else {
             continue;
         };
-        received += piece.len() as u64;
-        if received > bytes_max {
-            return Err(DownloadError::Large(bytes_max));
+        received += chunk.len() as u64;
+        if received > max_bytes {
+            return Err(DownloadError::TooLarge(max_bytes));
         }
-        sink.write_all(&piece).await.map_err(DownloadError::Disk)?;
+        sink.write_all(&chunk).await.map_err(DownloadError::Disk)?;
     }
     sink.flush().await.map_err(DownloadError::Disk)
 }
 
-/// `http://user:password@host/` as the address alone, and what the user says of himself.
-fn without_credentials(url: &str) -> Result<(String, Option<String>), DownloadError> {
-    // Whatever it is, a password in it is not for messages.
-    let wrong = || DownloadError::Address(url.rsplit('@').next().unwrap_or_default().to_owned());
-    let uri: Uri = url.parse().map_err(|_| wrong())?;
+/// Splits `http://user:password@host/` into the URL without credentials and the value of an `Authorization` header.
+fn split_credentials(url: &str) -> Result<(String, Option<String>), DownloadError> {
+    // The URL may contain a password even if it is invalid, and the password must not appear in messages.
+    let invalid = || DownloadError::InvalidUrl(url.rsplit('@').next().unwrap_or_default().to_owned());
+    let uri: Uri = url.parse().map_err(|_| invalid())?;
     let (Some(scheme @ ("http" | "https")), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
-        return Err(wrong());
+        return Err(invalid());
     };
     let (user, host) = match authority.as_str().rsplit_once('@') {
         Some((user, host)) => (Some(user), host),
@@ -139,8 +140,8 @@ fn without_credentials(url: &str) -> Result<(String, Option<String>), DownloadEr
     Ok((format!("{scheme}://{host}{path}"), credentials))
 }
 
-/// Where a redirect leads: a whole address, or a path on the same server.
-fn absolute(from: &str, location: &str) -> String {
+/// Resolves the `Location` of a redirect, which is an absolute URL or a path on the same server.
+fn resolve_redirect(from: &str, location: &str) -> String {
     if location.contains("://") {
         return location.to_owned();
     }
@@ -154,8 +155,8 @@ fn absolute(from: &str, location: &str) -> String {
     if location.starts_with('/') {
         return format!("{}{location}", &from[..end]);
     }
-    let folder = from.rfind('/').filter(|slash| *slash >= end).unwrap_or(end);
-    format!("{}/{location}", &from[..folder])
+    let dir = from.rfind('/').filter(|slash| *slash >= end).unwrap_or(end);
+    format!("{}/{location}", &from[..dir])
 }
 
 #[cfg(test)]
@@ -163,26 +164,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn redirects_are_followed_as_they_are_written() {
+    fn resolves_absolute_and_relative_redirects() {
         let from = "https://host:1/a/b.zip";
-        assert_eq!(absolute(from, "http://other/x"), "http://other/x");
-        assert_eq!(absolute(from, "//other/x"), "https://other/x");
-        assert_eq!(absolute(from, "/x"), "https://host:1/x");
-        assert_eq!(absolute(from, "x"), "https://host:1/a/x");
-        assert_eq!(absolute("http://host", "x"), "http://host/x");
+        assert_eq!(resolve_redirect(from, "http://other/x"), "http://other/x");
+        assert_eq!(resolve_redirect(from, "//other/x"), "https://other/x");
+        assert_eq!(resolve_redirect(from, "/x"), "https://host:1/x");
+        assert_eq!(resolve_redirect(from, "x"), "https://host:1/a/x");
+        assert_eq!(resolve_redirect("http://host", "x"), "http://host/x");
     }
 
     #[test]
-    fn credentials_travel_in_a_header_alone() {
-        let (at, credentials) = without_credentials("https://me:p%40ss@host:1/a?b=c").unwrap();
-        assert_eq!(at, "https://host:1/a?b=c");
+    fn credentials_move_from_url_to_header() {
+        let (url, credentials) = split_credentials("https://me:p%40ss@host:1/a?b=c").unwrap();
+        assert_eq!(url, "https://host:1/a?b=c");
         assert_eq!(credentials.as_deref(), Some("Basic bWU6cEBzcw=="));
-        assert_eq!(
-            without_credentials("http://host").unwrap(),
-            ("http://host/".into(), None)
-        );
-        for wrong in ["ftp://me:secret@host/x", "host/x", "http://", "http://me:secret@ho st/"] {
-            let error = without_credentials(wrong).unwrap_err().to_string();
+        assert_eq!(split_credentials("http://host").unwrap(), ("http://host/".into(), None));
+        for invalid in ["ftp://me:secret@host/x", "host/x", "http://", "http://me:secret@ho st/"] {
+            let error = split_credentials(invalid).unwrap_err().to_string();
             assert!(
                 error.contains("not an http or https URL") && !error.contains("secret"),
                 "{error}"

@@ -1,4 +1,4 @@
-//! The Python environments that operations of plugins run in: what is needed, and who provides it.
+//! The Python environments in which plugin operations run, and the trait that provides them.
 
 use std::path::PathBuf;
 
@@ -7,29 +7,29 @@ use serde_json::{Map, Value, json};
 
 use crate::{OperationError, OperationServices};
 
-/// A plugin as a deployment's plan names it.
+/// A plugin as it is specified in a deployment's plan.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct PluginNeed {
+pub struct PluginSpec {
     /// The deployment's tenant.
     pub tenant: String,
-    /// The deployment, whose source plugins are its own.
+    /// The deployment. Source plugins are installed separately for each deployment.
     pub deployment: String,
-    /// Its blueprint, which holds the files of source plugins.
+    /// The deployment's blueprint, which holds the files of source plugins.
     pub blueprint: String,
     /// The plugin's name in the plan.
     pub name: String,
-    /// The package that an uploaded plugin is looked for by.
+    /// The package name that is used to look up an uploaded plugin.
     pub package_name: Option<String>,
-    /// Its version; any when absent.
+    /// The package version. `None` matches any version.
     pub package_version: Option<String>,
-    /// Where a source plugin's code is: a folder of the blueprint's `plugins`, or an address.
+    /// The location of a source plugin's code: a URL, or a directory under the blueprint's `plugins`.
     pub source: Option<String>,
-    /// For pip, with source plugins.
+    /// Extra arguments for pip.
     pub install_arguments: Option<String>,
 }
 
-impl PluginNeed {
-    /// What `ctx.plugin` says of it before it is there.
+impl PluginSpec {
+    /// Returns the fields of `ctx.plugin` that are known before the plugin is installed.
     #[must_use]
     pub fn describe(&self) -> Map<String, Value> {
         let described = json!({
@@ -40,23 +40,24 @@ impl PluginNeed {
     }
 }
 
-/// An interpreter that has a plugin and Cloudify's library.
-#[derive(Debug, Clone, PartialEq)]
+/// A Python environment that contains a plugin and Cloudify's library.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Environment {
-    /// The interpreter, in the `bin` of its environment.
+    /// The interpreter, in the environment's `bin` directory.
     pub python: PathBuf,
-    /// What `ctx.plugin` says of the plugin: `package_name`, `package_version`, `visibility`, `tenant_name`.
+    /// The fields of `ctx.plugin`: `package_name`, `package_version`, `visibility` and `tenant_name`.
     pub plugin: Map<String, Value>,
 }
 
-/// Provides environments, and installs what is missing.
+/// Provides Python environments, and builds the missing ones.
 #[async_trait::async_trait]
 pub trait Environments: Send + Sync {
-    /// The environment of a plugin. One that is not there yet is made, once, also for operations that ask together; `services` are told
-    /// what is done and why. A plugin without package and source (`script`) gets the environment with Cloudify's library alone.
+    /// Returns the environment of a plugin. A missing environment is built only once, even if several operations
+    /// request it concurrently. Progress is reported to `services`. A plugin without a package or source (`script`)
+    /// gets the base environment, which contains only Cloudify's library.
     ///
     /// # Errors
-    /// Recoverable ones when another attempt may succeed; the text says what to do.
-    async fn provide(&self, need: &PluginNeed, services: &dyn OperationServices)
+    /// The error is recoverable if a retry may succeed. Its message explains how to fix the problem.
+    async fn provide(&self, spec: &PluginSpec, services: &dyn OperationServices)
     -> Result<Environment, OperationError>;
 }

@@ -1,5 +1,5 @@
-//! Scripts at addresses. A process of the operations' account brings them: it has no more rights than the script will have, and the same
-//! variables.
+//! Downloads scripts from URLs. The download runs in a tenant process, which has the same environment variables as the
+//! script and no more privileges.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,99 +10,99 @@ use tokio::io::AsyncReadExt;
 use crate::download::{DownloadError, DownloadLimits, download};
 use crate::files;
 use crate::outcome::OperationError;
-use crate::reach::Actor;
-use crate::workplace::Workplace;
+use crate::sandbox::{Program, Sandbox};
 
-/// The name that the program is called by when it is to bring a script.
+/// The `argv[0]` that makes this program act as the download helper.
 pub(crate) const NAME: &str = "conclave-fetch";
 const LIMITS: DownloadLimits = DownloadLimits {
-    bytes: 64 * 1024 * 1024,
-    time: Duration::from_secs(120),
+    max_bytes: 64 * 1024 * 1024,
+    timeout: Duration::from_secs(120),
 };
-/// The exit code when another attempt would end as this one.
-const FINAL: i32 = 3;
+/// The exit code for an error that a retry would not fix.
+const EXIT_NON_RECOVERABLE: i32 = 3;
 
-/// What to bring.
+/// The request that the helper reads from standard input.
 #[derive(Serialize, Deserialize)]
-struct Order {
+struct FetchRequest {
     url: String,
     certificates: Option<String>,
 }
 
-/// Whether a script's path is an address.
-pub(crate) fn is_address(path: &str) -> bool {
+/// Returns whether a script path is an HTTP or HTTPS URL.
+pub(crate) fn is_url(path: &str) -> bool {
     path.starts_with("http://") || path.starts_with("https://")
 }
 
-/// Brings the script at an address. Its server is verified by `certificates` (PEM), else by what the system trusts.
+/// Downloads a script. The server is verified with `certificates` (PEM), or else with the system's trusted CAs.
 pub(crate) async fn fetch(
-    workplace: &Workplace,
-    actor: &Actor,
-    environment: &BTreeMap<String, String>,
+    sandbox: &Sandbox,
+    environment: BTreeMap<String, String>,
     url: &str,
     certificates: Option<String>,
 ) -> Result<Vec<u8>, OperationError> {
-    // A password in it is not for messages.
-    let shown = url.rsplit('@').next().unwrap_or(url);
-    let failed = |why: &dyn std::fmt::Display| {
-        OperationError::recoverable(format!("failed to download the script at {shown}: {why}"))
+    // A password in the URL must not appear in messages.
+    let redacted_url = url.rsplit('@').next().unwrap_or(url);
+    let failed = |reason: &dyn std::fmt::Display| {
+        OperationError::recoverable(format!("failed to download the script at {redacted_url}: {reason}"))
     };
-    let order = Order {
+    let request = FetchRequest {
         url: url.to_owned(),
         certificates,
     };
-    let order = serde_json::to_vec(&order).map_err(|error| failed(&error))?;
-    let mut command = workplace.command(NAME);
-    command.env_clear().envs(environment).current_dir("/");
-    let output = files::run(actor, command, &order)
+    let request = serde_json::to_vec(&request).map_err(|error| failed(&error))?;
+    let mut program = Program::helper(NAME);
+    program.environment = environment;
+    let output = files::run(sandbox, &program, &request)
         .await
         .map_err(|error| failed(&error))?;
     if output.status.success() {
         return Ok(output.stdout);
     }
-    let why = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    let error = failed(&why);
+    let reason = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    let error = failed(&reason);
     match output.status.code() {
-        Some(FINAL) => Err(OperationError::non_recoverable(error.message)),
+        Some(EXIT_NON_RECOVERABLE) => Err(OperationError::non_recoverable(error.message)),
         _ => Err(error),
     }
 }
 
-/// Brings what the order on the standard input names, to the standard output; answers the exit code.
+/// Runs as the download helper: reads a request from standard input and writes the file to standard output. Returns the
+/// exit code.
 pub(crate) fn main() -> i32 {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let ended = runtime
+    let result = runtime
         .map_err(DownloadError::Disk)
-        .and_then(|runtime| runtime.block_on(bring()));
-    let Err(error) = ended else { return 0 };
-    // The manager reads it, if it is still there.
-    let _unread = std::io::Write::write_all(&mut std::io::stderr(), error.to_string().as_bytes());
+        .and_then(|runtime| runtime.block_on(download_to_stdout()));
+    let Err(error) = result else { return 0 };
+    // The manager reads this message, unless it has exited.
+    let _ignored = std::io::Write::write_all(&mut std::io::stderr(), error.to_string().as_bytes());
     match error {
-        DownloadError::Broken(_) | DownloadError::Slow(_) | DownloadError::Disk(_) => 1,
-        DownloadError::Refused { status, .. } if status.is_server_error() => 1,
-        _ => FINAL,
+        DownloadError::Connection(_) | DownloadError::Timeout(_) | DownloadError::Disk(_) => 1,
+        DownloadError::HttpStatus { status, .. } if status.is_server_error() => 1,
+        _ => EXIT_NON_RECOVERABLE,
     }
 }
 
-async fn bring() -> Result<(), DownloadError> {
-    let mut order = Vec::new();
+async fn download_to_stdout() -> Result<(), DownloadError> {
+    let mut request = Vec::new();
     tokio::io::stdin()
-        .read_to_end(&mut order)
+        .read_to_end(&mut request)
         .await
         .map_err(DownloadError::Disk)?;
-    let order: Order = serde_json::from_slice(&order).map_err(|error| DownloadError::Address(error.to_string()))?;
+    let request: FetchRequest =
+        serde_json::from_slice(&request).map_err(|error| DownloadError::InvalidUrl(error.to_string()))?;
     let mut file = None;
-    if let Some(certificates) = order.certificates {
-        let mut kept = tempfile::NamedTempFile::new().map_err(DownloadError::Disk)?;
-        std::io::Write::write_all(&mut kept, certificates.as_bytes()).map_err(DownloadError::Disk)?;
-        file = Some(kept);
+    if let Some(certificates) = request.certificates {
+        let mut temp_file = tempfile::NamedTempFile::new().map_err(DownloadError::Disk)?;
+        std::io::Write::write_all(&mut temp_file, certificates.as_bytes()).map_err(DownloadError::Disk)?;
+        file = Some(temp_file);
     }
     let certificates = file.as_ref().map(tempfile::NamedTempFile::path);
     download(
-        &order.url,
+        &request.url,
         certificates,
         LIMITS,
-        conclave_net::Reach::default(),
+        conclave_net::EgressFilter::default(),
         &mut tokio::io::stdout(),
     )
     .await

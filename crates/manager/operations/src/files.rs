@@ -1,72 +1,94 @@
-//! Files that scripts name: read and written with the rights of the script, by a process of its own.
+//! Reads and writes files on behalf of scripts, in a process that has only the script's permissions.
 
+use std::ffi::OsStr;
+use std::io;
 use std::path::Path;
 use std::process::{Output, Stdio};
 
-use tokio::io::AsyncWriteExt;
-use tokio::process::Command;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
-use crate::directories::TEMPORARY;
-use crate::reach::Actor;
+use crate::directories::TEMP_DIR;
+use crate::sandbox::{Program, Sandbox};
 
-/// The content of a file.
-pub(crate) async fn read(actor: &Actor, path: &Path) -> std::io::Result<Vec<u8>> {
-    let mut command = Command::new("/bin/cat");
-    command.arg("--").arg(path);
-    done(run(actor, command, b"").await?)
+/// Maximum size of a file that is read into memory.
+const MAX_STDOUT_BYTES: u64 = 256 << 20;
+const MAX_STDERR_BYTES: u64 = 64 << 10;
+
+/// Returns the content of a file.
+pub(crate) async fn read(sandbox: &Sandbox, path: &Path) -> io::Result<Vec<u8>> {
+    shell(sandbox, "exec cat -- \"$1\"", Path::new("/"), path, b"").await
 }
 
-/// Writes a file; a relative path starts in `directory`, whose subdirectory for temporary files is created if needed.
-pub(crate) async fn write(actor: &Actor, directory: &Path, path: &Path, content: &[u8]) -> std::io::Result<()> {
-    let mut command = Command::new("/bin/sh");
+/// Writes a file. A relative path is resolved against `directory`, whose subdirectory for temporary files is created if
+/// needed.
+pub(crate) async fn write(sandbox: &Sandbox, directory: &Path, path: &Path, content: &[u8]) -> io::Result<()> {
     let script =
-        format!("case $1 in */{TEMPORARY}/*) [ -d {TEMPORARY} ] || mkdir -p {TEMPORARY};; esac; exec cat > \"$1\"");
-    command.args(["-c", &script, "ctx"]).arg(path);
-    command.current_dir(directory);
-    done(run(actor, command, content).await?).map(drop)
+        format!("case $1 in */{TEMP_DIR}/*) [ -d {TEMP_DIR} ] || mkdir -p {TEMP_DIR};; esac; exec cat > \"$1\"");
+    shell(sandbox, &script, directory, path, content).await.map(drop)
 }
 
-/// Makes a folder with those above it.
-pub(crate) async fn make_folder(actor: &Actor, path: &Path) -> std::io::Result<()> {
-    let mut command = Command::new("/bin/mkdir");
-    command.args(["-p", "--"]).arg(path);
-    done(run(actor, command, b"").await?).map(drop)
+/// Creates a directory and its parents.
+pub(crate) async fn create_dir(sandbox: &Sandbox, path: &Path) -> io::Result<()> {
+    shell(sandbox, "exec mkdir -p -- \"$1\"", Path::new("/"), path, b"")
+        .await
+        .map(drop)
 }
 
-/// Unpacks an archive of the file server; a relative path starts in `directory`.
-pub(crate) async fn unpack(actor: &Actor, directory: &Path, path: &Path, archive: &[u8]) -> std::io::Result<()> {
+/// Extracts an archive from the file server. A relative path is resolved against `directory`.
+pub(crate) async fn unpack(sandbox: &Sandbox, directory: &Path, path: &Path, archive: &[u8]) -> io::Result<()> {
     const UNPACK: &str =
         "mkdir -p -- \"$1\" && exec tar --extract --gzip --exclude=.cloudify-index.json --directory=\"$1\"";
-    let mut command = Command::new("/bin/sh");
-    command.args(["-c", UNPACK, "ctx"]).arg(path);
-    command.current_dir(directory);
-    done(run(actor, command, archive).await?).map(drop)
+    shell(sandbox, UNPACK, directory, path, archive).await.map(drop)
 }
 
-/// Runs a command to its end. It ends with the future.
-pub(crate) async fn run(actor: &Actor, mut command: Command, input: &[u8]) -> std::io::Result<Output> {
+/// Runs a shell script with one argument, and returns its output.
+async fn shell(sandbox: &Sandbox, script: &str, directory: &Path, path: &Path, input: &[u8]) -> io::Result<Vec<u8>> {
+    let mut program = Program::new(
+        "/bin/sh",
+        [OsStr::new("-c"), script.as_ref(), "ctx".as_ref(), path.as_ref()],
+    );
+    program.directory = directory.to_owned();
+    let output = run(&sandbox.without_cgroups(), &program, input).await?;
+    if output.status.success() {
+        return Ok(output.stdout);
+    }
+    Err(io::Error::other(
+        String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+    ))
+}
+
+/// Runs a program to completion. Dropping the future kills the program.
+pub(crate) async fn run(sandbox: &Sandbox, program: &Program, input: &[u8]) -> io::Result<Output> {
+    let mut command = sandbox.command(program)?;
     command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    let mut child = actor.spawn(command.kill_on_drop(true))?;
-    let mut pipe = child.stdin.take();
-    let give = async {
-        if let Some(pipe) = &mut pipe {
-            // One that ends early says why in its error output.
-            let _ended_early = pipe.write_all(input).await;
+    let mut child = command.kill_on_drop(true).spawn()?;
+    let pipe = child.stdin.take();
+    let write_input = async {
+        if let Some(mut pipe) = pipe {
+            // A program that exits early reports the reason in its error output.
+            let _exited_early = pipe.write_all(input).await;
         }
-        drop(pipe);
+        Ok(())
     };
-    let ((), output) = tokio::join!(give, child.wait_with_output());
-    output
+    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+    let ((), stdout, stderr) = tokio::try_join!(
+        write_input,
+        read_at_most(stdout, MAX_STDOUT_BYTES),
+        read_at_most(stderr, MAX_STDERR_BYTES)
+    )?;
+    let status = child.wait().await?;
+    Ok(Output { status, stdout, stderr })
 }
 
-/// What a command has written, or what it says of its failure.
-fn done(output: Output) -> std::io::Result<Vec<u8>> {
-    if output.status.success() {
-        return Ok(output.stdout);
+async fn read_at_most(pipe: Option<impl AsyncRead + Unpin>, limit: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if let Some(pipe) = pipe
+        && pipe.take(limit + 1).read_to_end(&mut bytes).await? as u64 > limit
+    {
+        return Err(io::Error::other(format!("it is larger than {limit} bytes")));
     }
-    let text = String::from_utf8_lossy(&output.stderr);
-    Err(std::io::Error::other(text.trim().to_owned()))
+    Ok(bytes)
 }

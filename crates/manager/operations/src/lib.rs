@@ -1,60 +1,64 @@
-//! Runs operations: scripts as real processes, with the `ctx` command at their service.
+//! Runs operations: scripts as processes that can call the `ctx` command, and plugin functions in Python.
 //!
-//! An operation is one step of a workflow on a node instance or on a relationship (docs/reference/operation-protocol.md). This crate
-//! takes an [`OperationCall`], runs it, and says how it went ([`Outcome`]). Whatever lies outside of the process — log lines,
-//! files of the blueprint, the stored runtime properties — is asked of [`OperationServices`], so that the same runner
-//! serves the management worker and a host agent.
+//! An operation is one step of a workflow on a node instance or on a relationship
+//! (docs/reference/operation-protocol.md). This crate takes an [`OperationCall`], runs it, and returns an [`Outcome`].
+//! It accesses log lines, blueprint files and stored runtime properties through [`OperationServices`], so the same
+//! runner serves both the management worker and a host agent.
 //!
-//! Must not know: the store, the network between nodes, message brokers, workflows. It never retries by itself: that is
-//! the workflow's decision.
+//! This crate must not depend on the store, the network between nodes, message brokers or workflows. It never retries
+//! an operation; the workflow decides on retries.
 //!
 //! Invariants:
-//! * No process outlives its operation's cancel or timeout, nor, while the operation is unfinished, this process.
-//! * What a script did to runtime properties is written back once, when the script has ended, also by a cancel or a timeout.
-//! * What `ctx` means is decided in [`ctx::CtxModel`], which does no I/O.
+//! * No process survives the cancellation or timeout of its operation. If this process dies, the processes of
+//!   unfinished operations are killed.
+//! * A script's changes to runtime properties are written back once, when the script exits, even after a cancellation
+//!   or timeout.
+//! * [`ctx::CtxModel`] defines the semantics of `ctx` and does no I/O.
 //!
-//! The code of plugins' workflows runs here too; the operations that it asks for are run by whoever has started it.
+//! This crate also runs the code of plugin workflows. The caller runs the operations that such a workflow submits.
 //!
-//! Python scripts, files and inline, are functions of Cloudify's library like those of plugins; all others are processes that talk to the
-//! manager through the `ctx` command.
+//! Python scripts (files or inline) that use Cloudify's library run through that library, like plugin functions. All
+//! other scripts are processes that call the manager through the `ctx` command.
 
 mod api;
+mod bigint;
 mod call;
 mod commands;
 mod context;
 mod ctx;
 mod ctx_command;
 mod directories;
+mod disk_limit;
 mod dispatcher;
 mod download;
 mod environment;
-mod exact;
+mod execution_environment;
+mod external;
 mod fetch;
 mod files;
-mod fixed_paths;
 mod outcome;
-mod outside;
 mod proxy;
 mod python;
 mod python_text;
-mod reach;
+mod render;
+mod sandbox;
 mod script_language;
 mod scripts;
 mod services;
 mod session;
-mod workplace;
+mod suspension;
 
 pub use api::ApiAccess;
 pub use call::{
-    ContextError, End, EndOfRelationship, InstanceView, NodeView, OperationCall, OperationContext, Subject,
+    ContextError, EndOfRelationship, InstanceView, NodeView, NodeWithInstance, OperationCall, OperationContext, Subject,
 };
 pub use commands::run_as_command;
 pub use directories::{Area, Directories, DirectoryName, is_node_local};
 pub use dispatcher::{Dispatcher, SCRIPT_TASK};
 pub use download::{DownloadError, DownloadLimits, download};
-pub use environment::{Environment, Environments, PluginNeed};
+pub use environment::{Environment, Environments, PluginSpec};
+pub use execution_environment::{ExecutionEnvironmentError, ExecutionEnvironmentOptions};
 pub use outcome::{ErrorCause, ErrorKind, OperationError, Outcome};
-pub use python::{HandedOver, PythonOptions, Talk, Word, Worker};
-pub use reach::{ClosedFolder, Limits};
+pub use python::{PythonOptions, SubmittedOperation, Worker, WorkflowChannels, WorkflowMessage};
+pub use sandbox::{HiddenDirectory, Limits, Program, Sandbox, SandboxOptions, Sandboxes, TenantAccounts};
 pub use services::{OperationServices, Origin, ServiceError};
-pub use workplace::{WorkplaceError, WorkplaceOptions};

@@ -1,65 +1,61 @@
-//! How an operation ended, and its form in a reply (docs/reference/operation-protocol.md#replies).
+//! The outcome of an operation, and its wire format (docs/reference/operation-protocol.md#replies).
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::call::OperationContext;
 
-/// How an operation ended.
+/// The outcome of one attempt at an operation.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// Well, with this result (null when there is none).
+    /// The operation succeeded with this result, which is null if it returned nothing.
     Succeeded(Value),
-    /// With an error; its kind says whether another attempt makes sense.
+    /// The operation failed. The error's kind determines whether it is retried.
     Failed(OperationError),
-    /// It was told to stop. Nothing was written back and nothing is replied.
+    /// The operation was cancelled. No reply is sent.
     Cancelled,
 }
 
-/// Whether a failed operation may be tried again.
+/// Whether a failed operation may be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ErrorKind {
-    /// Yes, while attempts are left.
+    /// The operation is retried while attempts remain.
     Recoverable,
-    /// No.
+    /// The operation is not retried.
     NonRecoverable,
-    /// The operation itself asks for another attempt.
+    /// The operation itself requested a retry.
     Retry,
 }
 
-/// Why an operation failed.
+/// The error of a failed operation.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct OperationError {
-    /// Whether another attempt makes sense.
     pub kind: ErrorKind,
-    /// Seconds to wait before the next attempt, if the operation says so.
+    /// Seconds to wait before the retry, if the operation specified a delay.
     pub retry_after: Option<f64>,
-    /// Name of the error's class, as clients know it (`ProcessException`, `NonRecoverableError`, ...).
+    /// The exception class name that clients see (`ProcessException`, `NonRecoverableError`, ...).
     #[serde(rename = "type")]
     pub type_name: String,
-    /// For people.
     pub message: String,
-    /// Where it happened, if known.
     pub traceback: Option<String>,
-    /// What led to it; the error itself comes last.
+    /// The chain of causes. The error itself is the last entry.
     pub causes: Vec<ErrorCause>,
 }
 
 /// One entry of an error's causes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorCause {
-    /// For people.
     pub message: String,
-    /// Name of the error's class.
+    /// The exception class name.
     #[serde(rename = "type")]
     pub type_name: String,
-    /// Where it happened, empty if unknown.
+    /// The traceback, or an empty string if it is unknown.
     pub traceback: String,
 }
 
 impl OperationError {
-    /// An error of which nothing but class and message is known.
+    /// Creates an error that has only a class name and a message.
     pub fn new(kind: ErrorKind, type_name: &str, message: impl Into<String>) -> Self {
         let message = message.into();
         let cause = ErrorCause {
@@ -82,17 +78,17 @@ impl OperationError {
         }
     }
 
-    /// `NonRecoverableError` with this message.
+    /// Creates a `NonRecoverableError`.
     pub fn non_recoverable(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::NonRecoverable, "NonRecoverableError", message)
     }
 
-    /// `RecoverableError` with this message.
+    /// Creates a `RecoverableError`.
     pub fn recoverable(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Recoverable, "RecoverableError", message)
     }
 
-    /// The operation took longer than its context allows.
+    /// Creates the error for an operation that exceeded its timeout.
     pub(crate) fn timed_out(context: &OperationContext) -> Self {
         let seconds = context.timeout.unwrap_or_default();
         let message = format!("Process killed due to timeout of {seconds} seconds");
@@ -103,7 +99,7 @@ impl OperationError {
         }
     }
 
-    /// The error as it stands in a reply and in the record.
+    /// Returns the error in the format that replies and the database use.
     pub fn to_wire(&self) -> Value {
         let (known, arguments) = match self.kind {
             ErrorKind::Recoverable => ("RecoverableError", json!([self.retry_after])),
@@ -123,7 +119,7 @@ impl OperationError {
 }
 
 impl Outcome {
-    /// The body of the reply; `None` when nothing is replied.
+    /// Returns the body of the reply, or `None` if no reply is sent.
     pub fn to_reply(&self) -> Option<Value> {
         match self {
             Self::Succeeded(result) => Some(json!({"ok": true, "result": result})),
@@ -138,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reply_has_the_form_that_workers_expect() {
+    fn reply_matches_worker_wire_format() {
         let error = OperationError {
             retry_after: Some(9.0),
             ..OperationError::new(ErrorKind::Retry, "OperationRetry", "not yet")

@@ -1,4 +1,4 @@
-//! How values look as text where scripts expect what Python prints.
+//! Formats values as Python does, because scripts expect that output.
 
 use std::io;
 
@@ -6,12 +6,12 @@ use serde::Serialize;
 use serde_json::Value;
 use serde_json::ser::{Formatter, Serializer};
 
-use crate::exact::{self, Exact};
+use crate::bigint::{self, WithBigInts};
 
-/// JSON with a blank after each comma and colon: scripts compare such texts.
-struct Spaced;
+/// JSON formatter that writes a space after each comma and colon. Scripts compare against this format.
+struct SpacedFormatter;
 
-impl Formatter for Spaced {
+impl Formatter for SpacedFormatter {
     fn begin_array_value<W: io::Write + ?Sized>(&mut self, writer: &mut W, first: bool) -> io::Result<()> {
         if first { Ok(()) } else { writer.write_all(b", ") }
     }
@@ -25,17 +25,17 @@ impl Formatter for Spaced {
     }
 }
 
-/// `json.dumps(value)`, but letters beyond ASCII stay as they are.
+/// Formats like `json.dumps(value)`, except that non-ASCII characters are not escaped.
 pub(crate) fn json(value: &Value) -> String {
     let mut out = Vec::new();
-    let mut serializer = Serializer::with_formatter(&mut out, Spaced);
-    Exact(value)
+    let mut serializer = Serializer::with_formatter(&mut out, SpacedFormatter);
+    WithBigInts(value)
         .serialize(&mut serializer)
-        .expect("a JSON value is written into memory");
+        .expect("serializing a JSON value to memory cannot fail");
     String::from_utf8(out).expect("JSON is UTF-8")
 }
 
-/// `str(value)`.
+/// Formats like `str(value)`.
 pub(crate) fn display(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
@@ -43,7 +43,7 @@ pub(crate) fn display(value: &Value) -> String {
     }
 }
 
-/// `repr(value)`.
+/// Formats like `repr(value)`.
 fn repr(value: &Value) -> String {
     match value {
         Value::Null => "None".into(),
@@ -53,7 +53,7 @@ fn repr(value: &Value) -> String {
         Value::String(text) => quoted(text),
         Value::Array(items) => format!("[{}]", items.iter().map(repr).collect::<Vec<_>>().join(", ")),
         Value::Object(entries) => {
-            if let Some(digits) = exact::digits(value) {
+            if let Some(digits) = bigint::digits(value) {
                 return digits.to_owned();
             }
             let entries: Vec<_> = entries
@@ -65,7 +65,8 @@ fn repr(value: &Value) -> String {
     }
 }
 
-/// A string literal: single quotes unless it holds some and no double ones.
+/// Returns a Python string literal. It uses single quotes, unless the string contains single quotes and no double
+/// quotes.
 fn quoted(text: &str) -> String {
     let quote = if text.contains('\'') && !text.contains('"') {
         '"'
@@ -73,22 +74,23 @@ fn quoted(text: &str) -> String {
         '\''
     };
     let mut out = String::from(quote);
-    for letter in text.chars() {
-        match letter {
+    for c in text.chars() {
+        match c {
             '\\' => out.push_str("\\\\"),
             '\n' => out.push_str("\\n"),
             '\r' => out.push_str("\\r"),
             '\t' => out.push_str("\\t"),
-            letter if letter == quote => out.extend(['\\', letter]),
-            letter if letter.is_control() => out.push_str(&format!("\\x{:02x}", u32::from(letter))),
-            letter => out.push(letter),
+            c if c == quote => out.extend(['\\', c]),
+            c if c.is_control() => out.push_str(&format!("\\x{:02x}", u32::from(c))),
+            c => out.push(c),
         }
     }
     out.push(quote);
     out
 }
 
-/// An input as an environment variable: strings as they are, lists, mappings and booleans as JSON, the rest as printed.
+/// Formats an input as an environment variable. Strings are unchanged; lists, mappings and booleans become JSON; other
+/// values use `str`.
 pub(crate) fn environment_value(value: &Value) -> String {
     match value {
         Value::Bool(_) | Value::Array(_) | Value::Object(_) => json(value),
@@ -96,7 +98,7 @@ pub(crate) fn environment_value(value: &Value) -> String {
     }
 }
 
-/// Whether Python takes the value for false.
+/// Returns whether the value is falsy in Python.
 pub(crate) fn is_falsy(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
@@ -108,7 +110,7 @@ pub(crate) fn is_falsy(value: &Value) -> bool {
     }
 }
 
-/// A number of seconds, given as a number or, by shell scripts, as text.
+/// Parses a number of seconds from a number or a string. Shell scripts pass strings.
 pub(crate) fn seconds(value: &Value) -> Option<f64> {
     let seconds = match value {
         Value::Number(number) => number.as_f64()?,
@@ -118,7 +120,7 @@ pub(crate) fn seconds(value: &Value) -> Option<f64> {
     seconds.is_finite().then_some(seconds)
 }
 
-/// `template % arguments`, for `%s`, `%d` and `%r`; other directives stay.
+/// Formats like `template % arguments`. Supports `%s`, `%d` and `%r`, and leaves other directives unchanged.
 pub(crate) fn interpolate(template: &str, arguments: &[Value]) -> String {
     let mut out = String::new();
     let mut rest = template;
@@ -126,13 +128,13 @@ pub(crate) fn interpolate(template: &str, arguments: &[Value]) -> String {
     while let Some(at) = rest.find('%') {
         let (before, directive) = rest.split_at(at);
         out.push_str(before);
-        let taken = match directive.as_bytes().get(1) {
+        let replacement = match directive.as_bytes().get(1) {
             Some(b's' | b'd') => arguments.next().map(display),
             Some(b'r') => arguments.next().map(repr),
             Some(b'%') => Some("%".to_owned()),
             _ => None,
         };
-        match taken {
+        match replacement {
             Some(text) => {
                 out.push_str(&text);
                 rest = &directive[2..];
@@ -154,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_those_of_python() {
+    fn formatting_matches_python() {
         assert_eq!(
             json(&json!({"a": [1, true], "b": null})),
             r#"{"a": [1, true], "b": null}"#
@@ -170,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn seconds_may_be_text() {
+    fn seconds_are_parsed_from_strings() {
         assert_eq!(seconds(&json!("9")), Some(9.0));
         assert_eq!(seconds(&json!(0.5)), Some(0.5));
         assert_eq!(seconds(&json!("soon")), None);
@@ -178,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_are_put_in() {
+    fn interpolate_substitutes_arguments() {
         assert_eq!(
             interpolate("%s is %d%%, %s", &[json!("disk"), json!(90)]),
             "disk is 90%, %s"

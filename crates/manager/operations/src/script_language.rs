@@ -1,32 +1,33 @@
-//! Whether a script is Python, and whether it uses Cloudify's library. Pure.
+//! Detects whether a script is Python and whether it uses Cloudify's library. Does no I/O.
 
 use serde_json::{Map, Value};
 
-/// Whether a script uses Cloudify's library, such as by `from cloudify import ctx`.
-pub(crate) fn names_library(script: &[u8]) -> bool {
+/// Returns whether a script mentions Cloudify's library, as in `from cloudify import ctx`.
+pub(crate) fn mentions_cloudify(script: &[u8]) -> bool {
     script.windows(b"cloudify".len()).any(|part| part == b"cloudify")
 }
 
-/// Whether the script of these inputs is Python: by what the user says, by the file's name, or by the text.
+/// Returns whether the script is Python, based on `process.eval_python`, the file extension or the inline source.
 pub(crate) fn is_python(inputs: &Map<String, Value>) -> bool {
     let process = inputs.get("process");
-    if let Some(said) = process
+    if let Some(eval_python) = process
         .and_then(|process| process.get("eval_python"))
         .and_then(Value::as_bool)
     {
-        return said;
+        return eval_python;
     }
     let text = |name: &str| inputs.get(name).and_then(Value::as_str);
     match (text("script_path"), text("script_source")) {
         (Some(path), _) => path.to_lowercase().ends_with(".py"),
-        (None, Some(source)) => reads_as_python(source),
+        (None, Some(source)) => looks_like_python(source),
         (None, None) => false,
     }
 }
 
-/// The original asks Python whether it can parse the text, which takes `ls` for Python as well. Here the first line of code decides: by
-/// its `#!`, or by being something that no shell would be told.
-pub(crate) fn reads_as_python(source: &str) -> bool {
+/// Guesses whether inline source is Python. Cloudify checks whether Python can parse it, which also classifies `ls` as
+/// Python. This function inspects the first line of code instead: either its `#!`, or syntax that a shell script would
+/// not use.
+pub(crate) fn looks_like_python(source: &str) -> bool {
     if let Some(interpreter) = source.trim_start().strip_prefix("#!") {
         return interpreter.lines().next().is_some_and(|line| line.contains("python"));
     }
@@ -44,7 +45,7 @@ pub(crate) fn reads_as_python(source: &str) -> bool {
     }
 }
 
-/// `f(…)` or `x = …`; a shell has `f() {`, `x=…` and `x=$(…)`.
+/// Returns whether a line has the form `f(…)` or `x = …`. The shell forms `f() {`, `x=…` and `x=$(…)` do not match.
 fn calls_or_assigns(line: &str) -> bool {
     let (name, rest) = line.split_at(line.find(['(', '=']).unwrap_or(line.len()));
     let calls = rest.starts_with('(') && !rest.starts_with("()") && !name.ends_with(' ');
@@ -53,11 +54,9 @@ fn calls_or_assigns(line: &str) -> bool {
 }
 
 fn is_name(text: &str) -> bool {
-    let mut letters = text.chars();
-    letters
-        .next()
-        .is_some_and(|letter| letter.is_alphabetic() || letter == '_')
-        && letters.all(|letter| letter.is_alphanumeric() || "_.[]'\"".contains(letter))
+    let mut chars = text.chars();
+    chars.next().is_some_and(|c| c.is_alphabetic() || c == '_')
+        && chars.all(|c| c.is_alphanumeric() || "_.[]'\"".contains(c))
 }
 
 #[cfg(test)]
@@ -67,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_or_the_user_decides() {
+    fn eval_python_overrides_file_extension() {
         let is_python = |inputs: Value| is_python(inputs.as_object().unwrap());
         assert!(is_python(json!({"script_path": "scripts/A.PY"})));
         assert!(!is_python(json!({"script_path": "scripts/a.sh"})));
@@ -92,7 +91,7 @@ mod tests {
             "print(5)",
             "for a in (1, 2):\n  print(a)",
         ] {
-            assert!(reads_as_python(python), "{python}");
+            assert!(looks_like_python(python), "{python}");
         }
         for shell in [
             "#!/bin/bash\nimport os",
@@ -111,7 +110,7 @@ mod tests {
             "x=$(date)",
             "",
         ] {
-            assert!(!reads_as_python(shell), "{shell}");
+            assert!(!looks_like_python(shell), "{shell}");
         }
     }
 }

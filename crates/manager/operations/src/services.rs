@@ -1,41 +1,42 @@
-//! What the outside world does for a running operation.
+//! The services that the manager or agent provides to a running operation.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::call::End;
+use crate::call::NodeWithInstance;
+use crate::{Environment, OperationError, PluginSpec};
 
-/// Why a service could not be rendered.
+/// An error from an [`OperationServices`] call.
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
     /// There is no such file or instance.
     #[error("{0} was not found")]
     NotFound(String),
-    /// The node instance was changed by somebody else since its version was read.
+    /// The node instance was modified after its version was read.
     #[error("node instance {0} was modified concurrently; the operation must run again")]
     Conflict(String),
-    /// Anything else; the text says what and where.
+    /// Any other error. The message describes what failed.
     #[error("{0}")]
     Failed(String),
 }
 
-/// Whose file is meant.
+/// The locations in which a resource file is looked up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
-    /// The deployment's, else the blueprint's, else the manager's.
+    /// The deployment, then the blueprint, then the manager.
     Nearest,
-    /// What is run: the blueprint's, else the deployment's, else the manager's. Whoever may put files beside a deployment doesn't choose the
-    /// code of its blueprint by that.
+    /// The order for scripts: the blueprint, then the deployment, then the manager. This prevents a user who may upload
+    /// deployment files from overriding the blueprint's code.
     Script,
-    /// The deployment's.
+    /// Only the deployment.
     Deployment,
-    /// The blueprint's.
+    /// Only the blueprint.
     Blueprint,
 }
 
-/// The surroundings of one operation. Implementations apply back-pressure: a call returns when its effect is in safe
-/// hands, and the script waits as long.
+/// The services for one operation. Implementations apply back-pressure: a call returns only after its effect has been
+/// safely handed off, and the script waits until then.
 #[async_trait::async_trait]
 pub trait OperationServices: Send + Sync {
     /// Records a log line. `level` is debug, info, warning, error or critical.
@@ -44,21 +45,32 @@ pub trait OperationServices: Send + Sync {
     /// Records an event that the script sends (`ctx send-event`).
     async fn event(&self, text: &str);
 
-    /// The content of a file of the deployment or of its blueprint. The name space of an imported blueprint stands before the path
-    /// of its files.
+    /// Returns the content of a deployment or blueprint file. The path of a file from an imported blueprint is prefixed
+    /// with the import's namespace.
     async fn resource(&self, path: &str, origin: Origin) -> Result<Bytes, ServiceError>;
 
-    /// Node instances of the deployment with their nodes, as they are now. Those that are gone are left out.
-    async fn instances(&self, ids: &[String]) -> Result<Vec<End>, ServiceError>;
+    /// Returns the current state of the deployment's node instances, with their nodes. Deleted instances are omitted.
+    async fn instances(&self, ids: &[String]) -> Result<Vec<NodeWithInstance>, ServiceError>;
 
-    /// Replaces an instance's runtime properties if it still has `version`; answers the new version.
+    /// Replaces an instance's runtime properties if it is still at `version`, and returns the new version. Waits while
+    /// the database is unavailable.
     ///
     /// # Errors
-    /// [`ServiceError::Conflict`] when it has another version. A database that is away is waited for, not reported.
+    /// [`ServiceError::Conflict`] if the version has changed.
     async fn update_instance(
         &self,
         instance_id: &str,
         version: i32,
         runtime_properties: &Map<String, Value>,
     ) -> Result<i32, ServiceError>;
+
+    /// Requests a plugin's environment from the manager. Returns `None` where environments are built locally.
+    async fn environment(&self, _spec: &PluginSpec) -> Option<Result<Environment, OperationError>> {
+        None
+    }
+
+    /// Returns the signal that is true while the operation's processes must not run, if they can be suspended.
+    fn suspension(&self) -> Option<tokio::sync::watch::Receiver<bool>> {
+        None
+    }
 }

@@ -1,4 +1,4 @@
-//! The commands of operations as a program of its own: for tests, and for machines that have no `conclave`.
+//! A standalone binary with the `ctx` command and the helpers, for tests and for machines without `conclave`.
 
 fn main() {
     std::process::exit(conclave_operations::run_as_command().unwrap_or(2));

@@ -1,18 +1,18 @@
-//! The words behind a function of `ctx`.
+//! Parses the arguments of a `ctx` function call.
 
 use serde_json::{Map, Value};
 
 use super::attributes::Function;
 use crate::python_text;
 
-/// A request that can't be answered.
+/// The error of a failed `ctx` request.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Failure {
+pub(crate) struct CtxError {
     pub(crate) type_name: &'static str,
     pub(crate) message: String,
 }
 
-impl Failure {
+impl CtxError {
     pub(crate) fn runtime(message: impl Into<String>) -> Self {
         Self {
             type_name: "RuntimeError",
@@ -27,7 +27,7 @@ impl Failure {
         }
     }
 
-    fn of_type(message: String) -> Self {
+    fn type_error(message: String) -> Self {
         Self {
             type_name: "TypeError",
             message,
@@ -35,42 +35,44 @@ impl Failure {
     }
 }
 
-/// Arguments by the names of their parameters. A mapping as the last word names arguments itself.
+/// Arguments by parameter name. A mapping in the last position holds keyword arguments.
 #[derive(Debug)]
 pub(super) struct Arguments {
     pub(super) named: Map<String, Value>,
-    /// The values for the places in a log line.
+    /// The values for the placeholders in a log message.
     pub(super) rest: Vec<Value>,
 }
 
 impl Arguments {
-    /// Gives the words to the function's parameters, and refuses what it has none for.
-    pub(super) fn of(function: Function, words: &[Value]) -> Result<Self, Failure> {
+    /// Binds the arguments to the function's parameters, and rejects unknown or extra arguments.
+    pub(super) fn bind(function: Function, args: &[Value]) -> Result<Self, CtxError> {
         let parameters = function.parameters();
-        let (positional, mut named) = match words {
+        let (positional, mut named) = match args {
             [positional @ .., Value::Object(named)] => (positional, named.clone()),
             positional => (positional, Map::new()),
         };
-        let is_open = matches!(function, Function::PropertiesUpdate(_));
+        let accepts_any_keyword = matches!(function, Function::PropertiesUpdate(_));
         if let Some(unknown) = named
             .keys()
-            .find(|name| !is_open && !parameters.contains(&name.as_str()))
+            .find(|name| !accepts_any_keyword && !parameters.contains(&name.as_str()))
         {
             let known = parameters.join(", ");
-            return Err(Failure::of_type(format!(
+            return Err(CtxError::type_error(format!(
                 "got an unexpected keyword argument '{unknown}'; the names are: {known}"
             )));
         }
-        let (own, rest) = positional.split_at(positional.len().min(parameters.len()));
+        let (bound, rest) = positional.split_at(positional.len().min(parameters.len()));
         if !rest.is_empty() && !matches!(function, Function::Log(_)) {
-            let (most, given) = (parameters.len(), positional.len());
-            return Err(Failure::of_type(format!(
-                "takes {most} arguments at most but {given} were given"
+            let (max, count) = (parameters.len(), positional.len());
+            return Err(CtxError::type_error(format!(
+                "takes {max} arguments at most but {count} were given"
             )));
         }
-        for (name, value) in parameters.iter().zip(own) {
+        for (name, value) in parameters.iter().zip(bound) {
             if named.insert((*name).to_owned(), value.clone()).is_some() {
-                return Err(Failure::of_type(format!("got multiple values for argument '{name}'")));
+                return Err(CtxError::type_error(format!(
+                    "got multiple values for argument '{name}'"
+                )));
             }
         }
         Ok(Self {
@@ -83,12 +85,12 @@ impl Arguments {
         self.named.get(name).filter(|value| !value.is_null()).cloned()
     }
 
-    pub(super) fn required(&self, name: &str) -> Result<Value, Failure> {
-        let missing = || Failure::of_type(format!("missing 1 required positional argument: '{name}'"));
+    pub(super) fn required(&self, name: &str) -> Result<Value, CtxError> {
+        let missing = || CtxError::type_error(format!("missing 1 required positional argument: '{name}'"));
         self.named.get(name).cloned().ok_or_else(missing)
     }
 
-    pub(super) fn text(&self, name: &str) -> Result<String, Failure> {
+    pub(super) fn text(&self, name: &str) -> Result<String, CtxError> {
         self.required(name).map(|value| python_text::display(&value))
     }
 
@@ -105,15 +107,15 @@ impl Arguments {
         (self.message(), after.filter(|seconds| *seconds >= 0.0))
     }
 
-    /// What a template is filled in with, beside `ctx`.
-    pub(super) fn template_variables(&self) -> Result<Map<String, Value>, Failure> {
+    /// Returns the variables that a template receives in addition to `ctx`.
+    pub(super) fn template_variables(&self) -> Result<Map<String, Value>, CtxError> {
         match self.optional("template_variables") {
             None => Ok(Map::new()),
-            Some(Value::Object(variables)) if variables.contains_key("ctx") => Err(Failure::non_recoverable(
+            Some(Value::Object(variables)) if variables.contains_key("ctx") => Err(CtxError::non_recoverable(
                 "Key not allowed - a key named ctx is in template_variables",
             )),
             Some(Value::Object(variables)) => Ok(variables),
-            Some(other) => Err(Failure::of_type(format!(
+            Some(other) => Err(CtxError::type_error(format!(
                 "template_variables must be a mapping, not {}",
                 python_text::display(&other)
             ))),

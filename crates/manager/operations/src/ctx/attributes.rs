@@ -1,14 +1,14 @@
-//! The shape of the `ctx` object: which word leads where.
+//! The attribute tree of the `ctx` object.
 
 use serde_json::{Map, Value, json};
 
-use super::arguments::Failure;
-use super::question::Question;
-use crate::call::{End, EndOfRelationship, InstanceView, NodeView, OperationCall, Subject};
+use super::arguments::CtxError;
+use super::query::ManagerQuery;
+use crate::call::{EndOfRelationship, InstanceView, NodeView, NodeWithInstance, OperationCall, Subject};
 
-/// A point in the `ctx` object.
+/// The `ctx` object or one of its nested attributes.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Place {
+pub(crate) enum CtxAttribute {
     /// `ctx` itself.
     Root,
     /// `ctx.deployment`.
@@ -27,23 +27,24 @@ pub(crate) enum Place {
     Node(EndOfRelationship),
     /// `.instance`.
     Instance(EndOfRelationship),
-    /// `.instance.runtime_properties`, the one thing that may be changed.
+    /// `.instance.runtime_properties`, the only writable attribute.
     RuntimeProperties(EndOfRelationship),
-    /// A value; mappings can be read by path.
+    /// A plain value. Mappings can be read by path.
     Value(Value),
-    /// A value that has to be asked for.
-    Outside(Question),
-    /// Something to call with the remaining words.
+    /// A value that must be fetched with a query.
+    Query(ManagerQuery),
+    /// A function to call with the remaining arguments.
     Function(Function),
 }
 
-/// What can be called.
+/// A function of the `ctx` object.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Function {
     Returns,
     AbortOperation,
     RetryOperation,
-    /// `ctx.operation.retry`: unlike [`Function::RetryOperation`] it does not end the `ctx` command with an error.
+    /// `ctx.operation.retry`. Unlike [`Function::RetryOperation`], it does not make the `ctx` command exit with an
+    /// error.
     Retry,
     Log(&'static str),
     SendEvent,
@@ -72,7 +73,7 @@ pub(crate) enum Function {
 }
 
 impl Function {
-    /// The names of its parameters, in their order.
+    /// Returns the parameter names in positional order.
     pub(super) fn parameters(self) -> &'static [&'static str] {
         match self {
             Self::Returns => &["value"],
@@ -101,8 +102,8 @@ impl Function {
     }
 }
 
-/// Context fields that are read as they are.
-const FIELDS: [&str; 17] = [
+/// Context fields that are exposed unchanged.
+const PASSTHROUGH_FIELDS: [&str; 17] = [
     "execution_id",
     "workflow_id",
     "workflow_parameters",
@@ -122,10 +123,10 @@ const FIELDS: [&str; 17] = [
     "bypass_maintenance",
 ];
 
-impl Place {
-    /// Where `word` leads from here; `None` if there is nothing of that name.
-    pub(crate) fn attribute(&self, call: &OperationCall, word: &str) -> Result<Option<Self>, Failure> {
-        let name = word.replace('-', "_");
+impl CtxAttribute {
+    /// Returns the child attribute with this name, or `None` if there is none.
+    pub(crate) fn attribute(&self, call: &OperationCall, segment: &str) -> Result<Option<Self>, CtxError> {
+        let name = segment.replace('-', "_");
         match self {
             Self::Root => root(call, &name),
             Self::Deployment => Ok(deployment(call, &name)),
@@ -141,10 +142,10 @@ impl Place {
             Self::Node(which) => Ok(node(end(call, *which)?, &name).map(Self::Value)),
             Self::Instance(which) => instance(call, *which, &name),
             Self::RuntimeProperties(which) => Ok(properties(*which, &name)),
-            Self::Outside(Question::Capabilities) => {
+            Self::Query(ManagerQuery::Capabilities) => {
                 Ok((name == "get_all").then_some(Self::Function(Function::GetCapabilities)))
             }
-            Self::Value(_) | Self::Outside(_) | Self::Function(_) => Ok(None),
+            Self::Value(_) | Self::Query(_) | Self::Function(_) => Ok(None),
         }
     }
 
@@ -153,39 +154,51 @@ impl Place {
     }
 }
 
-fn root(call: &OperationCall, name: &str) -> Result<Option<Place>, Failure> {
-    if FIELDS.contains(&name) {
-        return Ok(Some(Place::field(call, name)));
+fn root(call: &OperationCall, name: &str) -> Result<Option<CtxAttribute>, CtxError> {
+    if PASSTHROUGH_FIELDS.contains(&name) {
+        return Ok(Some(CtxAttribute::field(call, name)));
     }
     Ok(Some(match name {
         "node" | "instance" => match call.subject {
-            Subject::NodeInstance(_) if name == "node" => Place::Node(EndOfRelationship::Own),
-            Subject::NodeInstance(_) => Place::Instance(EndOfRelationship::Own),
-            _ => return Err(not_here("ctx.node/ctx.instance", "node-instance", call)),
+            Subject::NodeInstance(_) if name == "node" => CtxAttribute::Node(EndOfRelationship::Own),
+            Subject::NodeInstance(_) => CtxAttribute::Instance(EndOfRelationship::Own),
+            _ => return Err(wrong_context_error("ctx.node/ctx.instance", "node-instance", call)),
         },
         "source" | "target" => match call.subject {
-            Subject::Relationship { .. } if name == "source" => Place::End(EndOfRelationship::Source),
-            Subject::Relationship { .. } => Place::End(EndOfRelationship::Target),
-            _ => return Err(not_here("ctx.source/ctx.target", "relationship-instance", call)),
+            Subject::Relationship { .. } if name == "source" => CtxAttribute::End(EndOfRelationship::Source),
+            Subject::Relationship { .. } => CtxAttribute::End(EndOfRelationship::Target),
+            _ => {
+                return Err(wrong_context_error(
+                    "ctx.source/ctx.target",
+                    "relationship-instance",
+                    call,
+                ));
+            }
         },
-        "type" => Place::Value(json!(subject_type(call))),
-        "task_type" => Place::field(call, "type"),
-        "tenant_name" => Place::Value(json!(call.context.tenant)),
-        "local" => Place::Value(json!(false)),
-        "resume" => Place::Value(json!(call.context.fields.get("resume") == Some(&json!(true)))),
-        "tenant" => Place::Outside(Question::Tenant),
-        "provider_context" => Place::Outside(Question::ProviderContext),
-        "bootstrap_context" => Place::Outside(Question::BootstrapContext),
+        "type" => CtxAttribute::Value(json!(subject_type(call))),
+        "task_type" => CtxAttribute::field(call, "type"),
+        "tenant_name" => CtxAttribute::Value(json!(call.context.tenant)),
+        "local" => CtxAttribute::Value(json!(false)),
+        "resume" => CtxAttribute::Value(json!(call.context.fields.get("resume") == Some(&json!(true)))),
+        "tenant" => CtxAttribute::Query(ManagerQuery::Tenant),
+        "provider_context" => CtxAttribute::Query(ManagerQuery::ProviderContext),
+        "bootstrap_context" => CtxAttribute::Query(ManagerQuery::BootstrapContext),
         "capabilities" => match call.subject {
-            Subject::Deployment => return Err(not_here("capabilities", "node-instance/relationship-instance", call)),
-            _ => Place::Outside(Question::Capabilities),
+            Subject::Deployment => {
+                return Err(wrong_context_error(
+                    "capabilities",
+                    "node-instance/relationship-instance",
+                    call,
+                ));
+            }
+            _ => CtxAttribute::Query(ManagerQuery::Capabilities),
         },
-        "deployment" => Place::Deployment,
-        "blueprint" => Place::Blueprint,
-        "operation" => Place::Operation,
-        "plugin" => Place::Plugin,
-        "logger" => Place::Logger,
-        _ => return Ok(function(name).map(Place::Function)),
+        "deployment" => CtxAttribute::Deployment,
+        "blueprint" => CtxAttribute::Blueprint,
+        "operation" => CtxAttribute::Operation,
+        "plugin" => CtxAttribute::Plugin,
+        "logger" => CtxAttribute::Logger,
+        _ => return Ok(function(name).map(CtxAttribute::Function)),
     }))
 }
 
@@ -221,53 +234,53 @@ fn subject_type(call: &OperationCall) -> &'static str {
     }
 }
 
-fn not_here(what: &str, wanted: &str, call: &OperationCall) -> Failure {
+fn wrong_context_error(attribute: &str, required: &str, call: &OperationCall) -> CtxError {
     let used = subject_type(call);
-    Failure::non_recoverable(format!(
-        "{what} can only be used in a {wanted} context but used in a {used} context."
+    CtxError::non_recoverable(format!(
+        "{attribute} can only be used in a {required} context but used in a {used} context."
     ))
 }
 
-fn deployment(call: &OperationCall, name: &str) -> Option<Place> {
+fn deployment(call: &OperationCall, name: &str) -> Option<CtxAttribute> {
     Some(match name {
-        "id" => Place::field(call, "deployment_id"),
-        "display_name" => Place::field(call, "deployment_display_name"),
-        "creator" => Place::field(call, "deployment_creator"),
-        "resource_tags" => Place::field(call, "deployment_resource_tags"),
-        "runtime_only_evaluation" => Place::field(call, "runtime_only_evaluation"),
-        "tenant_name" => Place::Value(json!(call.context.tenant)),
+        "id" => CtxAttribute::field(call, "deployment_id"),
+        "display_name" => CtxAttribute::field(call, "deployment_display_name"),
+        "creator" => CtxAttribute::field(call, "deployment_creator"),
+        "resource_tags" => CtxAttribute::field(call, "deployment_resource_tags"),
+        "runtime_only_evaluation" => CtxAttribute::field(call, "runtime_only_evaluation"),
+        "tenant_name" => CtxAttribute::Value(json!(call.context.tenant)),
         _ => return None,
     })
 }
 
-fn operation(call: &OperationCall, name: &str) -> Option<Place> {
+fn operation(call: &OperationCall, name: &str) -> Option<CtxAttribute> {
     match name {
-        "retry" => Some(Place::Function(Function::Retry)),
+        "retry" => Some(CtxAttribute::Function(Function::Retry)),
         "name" | "retry_number" | "max_retries" | "relationship" => {
             let value = call
                 .context
                 .fields
                 .get("operation")
                 .and_then(|operation| operation.get(name));
-            Some(Place::Value(value.cloned().unwrap_or(Value::Null)))
+            Some(CtxAttribute::Value(value.cloned().unwrap_or(Value::Null)))
         }
         _ => None,
     }
 }
 
-fn plugin(call: &OperationCall, name: &str) -> Option<Place> {
+fn plugin(call: &OperationCall, name: &str) -> Option<CtxAttribute> {
     match name {
-        "workdir" => Some(Place::Outside(Question::PluginFolder)),
+        "workdir" => Some(CtxAttribute::Query(ManagerQuery::PluginWorkdir)),
         "name" | "package_name" | "package_version" | "source" | "properties" | "tenant_name" | "visibility"
         | "prefix" => {
             let value = call.context.fields.get("plugin").and_then(|plugin| plugin.get(name));
-            Some(Place::Value(value.cloned().unwrap_or(Value::Null)))
+            Some(CtxAttribute::Value(value.cloned().unwrap_or(Value::Null)))
         }
         _ => None,
     }
 }
 
-fn logger(name: &str) -> Option<Place> {
+fn logger(name: &str) -> Option<CtxAttribute> {
     let level = match name {
         "debug" => "debug",
         "info" => "info",
@@ -276,15 +289,15 @@ fn logger(name: &str) -> Option<Place> {
         "critical" | "fatal" => "critical",
         _ => return None,
     };
-    Some(Place::Function(Function::Log(level)))
+    Some(CtxAttribute::Function(Function::Log(level)))
 }
 
-fn end(call: &OperationCall, which: EndOfRelationship) -> Result<&End, Failure> {
-    let missing = || Failure::runtime("there is no such node instance");
+fn end(call: &OperationCall, which: EndOfRelationship) -> Result<&NodeWithInstance, CtxError> {
+    let missing = || CtxError::runtime("there is no such node instance");
     call.subject.end(which).ok_or_else(missing)
 }
 
-fn node(end: &End, name: &str) -> Option<Value> {
+fn node(end: &NodeWithInstance, name: &str) -> Option<Value> {
     let node = &end.node;
     Some(match name {
         "id" | "name" => json!(node.id),
@@ -296,37 +309,37 @@ fn node(end: &End, name: &str) -> Option<Value> {
     })
 }
 
-fn instance(call: &OperationCall, which: EndOfRelationship, name: &str) -> Result<Option<Place>, Failure> {
+fn instance(call: &OperationCall, which: EndOfRelationship, name: &str) -> Result<Option<CtxAttribute>, CtxError> {
     let instance = &end(call, which)?.instance;
     Ok(Some(match name {
-        "runtime_properties" => Place::RuntimeProperties(which),
-        "relationships" => Place::Outside(Question::Relationships(which)),
-        "node" => Place::Node(which),
-        "update" => Place::Function(Function::Update(which)),
-        "refresh" => Place::Function(Function::Refresh(which)),
-        "host_ip" => Place::Value(host_ip(instance)?),
-        "id" => Place::Value(json!(instance.id)),
-        "index" => Place::Value(json!(instance.index)),
-        "scaling_groups" => Place::Value(scaling_groups(instance)),
-        "system_properties" => Place::Value(Value::Object(instance.system_properties.clone())),
-        "drift" => Place::Value(drift(instance)),
+        "runtime_properties" => CtxAttribute::RuntimeProperties(which),
+        "relationships" => CtxAttribute::Query(ManagerQuery::Relationships(which)),
+        "node" => CtxAttribute::Node(which),
+        "update" => CtxAttribute::Function(Function::Update(which)),
+        "refresh" => CtxAttribute::Function(Function::Refresh(which)),
+        "host_ip" => CtxAttribute::Value(host_ip(instance)?),
+        "id" => CtxAttribute::Value(json!(instance.id)),
+        "index" => CtxAttribute::Value(json!(instance.index)),
+        "scaling_groups" => CtxAttribute::Value(scaling_groups(instance)),
+        "system_properties" => CtxAttribute::Value(Value::Object(instance.system_properties.clone())),
+        "drift" => CtxAttribute::Value(drift(instance)),
         _ => return Ok(None),
     }))
 }
 
-/// The other end of a relationship: all that is known of it.
-pub(crate) fn related(end: &End) -> Value {
+/// Returns all known fields of the other end of a relationship.
+pub(crate) fn related_to_json(end: &NodeWithInstance) -> Value {
     let NodeView { id, .. } = &end.node;
     let names = ["type", "type_hierarchy", "properties", "number_of_instances"];
-    let mut about: Map<String, Value> = names
+    let mut node_fields: Map<String, Value> = names
         .into_iter()
         .filter_map(|name| Some((name.to_owned(), node(end, name)?)))
         .collect();
-    about.insert("id".into(), json!(id));
-    about.insert("name".into(), json!(id));
+    node_fields.insert("id".into(), json!(id));
+    node_fields.insert("name".into(), json!(id));
     let instance = &end.instance;
     json!({
-        "node": about,
+        "node": node_fields,
         "instance": {
             "id": instance.id, "index": instance.index, "host_ip": instance.host_ip,
             "runtime_properties": instance.runtime_properties, "scaling_groups": scaling_groups(instance),
@@ -334,14 +347,14 @@ pub(crate) fn related(end: &End) -> Value {
     })
 }
 
-/// Names by id.
+/// Returns the names of the instance's scaling groups by ID.
 fn scaling_groups(instance: &InstanceView) -> Value {
     let groups = instance.scaling_groups.iter();
     let named = groups.filter_map(|group| Some((group["id"].as_str()?.to_owned(), group["name"].clone())));
     Value::Object(named.collect())
 }
 
-/// What the last check found that differs from the blueprint.
+/// Returns the configuration drift that the last check found.
 fn drift(instance: &InstanceView) -> Value {
     let found = instance.system_properties.get("configuration_drift");
     match found {
@@ -350,11 +363,12 @@ fn drift(instance: &InstanceView) -> Value {
     }
 }
 
-/// A script that went on with an empty address would do harm with it.
-fn host_ip(instance: &InstanceView) -> Result<Value, Failure> {
+/// Returns the host's IP address. A missing address is an error, because a script that continued with an empty address
+/// could do damage.
+fn host_ip(instance: &InstanceView) -> Result<Value, CtxError> {
     let missing = || {
         let id = &instance.id;
-        Failure::non_recoverable(match &instance.host_id {
+        CtxError::non_recoverable(match &instance.host_id {
             Some(host) => {
                 format!("node instance {id} has no host_ip: its host {host} has no property or runtime property ip")
             }
@@ -364,8 +378,8 @@ fn host_ip(instance: &InstanceView) -> Result<Value, Failure> {
     instance.host_ip.as_ref().map(|ip| json!(ip)).ok_or_else(missing)
 }
 
-fn properties(which: EndOfRelationship, name: &str) -> Option<Place> {
-    Some(Place::Function(match name {
+fn properties(which: EndOfRelationship, name: &str) -> Option<CtxAttribute> {
+    Some(CtxAttribute::Function(match name {
         "get" => Function::PropertiesGet(which),
         "pop" => Function::PropertiesPop(which),
         "update" => Function::PropertiesUpdate(which),

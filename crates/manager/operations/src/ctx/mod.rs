@@ -1,19 +1,19 @@
-//! The `ctx` object of a running operation: what scripts read, set and ask for (docs/scripts.md#the-ctx-command).
+//! The `ctx` object of a running operation, which scripts read, modify and call (docs/scripts.md#the-ctx-command).
 //!
-//! Pure: a request is answered from memory, or turned into an [`Effect`] that the session carries out. Requests name a path
-//! through the object, one word per argument; templates walk through the same object.
+//! This module does no I/O. A request is either served from memory or turned into an [`Effect`] that the session
+//! executes. The arguments of a request form an attribute path through the object. Templates access the same object.
 
 mod arguments;
 mod attributes;
 mod model;
 mod path;
-mod question;
+mod query;
 pub(crate) mod template;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use arguments::Failure;
-pub(crate) use attributes::related;
-pub(crate) use model::read;
-pub use model::{Answer, CtxModel, Dirty, Effect, Step, Verdict};
-pub use question::Question;
+pub(crate) use arguments::CtxError;
+pub(crate) use attributes::related_to_json;
+pub(crate) use model::select_value;
+pub use model::{CtxModel, CtxResponse, DeclaredOutcome, DirtyProperties, Effect, Step};
+pub use query::ManagerQuery;

@@ -1,12 +1,12 @@
-//! The state of a running operation's `ctx` and the answers to requests.
+//! The state of a running operation's `ctx`, and the handling of requests.
 
 use serde_json::{Map, Value, json};
 
-use super::arguments::{Arguments, Failure};
-use super::attributes::{Function, Place};
+use super::arguments::{Arguments, CtxError};
+use super::attributes::{CtxAttribute, Function};
 use super::path;
-use super::question::Question;
-use crate::call::{End, EndOfRelationship, OperationCall};
+use super::query::ManagerQuery;
+use crate::call::{EndOfRelationship, NodeWithInstance, OperationCall};
 use crate::outcome::OperationError;
 use crate::python_text;
 use crate::services::Origin;
@@ -16,138 +16,128 @@ use crate::services::Origin;
 pub struct CtxModel {
     call: OperationCall,
     stored: Vec<(EndOfRelationship, Map<String, Value>)>,
-    verdict: Verdict,
-    /// Set by `ctx operation retry`, which leaves the script running and the verdict open.
+    declared: DeclaredOutcome,
+    /// Set by `ctx operation retry`, which does not stop the script or change `declared`.
     retry: Option<(String, Option<f64>)>,
 }
 
-/// What the script said about its own outcome.
+/// The outcome that the script declared through `ctx`.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Verdict {
-    /// Nothing.
-    Open,
+pub enum DeclaredOutcome {
+    /// The script has not declared an outcome.
+    Undeclared,
     /// `ctx returns`.
     Returned(Value),
     /// `ctx abort-operation`.
     Aborted(String),
     /// `ctx retry-operation` or `ctx operation retry`.
     Retry {
-        /// For people.
         message: String,
         /// Seconds before the next attempt.
         retry_after: Option<f64>,
     },
-    /// More than one of these.
-    Illegal,
+    /// The script declared more than one outcome.
+    Conflicting,
 }
 
-/// What a request leads to.
+/// The result of passing a request to the model.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Step {
-    /// An answer.
-    Answer(Answer),
-    /// Something outside has to be done first.
+    /// The response is ready.
+    Respond(CtxResponse),
+    /// The session must perform I/O before it can respond.
     Effect(Effect),
 }
 
-/// The answer to a request.
+/// The response to a `ctx` request.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Answer {
-    /// A value.
+pub enum CtxResponse {
     Result(Value),
-    /// The request failed; the script decides what that means.
+    /// The request failed. The script decides how to handle the error.
     Error {
-        /// Name of the error's class.
+        /// The exception class name.
         type_name: &'static str,
-        /// For people.
         message: String,
     },
-    /// The script asked for the end of the operation: its `ctx` command fails, so that `set -e` ends the script.
+    /// The script aborted the operation or requested a retry. The `ctx` command fails, so `set -e` stops the script.
     Stop {
-        /// For people.
         message: String,
     },
 }
 
-/// What the proxy does for a request.
+/// The I/O that the session performs for a request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Effect {
     /// Record a log line.
     Log {
-        /// debug, info, warning, error or critical.
+        /// One of debug, info, warning, error and critical.
         level: &'static str,
-        /// The line.
         text: String,
     },
     /// Record an event.
     Event(String),
-    /// Write an instance's runtime properties back now, then [`CtxModel::written`].
-    Write(Dirty),
-    /// Read an instance's record again, then [`CtxModel::refreshed`].
+    /// Write an instance's runtime properties back now, then call [`CtxModel::mark_written`].
+    Write(DirtyProperties),
+    /// Reload an instance from the database, then call [`CtxModel::apply_refresh`].
     Refresh(EndOfRelationship),
-    /// Answer with a file's content as text.
+    /// Return a file's content as a string.
     GetResource {
-        /// The resource.
         path: String,
-        /// Whose file it has to be.
+        /// The locations in which to look for the file.
         origin: Origin,
-        /// What to fill it in with, if it is a template.
+        /// The template variables, if the file should be rendered.
         template: Option<Map<String, Value>>,
     },
-    /// Put a file on this machine's disk and answer with its path.
+    /// Download a file to the local disk and return its path.
     DownloadResource {
-        /// The resource.
         path: String,
-        /// Where to; chosen by the proxy if the script does not care.
+        /// The destination. If it is `None`, the session chooses a temporary path.
         target: Option<String>,
-        /// What to fill it in with, if it is a template.
+        /// The template variables, if the file should be rendered.
         template: Option<Map<String, Value>>,
     },
-    /// Put all files below a folder on this machine's disk and answer with the path of theirs.
+    /// Download a directory to the local disk and return its path.
     DownloadDirectory {
-        /// The folder.
         path: String,
-        /// Where to.
+        /// The destination.
         target: Option<String>,
     },
-    /// Give a file of this machine to the deployment.
+    /// Upload a local file to the deployment's resources.
     UploadFile {
-        /// Its path among the deployment's files.
+        /// The path within the deployment's resources.
         target: String,
-        /// Its path here.
+        /// The local path.
         source: String,
-        /// When it was modified.
+        /// The modification time.
         modified: Option<String>,
     },
-    /// Remove a file of the deployment.
+    /// Delete a file from the deployment's resources.
     DeleteFile(String),
-    /// Answer with a value that is asked for, or with what `rest` leads to in it.
-    Ask {
-        /// What is asked.
-        question: Question,
-        /// The words behind it.
+    /// Run a query, and return its result or the part of it that `rest` selects.
+    Query {
+        query: ManagerQuery,
+        /// The remaining arguments of the request.
         rest: Vec<Value>,
     },
 }
 
-/// Runtime properties that differ from the record.
+/// Runtime properties that differ from those in the database.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Dirty {
-    /// Which instance of the operation.
+pub struct DirtyProperties {
+    /// The instance of the operation that was changed.
     pub end: EndOfRelationship,
-    /// Its id.
     pub instance_id: String,
     /// The version that the changes are based on.
     pub version: i32,
-    /// All of its runtime properties.
+    /// All runtime properties of the instance, including unchanged ones.
     pub runtime_properties: Map<String, Value>,
 }
 
-pub(super) const ILLEGAL: &str = "ctx may only abort or return once";
-pub(super) const READ_ONLY: &str = "Cannot override read only properties";
+pub(super) const MULTIPLE_OUTCOMES_MESSAGE: &str = "ctx may only abort or return once";
+pub(super) const READ_ONLY_MESSAGE: &str = "Cannot override read only properties";
 
 impl CtxModel {
-    /// The object at the start of an operation.
+    /// Creates the model at the start of an operation.
     pub fn new(call: OperationCall) -> Self {
         let ends = [
             EndOfRelationship::Own,
@@ -161,55 +151,56 @@ impl CtxModel {
         Self {
             call,
             stored,
-            verdict: Verdict::Open,
+            declared: DeclaredOutcome::Undeclared,
             retry: None,
         }
     }
 
-    /// Answers one request.
+    /// Handles one request.
     pub fn handle(&mut self, arguments: &[Value]) -> Step {
-        match self.walk(arguments) {
+        match self.evaluate(arguments) {
             Ok(step) => step,
-            Err(Failure { type_name, message }) => Step::Answer(Answer::Error { type_name, message }),
+            Err(CtxError { type_name, message }) => Step::Respond(CtxResponse::Error { type_name, message }),
         }
     }
 
-    /// What the script said about the outcome.
-    pub fn verdict(&self) -> Verdict {
-        match (&self.verdict, &self.retry) {
-            (Verdict::Open | Verdict::Returned(_), Some((message, retry_after))) => Verdict::Retry {
-                message: message.clone(),
-                retry_after: *retry_after,
-            },
-            (verdict, _) => verdict.clone(),
+    /// Returns the outcome that the script declared.
+    pub fn declared(&self) -> DeclaredOutcome {
+        match (&self.declared, &self.retry) {
+            (DeclaredOutcome::Undeclared | DeclaredOutcome::Returned(_), Some((message, retry_after))) => {
+                DeclaredOutcome::Retry {
+                    message: message.clone(),
+                    retry_after: *retry_after,
+                }
+            }
+            (declared, _) => declared.clone(),
         }
     }
 
-    /// The instances whose runtime properties differ from the record.
-    pub fn dirty(&self) -> Vec<Dirty> {
+    /// Returns the instances whose runtime properties differ from those in the database.
+    pub fn dirty(&self) -> Vec<DirtyProperties> {
         self.stored
             .iter()
             .filter_map(|(which, _)| self.dirty_end(*which))
             .collect()
     }
 
-    /// What the operation was told.
     pub(crate) fn call(&self) -> &OperationCall {
         &self.call
     }
 
-    /// Takes an instance as it stands in the record now.
-    pub(crate) fn refreshed(&mut self, which: EndOfRelationship, now: End) {
+    /// Replaces an instance with its current state from the database.
+    pub(crate) fn apply_refresh(&mut self, which: EndOfRelationship, current: NodeWithInstance) {
         if let Some((_, stored)) = self.stored.iter_mut().find(|(end, _)| *end == which) {
-            stored.clone_from(&now.instance.runtime_properties);
+            stored.clone_from(&current.instance.runtime_properties);
         }
         if let Some(end) = self.call.subject.end_mut(which) {
-            *end = now;
+            *end = current;
         }
     }
 
-    /// The runtime properties of `dirty` are in the record now, under `version`.
-    pub fn written(&mut self, dirty: Dirty, version: i32) {
+    /// Records that the runtime properties in `dirty` were stored as `version`.
+    pub fn mark_written(&mut self, dirty: DirtyProperties, version: i32) {
         if let Some(end) = self.call.subject.end_mut(dirty.end) {
             end.instance.version = version;
         }
@@ -218,24 +209,24 @@ impl CtxModel {
         }
     }
 
-    /// The error for a verdict that no result may follow.
-    pub(crate) fn verdict_error(verdict: &Verdict) -> Option<OperationError> {
+    /// Returns the error for a declared outcome that fails the operation.
+    pub(crate) fn declared_error(declared: &DeclaredOutcome) -> Option<OperationError> {
         use crate::outcome::ErrorKind;
-        match verdict {
-            Verdict::Open | Verdict::Returned(_) => None,
-            Verdict::Illegal => Some(OperationError::non_recoverable(ILLEGAL)),
-            Verdict::Aborted(message) => Some(OperationError::non_recoverable(message)),
-            Verdict::Retry { message, retry_after } => Some(OperationError {
+        match declared {
+            DeclaredOutcome::Undeclared | DeclaredOutcome::Returned(_) => None,
+            DeclaredOutcome::Conflicting => Some(OperationError::non_recoverable(MULTIPLE_OUTCOMES_MESSAGE)),
+            DeclaredOutcome::Aborted(message) => Some(OperationError::non_recoverable(message)),
+            DeclaredOutcome::Retry { message, retry_after } => Some(OperationError {
                 retry_after: *retry_after,
                 ..OperationError::new(ErrorKind::Retry, "OperationRetry", message)
             }),
         }
     }
 
-    fn dirty_end(&self, which: EndOfRelationship) -> Option<Dirty> {
+    fn dirty_end(&self, which: EndOfRelationship) -> Option<DirtyProperties> {
         let (_, stored) = self.stored.iter().find(|(end, _)| *end == which)?;
         let instance = &self.call.subject.end(which)?.instance;
-        (*stored != instance.runtime_properties).then(|| Dirty {
+        (*stored != instance.runtime_properties).then(|| DirtyProperties {
             end: which,
             instance_id: instance.id.clone(),
             version: instance.version,
@@ -243,34 +234,34 @@ impl CtxModel {
         })
     }
 
-    fn walk(&mut self, arguments: &[Value]) -> Result<Step, Failure> {
-        let mut place = Place::Root;
+    fn evaluate(&mut self, arguments: &[Value]) -> Result<Step, CtxError> {
+        let mut attribute = CtxAttribute::Root;
         let mut rest = arguments;
-        while let [word, tail @ ..] = rest {
-            let next = match word {
-                Value::String(word) => place.attribute(&self.call, word)?,
+        while let [arg, tail @ ..] = rest {
+            let next = match arg {
+                Value::String(arg) => attribute.attribute(&self.call, arg)?,
                 _ => None,
             };
             let Some(next) = next else { break };
-            place = next;
+            attribute = next;
             rest = tail;
         }
-        match place {
-            Place::Function(function) => self.call_function(function, rest),
-            Place::RuntimeProperties(which) => self.runtime_properties(which, rest),
-            Place::Value(value @ Value::Object(_)) => read(value, rest).map(result),
-            Place::Value(value) if rest.is_empty() => Ok(result(value)),
-            Place::Outside(question) => Ok(Step::Effect(Effect::Ask {
-                question,
+        match attribute {
+            CtxAttribute::Function(function) => self.call_function(function, rest),
+            CtxAttribute::RuntimeProperties(which) => self.runtime_properties(which, rest),
+            CtxAttribute::Value(value @ Value::Object(_)) => select_value(value, rest).map(result),
+            CtxAttribute::Value(value) if rest.is_empty() => Ok(result(value)),
+            CtxAttribute::Query(query) => Ok(Step::Effect(Effect::Query {
+                query,
                 rest: rest.to_vec(),
             })),
-            // In the original it is a text with attributes.
-            Place::Plugin if rest.is_empty() => Ok(result(json!(self.call.plugin.name))),
+            // In Cloudify, `ctx.plugin` is a string that also has attributes.
+            CtxAttribute::Plugin if rest.is_empty() => Ok(result(json!(self.call.plugin.name))),
             _ => Err(cannot_process(rest, arguments)),
         }
     }
 
-    fn runtime_properties(&mut self, which: EndOfRelationship, rest: &[Value]) -> Result<Step, Failure> {
+    fn runtime_properties(&mut self, which: EndOfRelationship, rest: &[Value]) -> Result<Step, CtxError> {
         let properties = self.properties_mut(which)?;
         match rest {
             [] => Ok(result(Value::Object(properties.clone()))),
@@ -279,43 +270,43 @@ impl CtxModel {
                 value
                     .cloned()
                     .map(result)
-                    .map_err(|error| Failure::runtime(error.to_string()))
+                    .map_err(|error| CtxError::runtime(error.to_string()))
             }
             [key, value] => path::set(properties, &python_text::display(key), value.clone())
                 .map(|()| result(Value::Null))
-                .map_err(|error| Failure::runtime(error.to_string())),
-            _ => Err(Failure::runtime("Illegal argument while accessing dict")),
+                .map_err(|error| CtxError::runtime(error.to_string())),
+            _ => Err(CtxError::runtime("Illegal argument while accessing dict")),
         }
     }
 
-    fn properties_mut(&mut self, which: EndOfRelationship) -> Result<&mut Map<String, Value>, Failure> {
+    fn properties_mut(&mut self, which: EndOfRelationship) -> Result<&mut Map<String, Value>, CtxError> {
         let end = self
             .call
             .subject
             .end_mut(which)
-            .ok_or_else(|| Failure::runtime("there is no such node instance"))?;
+            .ok_or_else(|| CtxError::runtime("there is no such node instance"))?;
         Ok(&mut end.instance.runtime_properties)
     }
 
-    fn call_function(&mut self, function: Function, words: &[Value]) -> Result<Step, Failure> {
-        // A mapping as the only word is the value, not a list of named arguments, which would be an error.
-        if let (Function::Returns, [value]) = (function, words) {
+    fn call_function(&mut self, function: Function, args: &[Value]) -> Result<Step, CtxError> {
+        // A mapping as the only argument is the return value. Treating it as keyword arguments would cause an error.
+        if let (Function::Returns, [value]) = (function, args) {
             return self.returns(value.clone());
         }
-        let arguments = Arguments::of(function, words)?;
+        let arguments = Arguments::bind(function, args)?;
         let effect = match function {
             Function::Returns => return self.returns(arguments.required("value")?),
             Function::AbortOperation => {
                 let message = arguments.message();
-                return self.conclude(Verdict::Aborted(message.clone()), message);
+                return self.stop_with(DeclaredOutcome::Aborted(message.clone()), message);
             }
             Function::RetryOperation => {
                 let (message, retry_after) = arguments.retry();
-                let verdict = Verdict::Retry {
+                let declared = DeclaredOutcome::Retry {
                     message: message.clone(),
                     retry_after,
                 };
-                return self.conclude(verdict, message);
+                return self.stop_with(declared, message);
             }
             Function::Retry => {
                 self.retry = Some(arguments.retry());
@@ -339,7 +330,7 @@ impl CtxModel {
                     .optional("force")
                     .is_some_and(|force| !python_text::is_falsy(&force));
                 if !force && self.dirty_end(which).is_some() {
-                    return Err(Failure::non_recoverable(
+                    return Err(CtxError::non_recoverable(
                         "runtime_properties are dirty: refreshing now would destroy local changes",
                     ));
                 }
@@ -349,9 +340,9 @@ impl CtxModel {
             | Function::PropertiesPop(_)
             | Function::PropertiesUpdate(_)
             | Function::PropertiesClear(_) => return self.properties_method(function, &arguments),
-            _ => match question(function, &arguments) {
-                Some(question) => Effect::Ask {
-                    question,
+            _ => match query(function, &arguments) {
+                Some(query) => Effect::Query {
+                    query,
                     rest: Vec::new(),
                 },
                 None => file_effect(function, &arguments)?,
@@ -360,7 +351,7 @@ impl CtxModel {
         Ok(Step::Effect(effect))
     }
 
-    fn properties_method(&mut self, function: Function, arguments: &Arguments) -> Result<Step, Failure> {
+    fn properties_method(&mut self, function: Function, arguments: &Arguments) -> Result<Step, CtxError> {
         let value = match function {
             Function::PropertiesGet(which) => {
                 let found = self.properties_mut(which)?.get(&arguments.text("key")?).cloned();
@@ -369,7 +360,7 @@ impl CtxModel {
             Function::PropertiesPop(which) => {
                 let key = arguments.text("key")?;
                 let removed = self.properties_mut(which)?.shift_remove(&key);
-                let missing = || Failure {
+                let missing = || CtxError {
                     type_name: "KeyError",
                     message: format!("'{key}'"),
                 };
@@ -383,39 +374,39 @@ impl CtxModel {
                 self.properties_mut(which)?.clear();
                 Value::Null
             }
-            other => return Err(Failure::runtime(format!("{other:?} is not a mapping method"))),
+            other => return Err(CtxError::runtime(format!("{other:?} is not a mapping method"))),
         };
         Ok(result(value))
     }
 
-    fn returns(&mut self, value: Value) -> Result<Step, Failure> {
-        if self.verdict != Verdict::Open {
-            self.verdict = Verdict::Illegal;
-            return Err(Failure::runtime(ILLEGAL));
+    fn returns(&mut self, value: Value) -> Result<Step, CtxError> {
+        if self.declared != DeclaredOutcome::Undeclared {
+            self.declared = DeclaredOutcome::Conflicting;
+            return Err(CtxError::runtime(MULTIPLE_OUTCOMES_MESSAGE));
         }
-        // Returning nothing leaves the verdict open, as it does in the original.
+        // As in Cloudify, returning null does not count as declaring an outcome.
         if !value.is_null() {
-            self.verdict = Verdict::Returned(value);
+            self.declared = DeclaredOutcome::Returned(value);
         }
         Ok(result(Value::Null))
     }
 
-    fn conclude(&mut self, verdict: Verdict, message: String) -> Result<Step, Failure> {
-        if self.verdict != Verdict::Open {
-            self.verdict = Verdict::Illegal;
-            return Err(Failure::runtime(ILLEGAL));
+    fn stop_with(&mut self, declared: DeclaredOutcome, message: String) -> Result<Step, CtxError> {
+        if self.declared != DeclaredOutcome::Undeclared {
+            self.declared = DeclaredOutcome::Conflicting;
+            return Err(CtxError::runtime(MULTIPLE_OUTCOMES_MESSAGE));
         }
-        self.verdict = verdict;
-        Ok(Step::Answer(Answer::Stop { message }))
+        self.declared = declared;
+        Ok(Step::Respond(CtxResponse::Stop { message }))
     }
 }
 
 fn result(value: Value) -> Step {
-    Step::Answer(Answer::Result(value))
+    Step::Respond(CtxResponse::Result(value))
 }
 
-/// What the words after a value lead to in it.
-pub(crate) fn read(value: Value, rest: &[Value]) -> Result<Value, Failure> {
+/// Returns the part of a value that the remaining arguments select.
+pub(crate) fn select_value(value: Value, rest: &[Value]) -> Result<Value, CtxError> {
     let (map, rest) = match (value, rest) {
         (value, []) => return Ok(value),
         (Value::Object(map), rest) => (map, rest),
@@ -424,27 +415,27 @@ pub(crate) fn read(value: Value, rest: &[Value]) -> Result<Value, Failure> {
     match rest {
         [key] => path::get(&map, &python_text::display(key))
             .cloned()
-            .map_err(|error| Failure::runtime(error.to_string())),
-        [word, key, default @ ..] if word == "get" && default.len() < 2 => {
+            .map_err(|error| CtxError::runtime(error.to_string())),
+        [arg, key, default @ ..] if arg == "get" && default.len() < 2 => {
             let found = map.get(&python_text::display(key));
             Ok(found.or(default.first()).cloned().unwrap_or(Value::Null))
         }
-        [_, _] => Err(Failure::non_recoverable(READ_ONLY)),
-        _ => Err(Failure::runtime("Illegal argument while accessing dict")),
+        [_, _] => Err(CtxError::non_recoverable(READ_ONLY_MESSAGE)),
+        _ => Err(CtxError::runtime("Illegal argument while accessing dict")),
     }
 }
 
-/// What a function asks, if it only asks.
-pub(super) fn question(function: Function, arguments: &Arguments) -> Option<Question> {
+/// Returns the query for a function that only reads data from the manager.
+pub(super) fn query(function: Function, arguments: &Arguments) -> Option<ManagerQuery> {
     let text = |name: &str| arguments.optional_text(name);
     let network = || text("network").unwrap_or_else(|| "default".into());
     Some(match function {
-        Function::GetCapabilities => Question::Capabilities,
-        Function::GetOperation => Question::Operation,
-        Function::GetExecution => Question::Execution(text("execution_id")),
-        Function::GetManagers => Question::Managers(network()),
-        Function::GetBrokers => Question::Brokers(network()),
-        Function::GetConfig => Question::Configuration {
+        Function::GetCapabilities => ManagerQuery::Capabilities,
+        Function::GetOperation => ManagerQuery::Operation,
+        Function::GetExecution => ManagerQuery::Execution(text("execution_id")),
+        Function::GetManagers => ManagerQuery::Managers(network()),
+        Function::GetBrokers => ManagerQuery::Brokers(network()),
+        Function::GetConfig => ManagerQuery::Configuration {
             name: text("name"),
             scope: text("scope"),
         },
@@ -452,7 +443,7 @@ pub(super) fn question(function: Function, arguments: &Arguments) -> Option<Ques
     })
 }
 
-fn file_effect(function: Function, arguments: &Arguments) -> Result<Effect, Failure> {
+fn file_effect(function: Function, arguments: &Arguments) -> Result<Effect, CtxError> {
     let text = |name: &str| arguments.text(name);
     let template = || arguments.template_variables().map(Some);
     let get = |origin, template| {
@@ -483,15 +474,15 @@ fn file_effect(function: Function, arguments: &Arguments) -> Result<Effect, Fail
             modified: arguments.optional_text("src_file_mtime"),
         }),
         Function::DeleteDeploymentFile => Ok(Effect::DeleteFile(text("file_path")?)),
-        other => Err(Failure::runtime(format!("{other:?} is not a file operation"))),
+        other => Err(CtxError::runtime(format!("{other:?} is not a file operation"))),
     }
 }
 
-fn cannot_process(rest: &[Value], arguments: &[Value]) -> Failure {
+fn cannot_process(rest: &[Value], arguments: &[Value]) -> CtxError {
     let all = python_text::display(&json!(arguments));
     match rest.first() {
-        Some(word) => Failure::runtime(format!("{} cannot be processed in {all}", python_text::display(word))),
-        None => Failure {
+        Some(arg) => CtxError::runtime(format!("{} cannot be processed in {all}", python_text::display(arg))),
+        None => CtxError {
             type_name: "TypeError",
             message: format!("{all} names an object that has no JSON form"),
         },

@@ -1,13 +1,13 @@
-//! Paths into nested values: `a.b[2].c`.
+//! Paths into nested values, such as `a.b[2].c`.
 
 use serde_json::{Map, Value};
 
-/// The path leads nowhere.
+/// The path does not exist in the value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("illegal path: {0}")]
 pub(crate) struct IllegalPath(String);
 
-/// The value at `path`.
+/// Returns the value at `path`.
 pub(crate) fn get<'a>(root: &'a Map<String, Value>, path: &str) -> Result<&'a Value, IllegalPath> {
     let illegal = || IllegalPath(path.to_owned());
     let mut segments = path.split('.');
@@ -23,21 +23,21 @@ pub(crate) fn get<'a>(root: &'a Map<String, Value>, path: &str) -> Result<&'a Va
 }
 
 fn step<'a>(map: &'a Map<String, Value>, segment: &str) -> Option<&'a Value> {
-    match indexed(segment) {
+    match parse_index(segment) {
         Some((name, index)) => map.get(name)?.as_array()?.get(index),
         None => map.get(segment),
     }
 }
 
-/// Sets the value at `path`; mappings that are missing on the way are made. The last word is always a key, also when it
-/// looks like an index: that is how the original behaves.
+/// Sets the value at `path`, and creates missing intermediate mappings. As in Cloudify, the last segment is always a
+/// key, even if it looks like an index.
 pub(crate) fn set(root: &mut Map<String, Value>, path: &str, value: Value) -> Result<(), IllegalPath> {
     let illegal = || IllegalPath(path.to_owned());
     let mut segments: Vec<&str> = path.split('.').collect();
     let last = segments.pop().unwrap_or_default();
     let mut current = root;
     for segment in segments {
-        let next = match indexed(segment) {
+        let next = match parse_index(segment) {
             Some((name, index)) => current
                 .get_mut(name)
                 .and_then(Value::as_array_mut)
@@ -50,8 +50,8 @@ pub(crate) fn set(root: &mut Map<String, Value>, path: &str, value: Value) -> Re
     Ok(())
 }
 
-/// `name[3]` as name and index.
-fn indexed(segment: &str) -> Option<(&str, usize)> {
+/// Splits `name[3]` into the name and the index.
+fn parse_index(segment: &str) -> Option<(&str, usize)> {
     let (name, index) = segment.strip_suffix(']')?.rsplit_once('[')?;
     if name.is_empty() || index.is_empty() || !index.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn sets_and_makes_what_is_missing() {
+    fn set_creates_missing_mappings() {
         let mut root = map(json!({"list": [{}], "text": "t"}));
         set(&mut root, "a.b.c", json!(1)).unwrap();
         set(&mut root, "list[0].x", json!(2)).unwrap();
@@ -106,7 +106,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_set_is_read_back(path in "[a-z]{1,3}(\\.[a-z]{1,3}){0,3}", number in any::<i64>()) {
+        fn get_returns_the_value_that_was_set(path in "[a-z]{1,3}(\\.[a-z]{1,3}){0,3}", number in any::<i64>()) {
             let mut root = Map::new();
             set(&mut root, &path, json!(number)).unwrap();
             prop_assert_eq!(get(&root, &path).unwrap(), &json!(number));

@@ -1,4 +1,5 @@
-//! Files that are filled in: Jinja2 as Python has it, with `ctx` among the variables. Pure, and may take its time.
+//! Renders Jinja2 templates as Python does, with `ctx` as a variable. Rendering does no I/O of its own, but may be
+//! slow.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,50 +8,55 @@ use minijinja::value::{Object, ObjectRepr, Serde};
 use minijinja::{AutoEscape, Environment, Error, ErrorKind, State, Value};
 use serde_json::Map;
 
-use super::arguments::{Arguments, Failure};
-use super::attributes::Place;
-use super::model::question;
-use super::question::Question;
+use super::arguments::{Arguments, CtxError};
+use super::attributes::CtxAttribute;
+use super::model::query;
+use super::query::ManagerQuery;
 use crate::call::OperationCall;
 
-/// Bounds both the work and the memory of one template: about a second, and 64 bytes for each.
+/// Limits the CPU time and memory of one template to about one second and 64 bytes per unit of fuel.
 const FUEL: u64 = 2_000_000;
-/// The largest template.
-const LARGEST: usize = 16 * 1024 * 1024;
+pub(crate) const ERROR_TYPE: &str = "TemplateError";
+/// Maximum size of a template.
+const MAX_TEMPLATE_BYTES: usize = 16 * 1024 * 1024;
 
-/// Answers what lies outside of the operation. It may wait.
-pub(crate) type Ask = Arc<dyn Fn(&Question) -> Result<serde_json::Value, Failure> + Send + Sync>;
+/// Callback that runs a query for a template. It may block.
+pub(crate) type QueryHandler = Arc<dyn Fn(&ManagerQuery) -> Result<serde_json::Value, CtxError> + Send + Sync>;
 
-/// Whether a file holds something to fill in; others are left as they are, byte by byte.
+/// Returns whether a file contains template syntax. Other files are passed through unchanged.
 pub(crate) fn is_template(content: &[u8]) -> bool {
     content.windows(2).any(|pair| matches!(pair, b"{{" | b"{#" | b"{%"))
 }
 
-/// Fills in a template.
+pub(crate) fn failure(path: &str, reason: &dyn fmt::Display) -> CtxError {
+    CtxError {
+        type_name: ERROR_TYPE,
+        message: format!("failed to render template {path}: {reason}"),
+    }
+}
+
+/// Renders a template. It can overflow the stack, so only [`crate::render`] calls it.
 pub(crate) fn render(
     path: &str,
     content: &[u8],
     variables: Map<String, serde_json::Value>,
     call: OperationCall,
-    ask: Ask,
-) -> Result<String, Failure> {
-    let failed = |why: &dyn fmt::Display| Failure {
-        type_name: "TemplateError",
-        message: format!("failed to render template {path}: {why}"),
-    };
-    if content.len() > LARGEST {
-        return Err(failed(&format_args!("it is larger than {LARGEST} bytes")));
+    query_handler: QueryHandler,
+) -> Result<String, CtxError> {
+    let failed = |reason: &dyn fmt::Display| failure(path, reason);
+    if content.len() > MAX_TEMPLATE_BYTES {
+        return Err(failed(&format_args!("it is larger than {MAX_TEMPLATE_BYTES} bytes")));
     }
     let text = std::str::from_utf8(content).map_err(|error| failed(&error))?;
     let mut environment = Environment::new();
     minijinja_contrib::add_to_environment(&mut environment);
     environment.set_auto_escape_callback(|_| AutoEscape::None);
-    environment.set_unknown_method_callback(method_of_python);
+    environment.set_unknown_method_callback(call_python_method);
     environment.set_fuel(Some(FUEL));
-    let ctx = Part {
+    let ctx = CtxObject {
         call: Arc::new(call),
-        place: Place::Root,
-        asker: ask,
+        attribute: CtxAttribute::Root,
+        query_handler,
     };
     let variables = variables
         .into_iter()
@@ -66,78 +72,78 @@ pub(crate) fn render(
         })
 }
 
-/// Methods that values have in Python.
-fn method_of_python(state: &mut State<'_, '_>, value: &Value, method: &str, words: &[Value]) -> Result<Value, Error> {
-    // `ctx.capabilities` is its own mapping here.
-    if method == "get_all" && words.is_empty() {
+/// Implements Python's methods on template values.
+fn call_python_method(state: &mut State<'_, '_>, value: &Value, method: &str, args: &[Value]) -> Result<Value, Error> {
+    // In templates, `ctx.capabilities` is already the mapping that `get_all` returns.
+    if method == "get_all" && args.is_empty() {
         return Ok(value.clone());
     }
-    minijinja_contrib::pycompat::unknown_method_callback(state, value, method, words)
+    minijinja_contrib::pycompat::unknown_method_callback(state, value, method, args)
 }
 
-/// A part of `ctx` that has no value of its own.
-struct Part {
+/// A template object for an attribute of `ctx` that is not a plain value.
+struct CtxObject {
     call: Arc<OperationCall>,
-    place: Place,
-    asker: Ask,
+    attribute: CtxAttribute,
+    query_handler: QueryHandler,
 }
 
-impl fmt::Debug for Part {
+impl fmt::Debug for CtxObject {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.place {
-            Place::Plugin => formatter.write_str(&self.call.plugin.name),
-            _ => write!(formatter, "<ctx: {:?}>", self.place),
+        match self.attribute {
+            CtxAttribute::Plugin => formatter.write_str(&self.call.plugin.name),
+            _ => write!(formatter, "<ctx: {:?}>", self.attribute),
         }
     }
 }
 
-impl Part {
-    fn at(&self, place: Place) -> Result<Value, Failure> {
-        Ok(match place {
-            Place::Value(value) => Value::from(Serde(value)),
-            Place::Outside(question) => Value::from(Serde((self.asker)(&question)?)),
-            Place::RuntimeProperties(which) => {
+impl CtxObject {
+    fn resolve(&self, attribute: CtxAttribute) -> Result<Value, CtxError> {
+        Ok(match attribute {
+            CtxAttribute::Value(value) => Value::from(Serde(value)),
+            CtxAttribute::Query(manager_query) => Value::from(Serde((self.query_handler)(&manager_query)?)),
+            CtxAttribute::RuntimeProperties(which) => {
                 let end = self.call.subject.end(which);
                 Value::from(Serde(end.map(|end| &end.instance.runtime_properties)))
             }
-            place => Value::from_object(Self {
+            attribute => Value::from_object(Self {
                 call: Arc::clone(&self.call),
-                place,
-                asker: Arc::clone(&self.asker),
+                attribute,
+                query_handler: Arc::clone(&self.query_handler),
             }),
         })
     }
 
-    fn ask(&self, name: &str, words: &[Value]) -> Result<Value, Failure> {
-        let refused = || Failure::runtime(format!("{name} can't be called in a template"));
-        let Some(Place::Function(function)) = self.place.attribute(&self.call, name)? else {
-            return Err(refused());
+    fn call_query_function(&self, name: &str, args: &[Value]) -> Result<Value, CtxError> {
+        let rejected = || CtxError::runtime(format!("{name} can't be called in a template"));
+        let Some(CtxAttribute::Function(function)) = self.attribute.attribute(&self.call, name)? else {
+            return Err(rejected());
         };
-        let words: Result<Vec<_>, _> = words.iter().map(serde_json::to_value).collect();
-        let words = words.map_err(|error| Failure::runtime(error.to_string()))?;
-        let question = question(function, &Arguments::of(function, &words)?).ok_or_else(refused)?;
-        self.at(Place::Outside(question))
+        let args: Result<Vec<_>, _> = args.iter().map(serde_json::to_value).collect();
+        let args = args.map_err(|error| CtxError::runtime(error.to_string()))?;
+        let manager_query = query(function, &Arguments::bind(function, &args)?).ok_or_else(rejected)?;
+        self.resolve(CtxAttribute::Query(manager_query))
     }
 }
 
-impl Object for Part {
+impl Object for CtxObject {
     fn repr(self: &Arc<Self>) -> ObjectRepr {
         ObjectRepr::Plain
     }
 
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
-        let found = self.place.attribute(&self.call, key.as_str()?);
-        let value = found.transpose()?.and_then(|place| self.at(place));
-        // An error as a value is raised by whoever uses it.
-        Some(value.unwrap_or_else(|failure| Value::from(raised(failure))))
+        let found = self.attribute.attribute(&self.call, key.as_str()?);
+        let value = found.transpose()?.and_then(|attribute| self.resolve(attribute));
+        // The template engine raises an error value when the template uses it.
+        Some(value.unwrap_or_else(|failure| Value::from(to_template_error(failure))))
     }
 
-    fn call_method(self: &Arc<Self>, _: &mut State<'_, '_>, method: &str, words: &[Value]) -> Result<Value, Error> {
-        self.ask(method, words).map_err(raised)
+    fn call_method(self: &Arc<Self>, _: &mut State<'_, '_>, method: &str, args: &[Value]) -> Result<Value, Error> {
+        self.call_query_function(method, args).map_err(to_template_error)
     }
 }
 
-fn raised(failure: Failure) -> Error {
+fn to_template_error(failure: CtxError) -> Error {
     Error::new(ErrorKind::InvalidOperation, failure.message)
 }
 
@@ -149,25 +155,25 @@ mod tests {
     use super::*;
     use crate::call::Subject;
 
-    fn fill(text: &str) -> Result<String, String> {
+    fn render_str(text: &str) -> Result<String, String> {
         let variables = json!({
             "t": true, "n": null, "f": 1.0, "l": [1, "a", null], "m": {"z": 1, "a": "it's"}, "text": "x\ny",
         });
-        let ask: Ask = Arc::new(|question| match question {
-            Question::Capabilities => Ok(json!({"db_1": {"port": 5432}})),
-            Question::Relationships(_) => {
+        let query_handler: QueryHandler = Arc::new(|query| match query {
+            ManagerQuery::Capabilities => Ok(json!({"db_1": {"port": 5432}})),
+            ManagerQuery::Relationships(_) => {
                 Ok(json!([{"target": {"instance": {"runtime_properties": {"ip": "10.0.0.2"}}}}]))
             }
-            other => Err(Failure::runtime(format!("{other:?} was asked"))),
+            other => Err(CtxError::runtime(format!("{other:?} was asked"))),
         });
         let call = call(Subject::NodeInstance(end("web")));
         let variables = variables.as_object().unwrap().clone();
-        render("a.txt", text.as_bytes(), variables, call, ask).map_err(|failure| failure.message)
+        render("a.txt", text.as_bytes(), variables, call, query_handler).map_err(|failure| failure.message)
     }
 
-    /// What Python's Jinja2 3.1 makes of these.
+    /// The expected values are the output of Python's Jinja2 3.1.
     #[test]
-    fn texts_are_those_of_python() {
+    fn output_matches_python_jinja2() {
         for (template, expected) in [
             (
                 "{{ t }} {{ n }} {{ f }} {{ l }} {{ m }}",
@@ -187,12 +193,12 @@ mod tests {
             ),
             ("{# gone #}{% raw %}{{ kept }}{% endraw %}", "{{ kept }}"),
         ] {
-            assert_eq!(fill(template).as_deref(), Ok(expected), "{template}");
+            assert_eq!(render_str(template).as_deref(), Ok(expected), "{template}");
         }
     }
 
     #[test]
-    fn ctx_is_the_one_of_scripts() {
+    fn templates_can_read_ctx() {
         for (template, expected) in [
             ("{{ ctx.node.name }} of {{ ctx.deployment.id }}", "web of d1"),
             (
@@ -216,12 +222,12 @@ mod tests {
                 "db_1:5432",
             ),
         ] {
-            assert_eq!(fill(template).as_deref(), Ok(expected), "{template}");
+            assert_eq!(render_str(template).as_deref(), Ok(expected), "{template}");
         }
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_its_line() {
+    fn errors_report_cause_and_line() {
         for (template, part) in [
             ("a\n{{ 1 +", "a.txt:2"),
             ("{{ nothing.at.all }}", "undefined"),
@@ -229,13 +235,13 @@ mod tests {
             ("{{ ctx.returns(5) }}", "returns can't be called in a template"),
             ("{{ ctx.get_execution().id }}", "was asked"),
         ] {
-            let error = fill(template).unwrap_err();
+            let error = render_str(template).unwrap_err();
             assert!(error.contains(part), "{template}: {error}");
         }
     }
 
     #[test]
-    fn time_and_memory_have_an_end() {
+    fn time_and_memory_are_limited() {
         for template in [
             "{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}",
             "{% set n = namespace(x='aaaaaaaa') %}{% for i in range(60) %}{% set n.x = n.x ~ n.x %}{% endfor %}",
@@ -243,13 +249,13 @@ mod tests {
             "{{ 'x' | indent(1000000000) }}",
             "{{ '%1000000000s' | format(1) }}",
         ] {
-            let error = fill(template).unwrap_err();
+            let error = render_str(template).unwrap_err();
             assert!(
                 error.contains("takes too long or produces too much"),
                 "{template}: {error}"
             );
         }
-        let error = fill("{% macro f() %}{{ f() }}{% endmacro %}{{ f() }}").unwrap_err();
+        let error = render_str("{% macro f() %}{{ f() }}{% endmacro %}{{ f() }}").unwrap_err();
         assert!(error.contains("recursion"), "{error}");
     }
 }

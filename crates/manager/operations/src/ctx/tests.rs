@@ -1,15 +1,17 @@
-//! What requests of scripts lead to.
+//! Tests of how the `ctx` model handles requests.
 
 use serde_json::{Map, Value, json};
 
-use super::model::{ILLEGAL, READ_ONLY};
+use super::model::{MULTIPLE_OUTCOMES_MESSAGE, READ_ONLY_MESSAGE};
 use super::*;
-use crate::call::{End, EndOfRelationship, InstanceView, NodeView, OperationCall, OperationContext, Subject};
+use crate::call::{
+    EndOfRelationship, InstanceView, NodeView, NodeWithInstance, OperationCall, OperationContext, Subject,
+};
 use crate::services::Origin;
 
-pub(super) fn end(id: &str) -> Box<End> {
+pub(super) fn end(id: &str) -> Box<NodeWithInstance> {
     let map = |value: Value| value.as_object().unwrap().clone();
-    Box::new(End {
+    Box::new(NodeWithInstance {
         node: NodeView {
             id: id.into(),
             type_name: "t".into(),
@@ -38,16 +40,16 @@ pub(super) fn call(subject: Subject) -> OperationCall {
         context,
         inputs: Map::new(),
         subject,
-        plugin: crate::PluginNeed {
+        plugin: crate::PluginSpec {
             name: "script".into(),
-            ..crate::PluginNeed::default()
+            ..crate::PluginSpec::default()
         },
         token: String::new(),
     }
 }
 
 fn result(value: Value) -> Step {
-    Step::Answer(Answer::Result(value))
+    Step::Respond(CtxResponse::Result(value))
 }
 
 fn model(subject: Subject) -> CtxModel {
@@ -58,19 +60,19 @@ fn on_node() -> CtxModel {
     model(Subject::NodeInstance(end("web")))
 }
 
-fn ask(model: &mut CtxModel, arguments: Value) -> Step {
+fn request(model: &mut CtxModel, arguments: Value) -> Step {
     model.handle(arguments.as_array().unwrap())
 }
 
 fn message(step: Step) -> String {
     match step {
-        Step::Answer(Answer::Error { message, .. }) => message,
+        Step::Respond(CtxResponse::Error { message, .. }) => message,
         other => panic!("not an error: {other:?}"),
     }
 }
 
 #[test]
-fn reads_what_is_there() {
+fn reads_existing_attributes() {
     let mut ctx = on_node();
     for (arguments, value) in [
         (json!(["node", "properties", "port"]), json!(80)),
@@ -97,45 +99,45 @@ fn reads_what_is_there() {
         (json!(["instance", "drift"]), json!({"size": 3})),
         (json!(["plugin"]), json!("script")),
     ] {
-        assert_eq!(ask(&mut ctx, arguments.clone()), result(value), "{arguments}");
+        assert_eq!(request(&mut ctx, arguments.clone()), result(value), "{arguments}");
     }
     assert!(ctx.dirty().is_empty());
 }
 
 #[test]
-fn says_what_is_not_there() {
+fn invalid_attribute_access_returns_errors() {
     let mut ctx = on_node();
     assert_eq!(
-        message(ask(&mut ctx, json!(["nothing", "x"]))),
+        message(request(&mut ctx, json!(["nothing", "x"]))),
         "nothing cannot be processed in ['nothing', 'x']"
     );
     assert_eq!(
-        message(ask(&mut ctx, json!(["instance", "runtime-properties", "x"]))),
+        message(request(&mut ctx, json!(["instance", "runtime-properties", "x"]))),
         "illegal path: x"
     );
     assert_eq!(
-        message(ask(&mut ctx, json!(["node", "properties", "port", 81]))),
-        READ_ONLY
+        message(request(&mut ctx, json!(["node", "properties", "port", 81]))),
+        READ_ONLY_MESSAGE
     );
-    assert!(message(ask(&mut ctx, json!(["source", "node"]))).contains("relationship-instance context"));
-    let mut nowhere = end("web");
-    nowhere.instance.host_ip = None;
+    assert!(message(request(&mut ctx, json!(["source", "node"]))).contains("relationship-instance context"));
+    let mut without_host = end("web");
+    without_host.instance.host_ip = None;
     assert_eq!(
-        message(ask(
-            &mut model(Subject::NodeInstance(nowhere)),
+        message(request(
+            &mut model(Subject::NodeInstance(without_host)),
             json!(["instance", "host-ip"])
         )),
         "node instance web_1 has no host_ip: it is not contained in a host"
     );
-    assert!(message(ask(&mut ctx, json!([]))).contains("no JSON form"));
-    assert!(message(ask(&mut ctx, json!(["node", "id", "x"]))).contains("cannot be processed"));
+    assert!(message(request(&mut ctx, json!([]))).contains("no JSON form"));
+    assert!(message(request(&mut ctx, json!(["node", "id", "x"]))).contains("cannot be processed"));
 }
 
 #[test]
-fn runtime_properties_become_dirty_and_clean_again() {
+fn runtime_properties_are_dirty_until_written() {
     let mut ctx = on_node();
-    ask(&mut ctx, json!(["instance", "runtime-properties", "new.key", "v"]));
-    let Step::Effect(Effect::Write(dirty)) = ask(&mut ctx, json!(["instance", "update"])) else {
+    request(&mut ctx, json!(["instance", "runtime-properties", "new.key", "v"]));
+    let Step::Effect(Effect::Write(dirty)) = request(&mut ctx, json!(["instance", "update"])) else {
         panic!()
     };
     assert_eq!((dirty.instance_id.as_str(), dirty.version), ("web_1", 3));
@@ -143,20 +145,20 @@ fn runtime_properties_become_dirty_and_clean_again() {
         Value::Object(dirty.runtime_properties.clone()),
         json!({"a": {"b": 1}, "new": {"key": "v"}})
     );
-    ctx.written(dirty, 4);
+    ctx.mark_written(dirty, 4);
     assert!(ctx.dirty().is_empty());
-    ask(&mut ctx, json!(["instance", "runtime-properties", "pop", "a"]));
+    request(&mut ctx, json!(["instance", "runtime-properties", "pop", "a"]));
     assert_eq!(ctx.dirty()[0].version, 4);
-    assert!(message(ask(&mut ctx, json!(["instance", "refresh"]))).contains("dirty"));
+    assert!(message(request(&mut ctx, json!(["instance", "refresh"]))).contains("dirty"));
 }
 
 #[test]
 fn a_change_that_was_undone_is_not_written() {
     let mut ctx = on_node();
-    ask(&mut ctx, json!(["instance", "runtime-properties", "a.b", 2]));
-    ask(&mut ctx, json!(["instance", "runtime-properties", "a.b", 1]));
+    request(&mut ctx, json!(["instance", "runtime-properties", "a.b", 2]));
+    request(&mut ctx, json!(["instance", "runtime-properties", "a.b", 1]));
     assert!(ctx.dirty().is_empty());
-    assert_eq!(ask(&mut ctx, json!(["instance", "update"])), result(Value::Null));
+    assert_eq!(request(&mut ctx, json!(["instance", "update"])), result(Value::Null));
 }
 
 #[test]
@@ -165,50 +167,56 @@ fn both_ends_of_a_relationship_can_be_changed() {
         source: end("app"),
         target: end("db"),
     });
-    assert_eq!(ask(&mut ctx, json!(["target", "node", "name"])), result(json!("db")));
-    ask(&mut ctx, json!(["source", "instance", "runtime-properties", "x", 1]));
-    ask(&mut ctx, json!(["target", "instance", "runtime-properties", "y", 2]));
+    assert_eq!(
+        request(&mut ctx, json!(["target", "node", "name"])),
+        result(json!("db"))
+    );
+    request(&mut ctx, json!(["source", "instance", "runtime-properties", "x", 1]));
+    request(&mut ctx, json!(["target", "instance", "runtime-properties", "y", 2]));
     let ids: Vec<_> = ctx.dirty().into_iter().map(|dirty| dirty.instance_id).collect();
     assert_eq!(ids, ["app_1", "db_1"]);
-    assert!(message(ask(&mut ctx, json!(["instance", "id"]))).contains("node-instance context"));
+    assert!(message(request(&mut ctx, json!(["instance", "id"]))).contains("node-instance context"));
 }
 
 #[test]
-fn the_outcome_is_said_once() {
+fn outcome_can_be_declared_only_once() {
     let mut ctx = on_node();
-    ask(&mut ctx, json!(["returns", {"a": 1}]));
-    assert_eq!(ctx.verdict(), Verdict::Returned(json!({"a": 1})));
-    assert_eq!(message(ask(&mut ctx, json!(["abort-operation", "no"]))), ILLEGAL);
-    assert_eq!(ctx.verdict(), Verdict::Illegal);
+    request(&mut ctx, json!(["returns", {"a": 1}]));
+    assert_eq!(ctx.declared(), DeclaredOutcome::Returned(json!({"a": 1})));
+    assert_eq!(
+        message(request(&mut ctx, json!(["abort-operation", "no"]))),
+        MULTIPLE_OUTCOMES_MESSAGE
+    );
+    assert_eq!(ctx.declared(), DeclaredOutcome::Conflicting);
 }
 
 #[test]
 fn abort_and_retry_stop_the_script() {
     let mut ctx = on_node();
     assert_eq!(
-        ask(&mut ctx, json!(["abort-operation", "no way"])),
-        Step::Answer(Answer::Stop {
+        request(&mut ctx, json!(["abort-operation", "no way"])),
+        Step::Respond(CtxResponse::Stop {
             message: "no way".into()
         })
     );
-    assert_eq!(ctx.verdict(), Verdict::Aborted("no way".into()));
+    assert_eq!(ctx.declared(), DeclaredOutcome::Aborted("no way".into()));
     let mut ctx = on_node();
-    ask(&mut ctx, json!(["retry-operation", "wait", {"retry_after": 3}]));
+    request(&mut ctx, json!(["retry-operation", "wait", {"retry_after": 3}]));
     assert_eq!(
-        ctx.verdict(),
-        Verdict::Retry {
+        ctx.declared(),
+        DeclaredOutcome::Retry {
             message: "wait".into(),
             retry_after: Some(3.0)
         }
     );
     let mut ctx = on_node();
     assert_eq!(
-        ask(&mut ctx, json!(["operation", "retry", "wait", "9"])),
+        request(&mut ctx, json!(["operation", "retry", "wait", "9"])),
         result(Value::Null)
     );
     assert_eq!(
-        ctx.verdict(),
-        Verdict::Retry {
+        ctx.declared(),
+        DeclaredOutcome::Retry {
             message: "wait".into(),
             retry_after: Some(9.0)
         }
@@ -216,17 +224,17 @@ fn abort_and_retry_stop_the_script() {
 }
 
 #[test]
-fn what_lies_outside_becomes_an_effect() {
+fn requests_that_need_io_return_effects() {
     let mut ctx = on_node();
     assert_eq!(
-        ask(&mut ctx, json!(["logger", "info", "%s done", "half"])),
+        request(&mut ctx, json!(["logger", "info", "%s done", "half"])),
         Step::Effect(Effect::Log {
             level: "info",
             text: "half done".into()
         })
     );
     assert_eq!(
-        ask(&mut ctx, json!(["logger", "warn", "100% done"])),
+        request(&mut ctx, json!(["logger", "warn", "100% done"])),
         Step::Effect(Effect::Log {
             level: "warning",
             text: "100% done".into()
@@ -268,26 +276,30 @@ fn what_lies_outside_becomes_an_effect() {
         ),
         (
             json!(["get-execution"]),
-            Effect::Ask {
-                question: Question::Execution(None),
+            Effect::Query {
+                query: ManagerQuery::Execution(None),
                 rest: Vec::new(),
             },
         ),
         (
             json!(["provider-context", "cloudify"]),
-            Effect::Ask {
-                question: Question::ProviderContext,
+            Effect::Query {
+                query: ManagerQuery::ProviderContext,
                 rest: vec![json!("cloudify")],
             },
         ),
         (json!(["instance", "refresh"]), Effect::Refresh(EndOfRelationship::Own)),
     ] {
-        assert_eq!(ask(&mut ctx, arguments.clone()), Step::Effect(effect), "{arguments}");
+        assert_eq!(
+            request(&mut ctx, arguments.clone()),
+            Step::Effect(effect),
+            "{arguments}"
+        );
     }
 }
 
 #[test]
-fn arguments_are_given_as_the_library_takes_them() {
+fn arguments_are_validated_like_in_cloudify() {
     let mut ctx = on_node();
     for (arguments, part) in [
         (
@@ -311,20 +323,20 @@ fn arguments_are_given_as_the_library_takes_them() {
             "a key named ctx",
         ),
     ] {
-        let message = message(ask(&mut ctx, arguments.clone()));
+        let message = message(request(&mut ctx, arguments.clone()));
         assert!(message.contains(part), "{arguments}: {message}");
     }
 }
 
 #[test]
-fn a_refreshed_instance_is_the_one_of_the_record() {
+fn refresh_replaces_instance_with_stored_state() {
     let mut ctx = on_node();
-    ask(&mut ctx, json!(["instance", "runtime-properties", "a", 5]));
-    let mut now = end("web");
-    now.instance.version = 9;
-    now.instance.runtime_properties.insert("new".into(), json!(1));
-    ctx.refreshed(EndOfRelationship::Own, *now);
+    request(&mut ctx, json!(["instance", "runtime-properties", "a", 5]));
+    let mut current = end("web");
+    current.instance.version = 9;
+    current.instance.runtime_properties.insert("new".into(), json!(1));
+    ctx.apply_refresh(EndOfRelationship::Own, *current);
     assert!(ctx.dirty().is_empty());
-    ask(&mut ctx, json!(["instance", "runtime-properties", "new", 2]));
+    request(&mut ctx, json!(["instance", "runtime-properties", "new", 2]));
     assert_eq!(ctx.dirty()[0].version, 9);
 }

@@ -33,6 +33,7 @@ import tempfile
 import threading
 import time
 import traceback
+import types
 
 try:
     import cloudify.dispatch as library
@@ -344,6 +345,13 @@ class Server(object):
         return code
 
 
+def keep_order_of_managers():
+    """The library shuffles the managers' addresses. Ours are sorted by preference, with this node's manager first."""
+    cluster = sys.modules.get('cloudify.cluster')
+    if hasattr(cluster, 'random'):
+        cluster.random = types.SimpleNamespace(shuffle=lambda hosts: None)
+
+
 def main():
     # Whatever is printed during an import must not come between the answers.
     orders, answers = os.dup(0), os.dup(1)
@@ -353,6 +361,7 @@ def main():
     os.close(nothing)
     # This file's folder is no place for modules.
     sys.path[0] = MODULES
+    keep_order_of_managers()
     gc.disable()
     server = Server(orders, answers)
     server.freeze()

@@ -1,11 +1,11 @@
-//! Runs Python code: functions of plugins, and Python scripts, through the `cloudify.dispatch` of their own environment.
+//! Runs plugin functions and Python scripts through the `cloudify.dispatch` module of their Python environment.
 //!
-//! `server` runs a function, `verdict` judges how it ended. The code of a workflow hands operations to the
-//! manager over a `link`.
+//! `server` runs a function, and `exit_result` interprets its exit code and output. Workflow code submits operations to
+//! the manager through `workflow_link`.
 
-mod link;
+mod exit_result;
 mod server;
-mod verdict;
+mod workflow_link;
 
 use std::collections::BTreeMap;
 use std::fs::Permissions;
@@ -21,58 +21,59 @@ use serde_json::Value;
 use crate::api::ApiAccess;
 use crate::call::{OperationCall, OperationContext};
 use crate::context;
-use crate::directories::{DirectoryName, TEMPORARY};
+use crate::directories::{DirectoryName, TEMP_DIR};
 use crate::environment::Environments;
+use crate::execution_environment::{ExecutionEnvironment, ExecutionEnvironmentError};
 use crate::outcome::{OperationError, Outcome};
 use crate::services::OperationServices;
-use crate::workplace::{Workplace, WorkplaceError};
-use link::Link;
-use server::{ForkOrder, Forked, ServerSpec, Servers};
+use crate::suspension;
+use server::{ForkRequest, ForkServerPool, ForkedProcess, ServerSpec};
+use workflow_link::Link;
 
-pub use link::{HandedOver, Talk, Word};
+pub use workflow_link::{SubmittedOperation, WorkflowChannels, WorkflowMessage};
 
-/// Tells a workflow's process where to find this manager.
+/// The environment variable that gives a workflow process the address of this manager.
 const LINK_VARIABLE: &str = "CONCLAVE_WORKFLOW";
-/// The manager is verified by what is in it.
-const CERTIFICATES: &str = "certificates.pem";
+/// The file with the CA certificates that verify the manager.
+const CERTIFICATES_FILE: &str = "certificates.pem";
 
-/// Who runs operations.
+/// The kind of worker that runs operations.
 pub enum Worker {
-    /// The manager of this name.
+    /// The manager with this name.
     Manager(String),
     /// A host's agent.
     Agent,
 }
 
-/// What Python code needs.
+/// Options for running Python code.
 pub struct PythonOptions {
     /// Provides interpreters.
     pub environments: Arc<dyn Environments>,
-    /// For the library's own calls.
+    /// The REST API that Cloudify's library calls.
     pub api: ApiAccess,
-    /// Who runs it.
     pub worker: Worker,
-    /// A folder of the manager's own, for files that interpreters read. Their account must be able to enter it.
+    /// A directory owned by the manager, for files that interpreters read. The accounts that run operations must be
+    /// able to enter it.
     pub files: PathBuf,
-    /// Own the fork servers.
+    /// The task group that owns the fork servers.
     pub tasks: Tasks,
 }
 
-/// Runs operations in the Python environments of their plugins. A cheap handle.
+/// Runs operations in the Python environments of their plugins. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct PythonRunner {
     inner: Arc<Inner>,
 }
 
 struct Inner {
-    workplace: Arc<Workplace>,
+    execution_environment: Arc<ExecutionEnvironment>,
     options: PythonOptions,
-    /// What lies in the file of certificates.
+    /// The current content of the CA certificates file.
     certificates: Mutex<Arc<str>>,
-    servers: Servers,
+    servers: ForkServerPool,
 }
 
-/// Why there is no result: an error, or no interest any more.
+/// The reason why an operation has no result.
 enum Stopped {
     Error(OperationError),
     Cancelled,
@@ -85,27 +86,34 @@ impl From<OperationError> for Stopped {
 }
 
 impl PythonRunner {
-    /// Puts the files into place that interpreters read.
-    pub(crate) fn new(workplace: Arc<Workplace>, options: PythonOptions) -> Result<Self, WorkplaceError> {
-        let program = publish(&options.files, "fork_server.py", include_str!("fork_server.py"))?;
+    /// Creates the runner and writes the files that interpreters read.
+    pub(crate) fn new(
+        execution_environment: Arc<ExecutionEnvironment>,
+        options: PythonOptions,
+    ) -> Result<Self, ExecutionEnvironmentError> {
+        let program = write_atomically(&options.files, "fork_server.py", include_str!("fork_server.py"))?;
         let workflow = include_str!("conclave_workflow.py");
-        publish(&options.files, "conclave_workflow.py", workflow)?;
+        write_atomically(&options.files, "conclave_workflow.py", workflow)?;
         let package = options.files.join("modules/cloudify_agent");
-        publish(&package, "__init__.py", "")?;
-        publish(&package.join("installer"), "script.py", include_str!("agent_script.py"))?;
+        write_atomically(&package, "__init__.py", "")?;
+        write_atomically(&package.join("installer"), "script.py", include_str!("agent_script.py"))?;
         let certificates = options.api.authorities.pem();
-        publish(&options.files, CERTIFICATES, &certificates)?;
+        write_atomically(&options.files, CERTIFICATES_FILE, &certificates)?;
         let template = ServerSpec {
             python: PathBuf::new(),
             tenant: String::new(),
             program,
-            directory: workplace.directory().to_owned(),
-            environment: workplace.environment(&OperationContext::default(), workplace.directory(), &BTreeMap::new()),
+            directory: execution_environment.directory().to_owned(),
+            environment: execution_environment.environment(
+                &OperationContext::default(),
+                execution_environment.directory(),
+                &BTreeMap::new(),
+            ),
         };
-        let servers = Servers::new(template, Arc::clone(&workplace), options.tasks.clone());
+        let servers = ForkServerPool::new(template, Arc::clone(&execution_environment), options.tasks.clone());
         Ok(Self {
             inner: Arc::new(Inner {
-                workplace,
+                execution_environment,
                 options,
                 certificates: Mutex::new(certificates),
                 servers,
@@ -113,7 +121,7 @@ impl PythonRunner {
         })
     }
 
-    /// Runs one attempt at an operation until its end, its timeout, or until `shutdown` asks for its end.
+    /// Runs one attempt at an operation until it finishes, times out or is cancelled through `shutdown`.
     pub(crate) async fn run(
         &self,
         call: OperationCall,
@@ -123,15 +131,15 @@ impl PythonRunner {
         self.inner.attempt(call, &*services, &shutdown).await.into()
     }
 
-    /// Runs the code of a workflow, whose operations are run by whoever listens to `talk`.
+    /// Runs workflow code. The owner of the other ends of `channels` runs the workflow's operations.
     pub(crate) async fn run_workflow(
         &self,
         call: OperationCall,
         services: Arc<dyn OperationServices>,
-        talk: Talk,
+        channels: WorkflowChannels,
         shutdown: Shutdown,
     ) -> Outcome {
-        self.inner.workflow(call, &*services, talk, &shutdown).await.into()
+        self.inner.workflow(call, &*services, channels, &shutdown).await.into()
     }
 }
 
@@ -146,73 +154,84 @@ impl From<Result<Value, Stopped>> for Outcome {
 }
 
 impl Inner {
-    /// Starts the process of a function; with a link it is that of a workflow.
+    /// Starts the process for a function. If there is a `link`, the function is a workflow.
     async fn start(
         &self,
         call: &OperationCall,
         services: &dyn OperationServices,
         link: Option<&Link>,
         shutdown: &Shutdown,
-    ) -> Result<Forked, Stopped> {
+    ) -> Result<ForkedProcess, Stopped> {
         let provided = self.options.environments.provide(&call.plugin, services);
         let environment = shutdown.run_until(provided).await.ok_or(Stopped::Cancelled)??;
         let directory = self
-            .workplace
+            .execution_environment
             .deployment_directory(&call.context)
-            .map_err(|error| local(&error))?;
-        let mut variables = self.variables(call, &environment.python, &directory);
+            .map_err(|error| local_error(&error))?;
+        let mut hosts = self.options.api.hosts();
+        if link.is_some() {
+            // Only the manager that started a workflow accepts its writes.
+            hosts = call
+                .context
+                .fields
+                .get("rest_host")
+                .and_then(Value::as_str)
+                .map_or(hosts, |own_host| vec![own_host.to_owned()]);
+        }
+        let api = ApiAccess::new(hosts, self.options.api.port, self.options.api.authorities.clone());
+        let mut variables = self.variables(call, &api, &environment.python, &directory);
         if let Some(link) = link {
-            let address = link.address().map_err(|error| local(&error))?;
+            let address = link.address().map_err(|error| local_error(&error))?;
             variables.insert(LINK_VARIABLE.into(), address);
         }
-        let order = ForkOrder {
+        let request = ForkRequest {
             module: module(&call.context.task_name).to_owned(),
-            input: context::input(call, &environment.plugin, &self.options.api, link.is_some()),
+            input: context::input(call, &environment.plugin, &api, link.is_some()),
             environment: variables,
             log: directory.join("operations.log"),
-            reach: self
-                .workplace
-                .actor(&call.context)
-                .map_err(|error| local(&error))?
-                .reach,
+            file_access: self
+                .execution_environment
+                .sandbox(&call.context)
+                .map_err(|error| local_error(&error))?
+                .file_access,
             cwd: directory,
-            // Modules read variables when they are imported.
+            // Modules may read environment variables at import time, so custom variables need a new interpreter.
             fresh: !call.context.execution_env.is_empty(),
             workflow: link.is_some(),
         };
         let deployment = DirectoryName::of_deployment(&call.context);
-        let forked = self.servers.fork(&environment.python, deployment.tenant(), order);
+        let forked = self.servers.fork(&environment.python, deployment.tenant(), request);
         let forked = shutdown.run_until(forked).await.ok_or(Stopped::Cancelled)?;
-        forked.map_err(|error| local(&error).into())
+        forked.map_err(|error| local_error(&error).into())
     }
 
     async fn workflow(
         &self,
         call: OperationCall,
         services: &dyn OperationServices,
-        talk: Talk,
+        channels: WorkflowChannels,
         shutdown: &Shutdown,
     ) -> Result<Value, Stopped> {
-        let link = Link::open().await.map_err(|error| local(&error))?;
+        let link = Link::open().await.map_err(|error| local_error(&error))?;
         let mut process = self.start(&call, services, Some(&link), shutdown).await?;
-        let talking = async {
-            link.serve(talk).await;
+        let serve_link = async {
+            link.serve(channels).await;
             std::future::pending().await
         };
-        tokio::pin!(talking);
+        tokio::pin!(serve_link);
         tokio::select! {
             biased;
             () = shutdown.requested() => {}
-            end = process.wait() => {
-                let end = end.map_err(|error| local(&error))?;
-                return verdict::judge(end.code, end.output.as_bytes()).map_err(Stopped::Error);
+            exit = process.wait() => {
+                let exit = exit.map_err(|error| local_error(&error))?;
+                return exit_result::parse_result(exit.code, exit.output.as_bytes()).map_err(Stopped::Error);
             }
-            () = &mut talking => {}
+            () = &mut serve_link => {}
         }
-        // It may clean up, and is told why it is to end.
+        // The link stays open during the kill, so that the process can receive the reason and clean up.
         tokio::select! {
             () = process.kill() => {}
-            () = &mut talking => {}
+            () = &mut serve_link => {}
         }
         Err(Stopped::Cancelled)
     }
@@ -224,64 +243,77 @@ impl Inner {
         shutdown: &Shutdown,
     ) -> Result<Value, Stopped> {
         let mut process = self.start(&call, services, None, shutdown).await?;
-        let limit = call.context.timeout;
+        let timeout_secs = call.context.timeout;
         let deadline = async {
-            match limit {
+            match timeout_secs {
                 Some(seconds) => tokio::time::sleep(Duration::from_secs_f64(seconds)).await,
                 None => std::future::pending().await,
             }
         };
+        let suspending = suspension::apply_suspensions(services, process.id(), process.ids());
         let stopped = tokio::select! {
             biased;
             () = shutdown.requested() => Stopped::Cancelled,
-            end = process.wait() => {
-                let end = end.map_err(|error| local(&error))?;
-                return verdict::judge(end.code, end.output.as_bytes()).map_err(Stopped::Error);
+            exit = process.wait() => {
+                let exit = exit.map_err(|error| local_error(&error))?;
+                return exit_result::parse_result(exit.code, exit.output.as_bytes()).map_err(Stopped::Error);
             }
             () = deadline => OperationError::timed_out(&call.context).into(),
+            never = suspending => match never {},
         };
         process.kill().await;
         Err(stopped)
     }
 
-    /// The file of the certificates by which the manager is verified, as they are now.
+    /// Updates the CA certificates file if the certificates have changed, and returns its path.
     fn certificates(&self) -> PathBuf {
-        let now = self.options.api.authorities.pem();
+        let current = self.options.api.authorities.pem();
         let mut published = self.certificates.lock().unwrap_or_else(PoisonError::into_inner);
-        if *published != now {
-            match publish(&self.options.files, CERTIFICATES, &now) {
-                Ok(_) => *published = now,
+        if *published != current {
+            match write_atomically(&self.options.files, CERTIFICATES_FILE, &current) {
+                Ok(_) => *published = current,
                 Err(error) => tracing::warn!(%error, "failed to update the CA certificates that operations use"),
             }
         }
-        self.options.files.join(CERTIFICATES)
+        self.options.files.join(CERTIFICATES_FILE)
     }
 
-    /// The variables of an operation (docs/reference/operation-protocol.md#environment).
-    fn variables(&self, call: &OperationCall, python: &Path, directory: &Path) -> BTreeMap<String, String> {
+    /// Returns the environment variables of an operation (docs/reference/operation-protocol.md#environment).
+    fn variables(
+        &self,
+        call: &OperationCall,
+        api: &ApiAccess,
+        python: &Path,
+        directory: &Path,
+    ) -> BTreeMap<String, String> {
         let text = |path: &Path| path.to_string_lossy().into_owned();
-        let (api, work) = (&self.options.api, text(self.workplace.directory()));
-        let resources = text(&self.workplace.resources_directory());
-        let mut own = vec![
+        let work = text(self.execution_environment.directory());
+        let resources = text(&self.execution_environment.resources_directory());
+        let mut overrides = vec![
             ("CLOUDIFY_DISPATCH", "true".to_owned()),
             ("LOCAL_REST_CERT_FILE", text(&self.certificates())),
             ("REST_HOST", api.hosts().join(",")),
             ("REST_PORT", api.port.to_string()),
             ("AGENT_WORK_DIR", work.clone()),
             ("CFY_RESOURCES_ROOT", resources.clone()),
-            ("CFY_EXEC_TEMP", text(&directory.join(TEMPORARY))),
+            ("CFY_EXEC_TEMP", text(&directory.join(TEMP_DIR))),
         ];
         if let Worker::Manager(name) = &self.options.worker {
-            own.extend([("MANAGER_NAME", name.clone()), ("MGMTWORKER_HOME", work)]);
+            overrides.extend([("MANAGER_NAME", name.clone()), ("MGMTWORKER_HOME", work)]);
             // If both roots are equal, the library leaves the synchronization of the directory to the manager.
-            own.push(("MANAGER_FILE_SERVER_ROOT", resources));
+            overrides.push(("MANAGER_FILE_SERVER_ROOT", resources));
         }
-        let own = own.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-        let mut variables = self.workplace.environment(&call.context, directory, &own);
+        let overrides = overrides
+            .into_iter()
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect();
+        let mut variables = self
+            .execution_environment
+            .environment(&call.context, directory, &overrides);
         variables
             .entry("AGENT_LOG_LEVEL".into())
             .or_insert_with(|| "INFO".into());
-        // The commands of the plugin's packages, behind those that are for all.
+        // The commands of the plugin's packages take precedence over the shared ones on `PATH`.
         if let Some(programs) = python.parent() {
             let path = variables.entry("PATH".into()).or_default();
             *path = format!("{}:{path}", programs.display());
@@ -290,29 +322,29 @@ impl Inner {
     }
 }
 
-/// Puts a file into place, whole.
-fn publish(folder: &Path, name: &str, text: &str) -> Result<PathBuf, WorkplaceError> {
-    let path = folder.join(name);
-    let unusable = |source| WorkplaceError::WorkDirectory {
-        path: folder.to_owned(),
+/// Writes a file atomically.
+fn write_atomically(dir: &Path, name: &str, text: &str) -> Result<PathBuf, ExecutionEnvironmentError> {
+    let path = dir.join(name);
+    let unusable = |source| ExecutionEnvironmentError::WorkDirectory {
+        path: dir.to_owned(),
         source,
     };
-    std::fs::create_dir_all(folder).map_err(unusable)?;
+    std::fs::create_dir_all(dir).map_err(unusable)?;
     let mut file = tempfile::Builder::new()
         .permissions(Permissions::from_mode(0o644))
-        .tempfile_in(folder)
+        .tempfile_in(dir)
         .map_err(unusable)?;
     file.write_all(text.as_bytes()).map_err(unusable)?;
     file.persist(&path).map_err(|error| unusable(error.error))?;
     Ok(path)
 }
 
-/// `a.b` of `a.b.c`.
+/// Returns the module of a function path, such as `a.b` for `a.b.c`.
 fn module(function: &str) -> &str {
     function.rsplit_once('.').map_or("", |(module, _)| module)
 }
 
-/// This machine's trouble, not the operation's: another attempt may succeed.
-fn local(error: &dyn std::fmt::Display) -> OperationError {
+/// Wraps an error of this machine rather than of the operation. It is recoverable, because a retry may succeed.
+fn local_error(error: &dyn std::fmt::Display) -> OperationError {
     OperationError::recoverable(format!("failed to run the operation on this machine: {error}"))
 }

@@ -1,7 +1,7 @@
-//! A fork server: one Python process that has imported Cloudify's library, and forks for each operation.
+//! Fork servers. A fork server is a Python process that imports Cloudify's library once and forks for each operation.
 //!
-//! Its protocol is described in `fork_server.py`. It ends when nobody has needed it for a while, and with this process, however
-//! that ends: its input is closed then, and it kills what it has started.
+//! `fork_server.py` describes the protocol. A server exits after an idle timeout. It also exits when this process dies
+//! for any reason: its standard input closes, and it kills the processes that it started.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -10,186 +10,205 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_runtime::{Shutdown, Tasks};
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
+use futures::StreamExt;
+use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWriteExt, BufReader, Lines};
-use tokio::process::{Child, ChildStdin, ChildStdout};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout};
 use tokio::sync::{mpsc, oneshot};
+use tokio_util::codec::{FramedRead, LinesCodec};
 
-use crate::reach::{Reach, goes_first};
-use crate::workplace::Workplace;
+use crate::execution_environment::ExecutionEnvironment;
+use crate::sandbox::file_access::FileAccess;
+use crate::sandbox::{Program, signal_group};
 
-/// An interpreter starts and imports the library in a quarter of a second; a machine under load gets time.
-const START_LIMIT: Duration = Duration::from_secs(60);
-/// A fork waits at most for one import, which is limited in `fork_server.py`.
-const FORK_LIMIT: Duration = Duration::from_secs(60);
-/// A server takes 40 MB and a quarter of a second to start.
-const IDLE: Duration = Duration::from_secs(600);
-/// Between the polite signal and the one that can't be ignored.
-const GRACE: Duration = Duration::from_secs(5);
-/// Orders that wait for the server's task.
-const ORDERS: usize = 64;
+/// Timeout for starting a server. Startup normally takes a quarter of a second, but can take much longer under load.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for a fork. A fork waits for at most one import, which has its own timeout in `fork_server.py`.
+const FORK_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time after which an idle server exits. A server uses 40 MB and takes a quarter of a second to start.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Grace period between `SIGTERM` and `SIGKILL`.
+const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// Capacity of the request queue of a server's task.
+const REQUEST_QUEUE_CAPACITY: usize = 64;
+/// A response holds a result of at most 32 MB, escaped as a JSON string.
+const MAX_RESPONSE_BYTES: usize = 128 << 20;
+/// The server runs a tenant's code, so only this much of its error output reaches the manager's log.
+const MAX_LOGGED_BYTES: u64 = 64 << 10;
 
-/// What is needed to start one.
+type Responses = FramedRead<ChildStdout, LinesCodec>;
+type StderrLines = tokio::io::Lines<BufReader<tokio::io::Take<ChildStderr>>>;
+
+/// The parameters for starting a fork server.
 #[derive(Debug, Clone)]
 pub(super) struct ServerSpec {
     /// The environment's interpreter.
     pub python: PathBuf,
     /// The tenant whose operations it runs. A plugin's import-time code must not affect other tenants.
     pub tenant: String,
-    /// `fork_server.py`.
+    /// The path of `fork_server.py`.
     pub program: PathBuf,
-    /// Where it runs.
+    /// The working directory.
     pub directory: PathBuf,
-    /// The variables that imports see.
+    /// The environment variables that modules see at import time.
     pub environment: BTreeMap<String, String>,
 }
 
-/// An operation to be run.
+/// A request to run an operation.
 #[derive(Debug, Clone, Serialize)]
-pub(super) struct ForkOrder {
-    /// The module of its function.
+pub(super) struct ForkRequest {
+    /// The module that contains the function.
     pub module: String,
     /// The content of `input.json`.
-    #[serde(serialize_with = "crate::exact::serialize")]
+    #[serde(serialize_with = "crate::bigint::serialize")]
     pub input: Value,
-    /// All of its environment.
+    /// The complete set of environment variables.
     pub environment: BTreeMap<String, String>,
-    /// Where it runs.
     pub cwd: PathBuf,
-    /// What it prints is appended to it.
+    /// The file to which the operation's output is appended.
     pub log: PathBuf,
-    /// What it may use; all that the server may when absent.
-    pub reach: Option<Reach>,
-    /// Whether it needs an interpreter of its own.
+    /// The files that the operation may access. If it is `None`, the operation has the same access as the server.
+    #[serde(rename = "reach")]
+    pub file_access: Option<FileAccess>,
+    /// Whether the operation needs a new interpreter instead of a fork.
     pub fresh: bool,
-    /// Whether its function is the code of a workflow.
+    /// Whether the function is a workflow.
     pub workflow: bool,
 }
 
-/// Why an operation does not run, or has not ended.
+/// An error that prevented an operation from starting or finishing.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ServerError {
-    /// The server takes no orders any more; the operation was not begun.
+    /// The server no longer accepts requests. The operation was not started.
     #[error("its fork server has exited")]
-    Ended,
-    /// The server went away, or did not answer; what it had started of the operation is gone.
+    Exited,
+    /// The server died or did not respond. Any processes that it started for the operation are gone.
     #[error("its fork server disconnected")]
-    Lost,
-    /// None could be started.
+    Disconnected,
+    /// The server could not be started.
     #[error("failed to start the interpreter {}: {reason}", python.display())]
     Start {
         /// The environment's interpreter.
         python: PathBuf,
-        /// What it said, or the system.
+        /// The error from the interpreter or the operating system.
         reason: String,
     },
 }
 
-/// How an operation's process ended.
+/// The exit status and output of an operation's process.
 #[derive(Debug)]
-pub(super) struct End {
-    /// Its exit code; below zero a signal.
+pub(super) struct ProcessExit {
+    /// The exit code. A negative value is a signal number.
     pub code: i32,
     /// The content of `output.json`.
     pub output: String,
 }
 
-/// A running fork server. A cheap handle; the server ends when all are dropped and its operations have ended.
+/// A cheap handle to a running fork server. The server exits when all handles are dropped and its operations have
+/// finished.
 #[derive(Debug, Clone)]
 struct ForkServer {
-    requests: mpsc::Sender<Request>,
+    requests: mpsc::Sender<QueuedRequest>,
 }
 
 #[derive(Debug)]
-struct Request {
-    order: ForkOrder,
-    started: Started,
+struct QueuedRequest {
+    fork_request: ForkRequest,
+    started: StartedSender,
 }
 
-/// Tells whoever gave an order that it was begun, or that it was not. Dropped without a word, nobody knows.
-type Started = oneshot::Sender<Result<Forked, ServerError>>;
+/// Reports to the requester whether the operation started. If the sender is dropped unused, that is unknown.
+type StartedSender = oneshot::Sender<Result<ForkedProcess, ServerError>>;
 
-/// An operation's process, with its group. Dropped before its end, it is killed with its group.
+/// An operation's process and its process group. Dropping it before the process exits kills the group.
 #[derive(Debug)]
-pub(super) struct Forked {
-    group: Pid,
-    end: oneshot::Receiver<End>,
-    ended: bool,
+pub(super) struct ForkedProcess {
+    group: i32,
+    ids: Option<(u32, u32)>,
+    exit: oneshot::Receiver<ProcessExit>,
+    has_exited: bool,
 }
 
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Answer {
+enum ServerResponse {
     Started { id: u64, pid: i32 },
     Ended { id: u64, code: i32, output: String },
 }
 
-/// What is waited for, for each order.
-enum Awaited {
-    Start(Started),
-    End(oneshot::Sender<End>),
+/// The response that a request is waiting for.
+enum PendingResponse {
+    Start(StartedSender),
+    Exit(oneshot::Sender<ProcessExit>),
 }
 
 impl ForkServer {
-    /// Starts one and waits until it takes orders.
+    /// Starts a server and waits until it is ready.
     ///
     /// # Errors
-    /// When it cannot be started; the text says what it said.
-    async fn start(spec: &ServerSpec, workplace: &Workplace, tasks: &Tasks) -> std::io::Result<Self> {
-        let mut command = workplace.limited(&spec.python);
-        command.arg("-u").arg(&spec.program).current_dir(&spec.directory);
-        command.env_clear().envs(&spec.environment);
+    /// Fails if the server does not start. The message is the last line of its error output.
+    async fn start(
+        spec: &ServerSpec,
+        execution_environment: &ExecutionEnvironment,
+        tasks: &Tasks,
+    ) -> std::io::Result<Self> {
+        let sandbox = execution_environment.tenant_sandbox(&spec.tenant)?;
+        let mut program = Program::new(&spec.python, [Path::new("-u"), &spec.program]);
+        (program.directory, program.environment) = (spec.directory.clone(), spec.environment.clone());
+        let account = execution_environment.sandboxes().accounts().get(&spec.tenant)?;
+        program
+            .environment
+            .extend(["USER", "LOGNAME"].map(|name| (name.to_owned(), account.name().to_owned())));
+        let mut command = sandbox.command(&program)?;
         command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        command.process_group(0).kill_on_drop(true);
-        let mut child = workplace.tenant_actor(&spec.tenant)?.spawn(&mut command)?;
-        goes_first(&child);
+        let mut child = command.kill_on_drop(true).spawn()?;
         let pipes = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let (Some(stdin), Some(stdout), Some(stderr)) = pipes else {
             return Err(std::io::Error::other("the process has no pipes"));
         };
-        let mut answers = BufReader::new(stdout).lines();
-        let mut errors = BufReader::new(stderr).lines();
-        let ready = tokio::time::timeout(START_LIMIT, answers.next_line()).await;
-        if !matches!(ready, Ok(Ok(Some(_)))) {
-            return Err(std::io::Error::other(last_words(&mut errors).await));
+        let mut responses = FramedRead::new(stdout, LinesCodec::new_with_max_length(MAX_RESPONSE_BYTES));
+        let mut errors = BufReader::new(stderr.take(MAX_LOGGED_BYTES)).lines();
+        let ready = tokio::time::timeout(START_TIMEOUT, responses.next()).await;
+        if !matches!(ready, Ok(Some(Ok(_)))) {
+            return Err(std::io::Error::other(last_stderr_line(&mut errors).await));
         }
-        let (requests, queue) = mpsc::channel(ORDERS);
+        let (requests, queue) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
         tracing::info!(python = %spec.python.display(), pid = child.id(), "a fork server has started");
-        tasks.spawn("output of a fork server", repeat(errors, spec.python.clone()));
-        let served = Served {
+        tasks.spawn("output of a fork server", log_stderr(errors, spec.python.clone()));
+        let server_task = ServerTask {
             child,
+            ids: sandbox.ids,
             stdin,
-            awaited: HashMap::new(),
+            pending: HashMap::new(),
         };
-        tasks.spawn("fork server", served.run(answers, queue, tasks.shutdown()));
+        tasks.spawn("fork server", server_task.run(responses, queue, tasks.shutdown()));
         Ok(Self { requests })
     }
 
-    /// Runs an operation.
-    async fn fork(&self, order: ForkOrder) -> Result<Forked, ServerError> {
+    /// Starts an operation.
+    async fn fork(&self, fork_request: ForkRequest) -> Result<ForkedProcess, ServerError> {
         let (started, start) = oneshot::channel();
-        let request = Request { order, started };
-        self.requests.send(request).await.map_err(|_| ServerError::Ended)?;
-        match tokio::time::timeout(FORK_LIMIT, start).await {
+        let request = QueuedRequest { fork_request, started };
+        self.requests.send(request).await.map_err(|_| ServerError::Exited)?;
+        match tokio::time::timeout(FORK_TIMEOUT, start).await {
             Ok(Ok(outcome)) => outcome,
-            Ok(Err(_)) | Err(_) => Err(ServerError::Lost),
+            Ok(Err(_)) | Err(_) => Err(ServerError::Disconnected),
         }
     }
 
-    /// Whether it takes orders no more.
-    fn has_ended(&self) -> bool {
+    /// Returns whether the server has stopped accepting requests.
+    fn is_closed(&self) -> bool {
         self.requests.is_closed()
     }
 }
 
-/// What a server said that did not start.
-async fn last_words(errors: &mut Lines<BufReader<impl AsyncRead + Unpin>>) -> String {
+/// Returns the last line of error output of a server that failed to start.
+async fn last_stderr_line(errors: &mut StderrLines) -> String {
     let mut last = "it exited, or did not respond in time".to_owned();
     while let Ok(Ok(Some(line))) = tokio::time::timeout(Duration::from_secs(1), errors.next_line()).await {
         last = line;
@@ -197,195 +216,217 @@ async fn last_words(errors: &mut Lines<BufReader<impl AsyncRead + Unpin>>) -> St
     last
 }
 
-/// Passes on what imports print.
-async fn repeat(mut errors: Lines<BufReader<impl AsyncRead + Unpin>>, python: PathBuf) {
+/// Forwards the output of imports to the manager log.
+async fn log_stderr(mut errors: StderrLines, python: PathBuf) {
     while let Ok(Some(line)) = errors.next_line().await {
         tracing::info!(python = %python.display(), "{line}");
     }
+    let mut rest = errors.into_inner().into_inner().into_inner();
+    if let Err(error) = tokio::io::copy(&mut rest, &mut tokio::io::sink()).await {
+        tracing::debug!(%error, "failed to read the output of a fork server");
+    }
 }
 
-/// The server as its task sees it.
-struct Served {
+/// The state of the task that manages a fork server.
+struct ServerTask {
     child: Child,
+    ids: Option<(u32, u32)>,
     stdin: ChildStdin,
-    awaited: HashMap<u64, Awaited>,
+    pending: HashMap<u64, PendingResponse>,
 }
 
-impl Served {
-    async fn run(
-        mut self,
-        mut answers: Lines<BufReader<ChildStdout>>,
-        mut requests: mpsc::Receiver<Request>,
-        shutdown: Shutdown,
-    ) {
-        let mut last = 0;
+impl ServerTask {
+    async fn run(mut self, mut responses: Responses, mut requests: mpsc::Receiver<QueuedRequest>, shutdown: Shutdown) {
+        let mut last_id = 0;
         loop {
-            let idle = self.awaited.values().all(Awaited::is_abandoned);
+            let idle = self.pending.values().all(PendingResponse::is_abandoned);
             if idle && requests.is_closed() && requests.is_empty() {
                 break;
             }
             tokio::select! {
                 request = requests.recv(), if !requests.is_closed() || !requests.is_empty() => match request {
                     Some(request) => {
-                        last += 1;
-                        if let Err(error) = self.order(last, request).await {
+                        last_id += 1;
+                        if let Err(error) = self.send_request(last_id, request).await {
                             tracing::warn!(%error, "failed to send a request to a fork server");
                             break;
                         }
                     }
                     None => requests.close(),
                 },
-                line = answers.next_line() => match line {
-                    Ok(Some(line)) => self.answer(&line),
-                    Ok(None) | Err(_) => {
-                        tracing::warn!(operations = self.awaited.len(), "a fork server exited unexpectedly");
+                line = responses.next() => match line {
+                    Some(Ok(line)) if self.handle_response(&line) => {}
+                    _ => {
+                        tracing::warn!(operations = self.pending.len(), "a fork server exited or sent an invalid response");
                         break;
                     }
                 },
-                // Its operations are told to end by whoever runs them, and are waited for.
+                // The callers cancel their own operations, and this loop waits for them to finish.
                 () = shutdown.requested(), if !requests.is_closed() => requests.close(),
-                () = tokio::time::sleep(IDLE), if idle => requests.close(),
+                () = tokio::time::sleep(IDLE_TIMEOUT), if idle => requests.close(),
             }
         }
         requests.close();
         while let Ok(request) = requests.try_recv() {
-            let _forgotten = request.started.send(Err(ServerError::Ended));
+            let _receiver_dropped = request.started.send(Err(ServerError::Exited));
         }
-        // Whoever still waits is told by the loss of its channel. The end of its input is the server's order to end.
+        // Remaining waiters see their channels close. Closing standard input makes the server exit.
         drop(self.stdin);
-        if tokio::time::timeout(GRACE, self.child.wait()).await.is_err() {
-            // `kill_on_drop`.
+        if tokio::time::timeout(KILL_GRACE_PERIOD, self.child.wait())
+            .await
+            .is_err()
+        {
+            // `kill_on_drop` kills the process.
             tracing::warn!("a fork server did not exit when requested; killing it");
         }
     }
 
-    /// Passes an order on. One that can't be written whole is not begun.
-    async fn order(&mut self, id: u64, request: Request) -> std::io::Result<()> {
+    /// Sends a request to the server. If it cannot be written completely, the operation does not start.
+    async fn send_request(&mut self, id: u64, request: QueuedRequest) -> std::io::Result<()> {
         #[derive(Serialize)]
         struct Line<'o> {
             id: u64,
             #[serde(flatten)]
-            order: &'o ForkOrder,
+            fork_request: &'o ForkRequest,
         }
-        let order = &request.order;
-        let mut line = serde_json::to_vec(&Line { id, order })?;
+        let fork_request = &request.fork_request;
+        let mut line = serde_json::to_vec(&Line { id, fork_request })?;
         line.push(b'\n');
         let written = self.stdin.write_all(&line).await;
         match &written {
-            Ok(()) => drop(self.awaited.insert(id, Awaited::Start(request.started))),
-            Err(_) => drop(request.started.send(Err(ServerError::Ended))),
+            Ok(()) => drop(self.pending.insert(id, PendingResponse::Start(request.started))),
+            Err(_) => drop(request.started.send(Err(ServerError::Exited))),
         }
         written
     }
 
-    fn answer(&mut self, line: &str) {
+    /// Handles a response, and returns whether it is valid.
+    fn handle_response(&mut self, line: &str) -> bool {
         match serde_json::from_str(line) {
-            Ok(Answer::Started { id, pid }) => {
-                if let Some(Awaited::Start(started)) = self.awaited.remove(&id) {
-                    let (ended, end) = oneshot::channel();
-                    self.awaited.insert(id, Awaited::End(ended));
-                    // When nobody waits any more, the drop kills it.
-                    let _forgotten = started.send(Ok(Forked {
-                        group: Pid::from_raw(pid),
-                        end,
-                        ended: false,
+            Ok(ServerResponse::Started { id, pid }) => {
+                if let Some(PendingResponse::Start(started)) = self.pending.remove(&id) {
+                    let (exit_sender, exit) = oneshot::channel();
+                    self.pending.insert(id, PendingResponse::Exit(exit_sender));
+                    // If the requester has stopped waiting, dropping the handle kills the process.
+                    let _receiver_dropped = started.send(Ok(ForkedProcess {
+                        group: pid,
+                        ids: self.ids,
+                        exit,
+                        has_exited: false,
                     }));
                 }
             }
-            Ok(Answer::Ended { id, code, output }) => {
-                if let Some(Awaited::End(ended)) = self.awaited.remove(&id) {
-                    let _forgotten = ended.send(End { code, output });
+            Ok(ServerResponse::Ended { id, code, output }) => {
+                if let Some(PendingResponse::Exit(exit_sender)) = self.pending.remove(&id) {
+                    let _receiver_dropped = exit_sender.send(ProcessExit { code, output });
                 }
             }
-            Err(error) => tracing::warn!(%error, line, "a fork server sent an invalid response"),
+            Err(_) => return false,
         }
+        true
     }
 }
 
-impl Awaited {
+impl PendingResponse {
     fn is_abandoned(&self) -> bool {
         match self {
             Self::Start(started) => started.is_closed(),
-            Self::End(ended) => ended.is_closed(),
+            Self::Exit(exit_sender) => exit_sender.is_closed(),
         }
     }
 }
 
-impl Forked {
-    /// Waits for its end. What it has started in the background lives on.
-    ///
-    /// # Errors
-    /// When the server is gone, and the operation with it.
-    pub(super) async fn wait(&mut self) -> Result<End, ServerError> {
-        let end = (&mut self.end).await;
-        self.ended = end.is_ok();
-        end.map_err(|_| ServerError::Lost)
+impl ForkedProcess {
+    /// Returns the process ID, which is also the process group ID.
+    pub(super) fn id(&self) -> i32 {
+        self.group
     }
 
-    /// Ends the whole group: politely, then for good.
+    /// Returns the user and group that the process runs as.
+    pub(super) fn ids(&self) -> Option<(u32, u32)> {
+        self.ids
+    }
+
+    /// Waits for the process to exit. Its background processes keep running.
+    ///
+    /// # Errors
+    /// Fails if the server died, which also ends the operation.
+    pub(super) async fn wait(&mut self) -> Result<ProcessExit, ServerError> {
+        let exit = (&mut self.exit).await;
+        self.has_exited = exit.is_ok();
+        exit.map_err(|_| ServerError::Disconnected)
+    }
+
+    /// Stops the process group with `SIGTERM`, followed by `SIGKILL`.
     pub(super) async fn kill(&mut self) {
         self.signal(Signal::SIGTERM);
-        if tokio::time::timeout(GRACE, &mut self.end).await.is_err() {
-            tracing::info!(pid = self.group.as_raw(), "an operation ignored SIGTERM; killing it");
+        if tokio::time::timeout(KILL_GRACE_PERIOD, &mut self.exit).await.is_err() {
+            tracing::info!(pid = self.group, "an operation ignored SIGTERM; killing it");
         }
         self.signal(Signal::SIGKILL);
-        self.ended = true;
+        self.has_exited = true;
     }
 
     fn signal(&self, signal: Signal) {
-        match killpg(self.group, signal) {
-            Ok(()) | Err(nix::errno::Errno::ESRCH) => {}
-            Err(error) => tracing::warn!(pid = self.group.as_raw(), %signal, %error, "signalling an operation failed"),
+        match signal_group(self.ids, self.group, signal) {
+            Ok(()) => {}
+            Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => {}
+            Err(error) => tracing::warn!(pid = self.group, %signal, %error, "signalling an operation failed"),
         }
     }
 }
 
-impl Drop for Forked {
+impl Drop for ForkedProcess {
     fn drop(&mut self) {
-        if !self.ended {
+        if !self.has_exited {
             self.signal(Signal::SIGKILL);
         }
     }
 }
 
-/// The servers of this manager, one for each environment and tenant.
-pub(super) struct Servers {
+/// The fork servers of this worker, one for each environment and tenant.
+pub(super) struct ForkServerPool {
     template: ServerSpec,
-    workplace: Arc<Workplace>,
+    execution_environment: Arc<ExecutionEnvironment>,
     tasks: Tasks,
-    running: std::sync::Mutex<HashMap<Place, Slot>>,
+    running: std::sync::Mutex<HashMap<ServerKey, Slot>>,
 }
 
 /// An interpreter and a tenant.
-type Place = (PathBuf, String);
+type ServerKey = (PathBuf, String);
 
-/// Whoever finds it empty starts a server; others wait for it.
+/// Holds a server. The first caller that finds it empty starts the server while the others wait.
 type Slot = Arc<tokio::sync::Mutex<Option<ForkServer>>>;
 
-impl Servers {
-    /// None yet; all will be started like `template`, apart from interpreter and tenant.
-    pub(super) fn new(template: ServerSpec, workplace: Arc<Workplace>, tasks: Tasks) -> Self {
+impl ForkServerPool {
+    /// Creates an empty pool. Each server is started from `template`, with its own interpreter and tenant.
+    pub(super) fn new(template: ServerSpec, execution_environment: Arc<ExecutionEnvironment>, tasks: Tasks) -> Self {
         Self {
             template,
-            workplace,
+            execution_environment,
             tasks,
             running: std::sync::Mutex::default(),
         }
     }
 
-    /// Runs an operation in an environment. A server that has ended is replaced.
+    /// Starts an operation in an environment. A server that has exited is replaced.
     ///
     /// # Errors
-    /// When no server can be started, or it went away with the order.
-    pub(super) async fn fork(&self, python: &Path, tenant: &str, order: ForkOrder) -> Result<Forked, ServerError> {
-        let place = (python.to_owned(), tenant.to_owned());
+    /// Fails if no server can be started, or if the server dies while it handles the request.
+    pub(super) async fn fork(
+        &self,
+        python: &Path,
+        tenant: &str,
+        fork_request: ForkRequest,
+    ) -> Result<ForkedProcess, ServerError> {
+        let key = (python.to_owned(), tenant.to_owned());
         loop {
-            match self.server(&place).await?.fork(order.clone()).await {
-                // It had nothing to do for long, and ended while it was asked.
-                Err(ServerError::Ended) => {}
+            match self.server(&key).await?.fork(fork_request.clone()).await {
+                // The server reached its idle timeout just as the request arrived, so the loop retries.
+                Err(ServerError::Exited) => {}
                 Err(error) => {
-                    // What does not answer is not asked again.
-                    self.lock().remove(&place);
+                    // An unresponsive server is not reused.
+                    self.lock().remove(&key);
                     return Err(error);
                 }
                 forked => return forked,
@@ -393,32 +434,32 @@ impl Servers {
         }
     }
 
-    async fn server(&self, place: &Place) -> Result<ForkServer, ServerError> {
+    async fn server(&self, key: &ServerKey) -> Result<ForkServer, ServerError> {
         let slot = {
             let mut running = self.lock();
-            Arc::clone(running.entry(place.clone()).or_default())
+            Arc::clone(running.entry(key.clone()).or_default())
         };
         let mut server = slot.lock().await;
-        if let Some(running) = server.as_ref().filter(|server| !server.has_ended()) {
+        if let Some(running) = server.as_ref().filter(|server| !server.is_closed()) {
             return Ok(running.clone());
         }
-        let (python, tenant) = place.clone();
+        let (python, tenant) = key.clone();
         let spec = ServerSpec {
             python,
             tenant,
             ..self.template.clone()
         };
-        let refused = |error: std::io::Error| ServerError::Start {
-            python: place.0.clone(),
+        let start_error = |error: std::io::Error| ServerError::Start {
+            python: key.0.clone(),
             reason: error.to_string(),
         };
-        let started = ForkServer::start(&spec, &self.workplace, &self.tasks)
+        let started = ForkServer::start(&spec, &self.execution_environment, &self.tasks)
             .await
-            .map_err(refused)?;
+            .map_err(start_error)?;
         Ok(server.insert(started).clone())
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<Place, Slot>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<ServerKey, Slot>> {
         self.running.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 }

@@ -1,4 +1,4 @@
-//! The inputs of the script runner: what to run and how (docs/scripts.md#inputs). Pure.
+//! Parses the inputs of the script runner (docs/scripts.md#inputs). Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -6,34 +6,34 @@ use serde_json::{Map, Value};
 
 use crate::outcome::OperationError;
 use crate::python_text;
-use crate::script_language::reads_as_python;
+use crate::script_language::looks_like_python;
 
 /// The inputs of `script_runner.tasks.run`.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct ScriptInputs {
     pub source: ScriptSource,
     pub process: ProcessOptions,
-    /// Inputs as environment variables; those of `process.env` come after the others.
+    /// The inputs as environment variables. Entries of `process.env` take precedence.
     pub environment: BTreeMap<String, String>,
 }
 
-/// Where the script comes from.
+/// The source of a script.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum ScriptSource {
-    /// A resource, an `http(s)` address or a `file://` path.
+    /// A resource path, an `http(s)` URL or a `file://` path.
     Path(String),
-    /// The text itself.
+    /// The script's content.
     Inline(String),
 }
 
-/// The input `process`.
+/// The `process` input.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct ProcessOptions {
     pub directory: Option<String>,
     pub arguments: Vec<String>,
     pub command_prefix: Option<String>,
     pub eval_python: Option<bool>,
-    /// Whether the script is given a `ctx` to talk to.
+    /// Whether to start a `ctx` server for the script.
     pub ctx_proxy: bool,
     pub log_stdout: bool,
     pub log_stderr: bool,
@@ -41,10 +41,10 @@ pub(crate) struct ProcessOptions {
 }
 
 impl ScriptInputs {
-    /// Reads the inputs.
+    /// Parses the inputs.
     ///
     /// # Errors
-    /// Non-recoverable ones: the blueprint is wrong.
+    /// Returns a non-recoverable error if the blueprint's inputs are invalid.
     pub(crate) fn parse(inputs: &Map<String, Value>) -> Result<Self, OperationError> {
         let text = |name: &str| {
             inputs
@@ -53,8 +53,8 @@ impl ScriptInputs {
                 .map(python_text::display)
         };
         let source = match (text("script_path"), text("script_source")) {
-            (None, None) => return Err(wrong("Either script_path or script_source must be provided")),
-            (Some(_), Some(_)) => return Err(wrong("Only provide script_path or script_source, not both")),
+            (None, None) => return Err(invalid_input("Either script_path or script_source must be provided")),
+            (Some(_), Some(_)) => return Err(invalid_input("Only provide script_path or script_source, not both")),
             (Some(path), None) => ScriptSource::Path(path),
             (None, Some(text)) => ScriptSource::Inline(dedent(&text)),
         };
@@ -62,7 +62,7 @@ impl ScriptInputs {
         let options = match inputs.get("process") {
             None | Some(Value::Null) => &empty,
             Some(Value::Object(options)) => options,
-            Some(_) => return Err(wrong("the input process must be a mapping")),
+            Some(_) => return Err(invalid_input("the input process must be a mapping")),
         };
         Ok(Self {
             source,
@@ -71,26 +71,26 @@ impl ScriptInputs {
         })
     }
 
-    /// The last part of the script's name, which tells its language.
+    /// Returns the script's file name, whose extension indicates its language.
     pub(crate) fn file_name(&self) -> String {
         match &self.source {
             ScriptSource::Path(path) => {
                 let name = path.rsplit(['/', '\\']).next().unwrap_or_default();
-                let name: String = name.chars().filter(|letter| !letter.is_control()).collect();
+                let name: String = name.chars().filter(|c| !c.is_control()).collect();
                 if matches!(name.as_str(), "" | "." | "..") {
                     "script".into()
                 } else {
                     name
                 }
             }
-            ScriptSource::Inline(text) if self.process.eval_python.unwrap_or_else(|| reads_as_python(text)) => {
+            ScriptSource::Inline(text) if self.process.eval_python.unwrap_or_else(|| looks_like_python(text)) => {
                 "script.py".into()
             }
             ScriptSource::Inline(_) => "script.sh".into(),
         }
     }
 
-    /// The shell's command line for the script at `path` that begins with `content`.
+    /// Returns the shell command line for the script at `path`, whose text starts with `content`.
     pub(crate) fn command(&self, path: &str, content: &[u8]) -> String {
         let extension = self
             .file_name()
@@ -123,13 +123,14 @@ impl ProcessOptions {
         let arguments = match options.get("args") {
             None | Some(Value::Null) => Vec::new(),
             Some(Value::Array(arguments)) => arguments.iter().map(python_text::display).collect(),
-            Some(_) => return Err(wrong("the input process.args must be a list")),
+            Some(_) => return Err(invalid_input("the input process.args must be a list")),
         };
-        // The socket kinds of old releases are served over HTTP: the `ctx` command does not see a difference.
+        // The socket types of old Cloudify releases are all served over HTTP, which makes no difference to the `ctx`
+        // command.
         let ctx_proxy = match text("ctx_proxy_type").as_deref() {
             None | Some("auto" | "http" | "unix" | "tcp") => true,
             Some("none") => false,
-            Some(other) => return Err(wrong(&format!("Unsupported proxy type: {other}"))),
+            Some(other) => return Err(invalid_input(&format!("Unsupported proxy type: {other}"))),
         };
         Ok(Self {
             directory: text("cwd"),
@@ -145,7 +146,7 @@ impl ProcessOptions {
 }
 
 /// Inputs that are not part of the environment.
-const OWN_INPUTS: [&str; 5] = ["script_path", "script_source", "process", "ssl_cert_content", "ctx"];
+const RESERVED_INPUTS: [&str; 5] = ["script_path", "script_source", "process", "ssl_cert_content", "ctx"];
 
 fn environment(
     inputs: &Map<String, Value>,
@@ -155,17 +156,17 @@ fn environment(
     let explicit = match options.get("env") {
         None | Some(Value::Null) => &empty,
         Some(Value::Object(variables)) => variables,
-        Some(_) => return Err(wrong("the input process.env must be a mapping")),
+        Some(_) => return Err(invalid_input("the input process.env must be a mapping")),
     };
     let mut environment = BTreeMap::new();
     for (name, value) in inputs
         .iter()
-        .filter(|(name, _)| !OWN_INPUTS.contains(&name.as_str()))
+        .filter(|(name, _)| !RESERVED_INPUTS.contains(&name.as_str()))
         .chain(explicit)
     {
         let value = python_text::environment_value(value);
         if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
-            return Err(wrong(&format!(
+            return Err(invalid_input(&format!(
                 "the input {name:?} can't be an environment variable: it contains = or NUL"
             )));
         }
@@ -174,13 +175,13 @@ fn environment(
     Ok(environment)
 }
 
-fn wrong(message: &str) -> OperationError {
+fn invalid_input(message: &str) -> OperationError {
     OperationError::non_recoverable(message)
 }
 
-/// Quotes for the shell only what needs it, so that commands in logs look as users know them.
+/// Shell-quotes a path only if necessary, so that logged commands look as users expect.
 fn quoted_if_needed(path: &str) -> String {
-    let plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-+".contains(letter);
+    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+".contains(c);
     if path.chars().all(plain) {
         path.to_owned()
     } else {
@@ -188,7 +189,7 @@ fn quoted_if_needed(path: &str) -> String {
     }
 }
 
-/// Takes away the indentation that all lines share.
+/// Removes the indentation that all lines share.
 fn dedent(text: &str) -> String {
     let indentation = |line: &str| line.len() - line.trim_start_matches([' ', '\t']).len();
     let shared = text
@@ -238,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_inputs_are_named() {
+    fn invalid_inputs_are_reported() {
         let message = |inputs| parse(inputs).unwrap_err().message;
         assert_eq!(
             message(json!({})),
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_follows_the_language() {
+    fn command_depends_on_script_language() {
         let command = |inputs: Value, content: &str| parse(inputs).unwrap().command("/tmp/s", content.as_bytes());
         assert_eq!(command(json!({"script_path": "a.sh"}), "#!/bin/bash"), "/tmp/s");
         assert_eq!(command(json!({"script_path": "a.py"}), "import os"), "python3 /tmp/s");
@@ -271,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_texts_are_tidied() {
+    fn file_names_are_sanitized_and_source_is_dedented() {
         let name = |path: &str| parse(json!({"script_path": path})).unwrap().file_name();
         assert_eq!(name("http://host/x/run.sh"), "run.sh");
         assert_eq!(name("a/.."), "script");

@@ -1,16 +1,15 @@
-//! Runs scripts: fetches one, runs it with a `ctx` beside it, and judges how it ended.
+//! Runs scripts: fetches a script, runs it with a `ctx` server, and determines its outcome.
 
 mod inputs;
-pub(crate) mod minder;
 mod output;
 mod process;
+pub(crate) mod supervisor;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use conclave_runtime::Shutdown;
 use futures::future::BoxFuture;
 use serde_json::{Map, Value};
@@ -19,54 +18,56 @@ use tokio_util::sync::CancellationToken;
 use crate::api::ManagerApi;
 use crate::call::{OperationCall, OperationContext};
 use crate::context;
-use crate::ctx::{CtxModel, Verdict};
-use crate::fetch::{self, is_address};
+use crate::ctx::{CtxModel, DeclaredOutcome};
+use crate::execution_environment::ExecutionEnvironment;
+use crate::external::ExternalAccess;
+use crate::fetch::{self, is_url};
 use crate::files;
 use crate::outcome::{ErrorKind, OperationError, Outcome};
-use crate::outside::Outside;
 use crate::proxy::Proxy;
 use crate::services::{OperationServices, Origin, ServiceError};
 use crate::session::Session;
-use crate::workplace::Workplace;
+use crate::suspension;
 use inputs::{ScriptInputs, ScriptSource};
-use minder::Assignment;
 use output::{Tail, consume};
-use process::{RunningProcess, Spawner, Watch};
+use process::{RunningProcess, ScriptWatcher, Spawner};
+use supervisor::ScriptSpec;
 
-/// How often a long run is mentioned in its log.
-const REMINDER: Duration = Duration::from_secs(20);
+/// Interval between the "Waiting for process" lines in the execution log.
+const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Runs scripts, any number at a time. A cheap handle.
+/// Runs any number of scripts concurrently. Cheap to clone.
 ///
-/// Scripts die with their operation: with its cancel, its timeout, the drop of the future of [`ScriptRunner::run`], and with
-/// this process, however it ends. Background processes of a script that ended by itself are left alone.
+/// A script is killed when its operation is cancelled or times out, when the future of [`ScriptRunner::run`] is
+/// dropped, and when this process dies for any reason. If a script exits on its own, its background processes keep
+/// running.
 #[derive(Clone)]
 pub(crate) struct ScriptRunner {
     inner: Arc<Inner>,
 }
 
 struct Inner {
-    workplace: Arc<Workplace>,
+    execution_environment: Arc<ExecutionEnvironment>,
     api: Arc<ManagerApi>,
     spawner: Spawner,
 }
 
-/// How a process ended.
+/// The reason why a process stopped.
 #[derive(Debug, PartialEq)]
-enum Ending {
+enum ExitReason {
     Exited(i32),
     TimedOut,
     Cancelled,
 }
 
-/// A process that has ended, with the ends of its outputs.
+/// A finished process, with the tails of its outputs.
 struct Finished {
-    ending: Ending,
+    exit_reason: ExitReason,
     stdout: String,
     stderr: String,
 }
 
-/// Why there is no result: an error, or no interest any more.
+/// The reason why an operation has no result.
 enum Stopped {
     Error(OperationError),
     Cancelled,
@@ -79,33 +80,33 @@ impl From<OperationError> for Stopped {
 }
 
 impl ScriptRunner {
-    pub(crate) fn new(workplace: Arc<Workplace>, api: ManagerApi) -> Self {
-        let spawner = Spawner::new(Arc::clone(&workplace));
+    pub(crate) fn new(execution_environment: Arc<ExecutionEnvironment>, api: ManagerApi) -> Self {
+        let spawner = Spawner::new(Arc::clone(&execution_environment));
         Self {
             inner: Arc::new(Inner {
-                workplace,
+                execution_environment,
                 api: Arc::new(api),
                 spawner,
             }),
         }
     }
 
-    /// The script at an address.
+    /// Downloads the script at a URL.
     pub(crate) async fn fetch(&self, call: &OperationCall, url: &str) -> Result<Vec<u8>, OperationError> {
         self.inner.fetch(call, url).await
     }
 
-    /// A file of this machine, read with the rights of a script.
+    /// Reads a local file with the permissions of a script.
     pub(crate) async fn read_file(&self, context: &OperationContext, path: &str) -> std::io::Result<Vec<u8>> {
-        let home = self.inner.workplace.deployment_directory(context)?;
+        let home = self.inner.execution_environment.deployment_directory(context)?;
         files::read(
-            &self.inner.workplace.actor(context)?,
+            &self.inner.execution_environment.sandbox(context)?,
             &home.join(path.trim_start_matches("~/")),
         )
         .await
     }
 
-    /// Runs one attempt at an operation until its end, its timeout, or until `shutdown` asks for its end.
+    /// Runs one attempt at an operation until it finishes, times out or is cancelled through `shutdown`.
     pub(crate) async fn run(
         &self,
         call: OperationCall,
@@ -130,40 +131,47 @@ impl Inner {
         let inputs = ScriptInputs::parse(&call.inputs)?;
         let context = call.context.clone();
         let directory = self
-            .workplace
+            .execution_environment
             .deployment_directory(&context)
-            .map_err(|error| local_failure(&error))?;
-        let actor = self.workplace.actor(&context).map_err(|error| local_failure(&error))?;
+            .map_err(|error| local_error(&error))?;
+        let sandbox = self
+            .execution_environment
+            .sandbox(&context)
+            .map_err(|error| local_error(&error))?;
+        let account = self
+            .execution_environment
+            .account(&context)
+            .map_err(|error| local_error(&error))?;
         let mut call = call;
         call.context.fields = context::fields(&call, &Map::new(), &self.api.access().hosts(), self.api.access().port);
-        let outside = Outside {
+        let external = ExternalAccess {
             services: Arc::clone(&services),
             api: Arc::clone(&self.api),
-            actor: actor.clone(),
-            home: directory.clone(),
+            sandbox: sandbox.clone(),
+            work_dir: directory.clone(),
         };
         let content = shutdown
-            .run_until(self.script(&inputs.source, &call, &outside))
+            .run_until(self.load_script(&inputs.source, &call, &external))
             .await
             .ok_or(Stopped::Cancelled)??;
-        // Some editors put a byte order mark before the text, which hides its `#!` from the kernel.
+        // Some editors add a byte order mark, which hides the `#!` from the kernel.
         let content = content
             .strip_prefix(b"\xef\xbb\xbf")
             .map(<[u8]>::to_vec)
             .unwrap_or(content);
-        refuse_dos_line_ends(&inputs.file_name(), &content)?;
-        let script = self.workplace.new_folder().join(inputs.file_name());
-        let session = Session::new(CtxModel::new(call), outside);
+        reject_crlf_shebang(&inputs.file_name(), &content)?;
+        let script = self.execution_environment.new_script_dir().join(inputs.file_name());
+        let session = Session::new(CtxModel::new(call), external);
         let proxy = match inputs.process.ctx_proxy {
             true => Some(
                 Proxy::start(Arc::clone(&session))
                     .await
-                    .map_err(|error| local_failure(&error))?,
+                    .map_err(|error| local_error(&error))?,
             ),
             false => None,
         };
         let command = inputs.command(&script.to_string_lossy(), &content);
-        let assignment = Assignment {
+        let spec = ScriptSpec {
             is_plain: content.starts_with(b"#!") && Path::new(&command) == script,
             command,
             script,
@@ -175,32 +183,39 @@ impl Inner {
             environment: self.environment(&inputs, &context, &directory, proxy.as_ref()),
             home: directory,
             join_outputs: inputs.process.stderr_to_stdout,
-            ids: actor.account.ids(),
-            reach: actor.reach,
+            ids: sandbox.ids,
+            file_access: sandbox.file_access,
         };
         let timeout = context.timeout.map(Duration::from_secs_f64);
-        let command = assignment.command.clone();
-        let ran = self
-            .run_process(assignment, content.into(), &inputs, &*services, timeout, shutdown)
-            .await;
-        // Also after a cancel: what a script has made and noted can only be removed by who knows of it.
-        let (verdict, written) = session.end().await;
-        let outcome = match &ran {
+        let command = spec.command.clone();
+        let run_result = match self.spawner.spawn(&account, &spec, content.into()).await {
+            Ok(process) => Self::supervise(process, &command, &inputs, &*services, timeout, shutdown).await,
+            Err(error) => {
+                let directory = spec.directory.display();
+                Err(OperationError::recoverable(format!(
+                    "the script can't be started in {directory}: {error}"
+                )))
+            }
+        };
+        // Runtime properties are saved even after a cancellation, because the resources that a script created can only
+        // be removed if they are recorded.
+        let (declared, written) = session.finish().await;
+        let outcome = match &run_result {
             Err(error) => Err(error.clone()),
-            Ok((finished, _)) => match finished.ending {
-                Ending::Cancelled => Ok(Value::Null),
-                Ending::TimedOut => Err(OperationError::timed_out(&context)),
-                Ending::Exited(code) => judge(&verdict, &command, code, finished),
+            Ok((finished, _)) => match finished.exit_reason {
+                ExitReason::Cancelled => Ok(Value::Null),
+                ExitReason::TimedOut => Err(OperationError::timed_out(&context)),
+                ExitReason::Exited(code) => script_result(&declared, &command, code, finished),
             },
         };
-        let outcome = settle(outcome, written, &*services).await;
+        let outcome = combine_with_write_result(outcome, written, &*services).await;
         if let Some(proxy) = proxy {
             proxy.stop().await;
         }
-        match ran {
+        match run_result {
             Ok((
                 Finished {
-                    ending: Ending::Cancelled,
+                    exit_reason: ExitReason::Cancelled,
                     ..
                 },
                 _,
@@ -213,24 +228,24 @@ impl Inner {
         }
     }
 
-    /// The script's text.
-    async fn script(
+    /// Returns the script's content.
+    async fn load_script(
         &self,
         source: &ScriptSource,
         call: &OperationCall,
-        outside: &Outside,
+        external: &ExternalAccess,
     ) -> Result<Vec<u8>, OperationError> {
         let path = match source {
             ScriptSource::Inline(text) => return Ok(text.clone().into_bytes()),
-            ScriptSource::Path(path) if is_address(path) => return self.fetch(call, path).await,
+            ScriptSource::Path(path) if is_url(path) => return self.fetch(call, path).await,
             ScriptSource::Path(path) => path,
         };
         if let Some(local) = path.strip_prefix("file://") {
-            return files::read(&outside.actor, Path::new(local))
+            return files::read(&external.sandbox, Path::new(local))
                 .await
                 .map_err(|error| OperationError::non_recoverable(format!("the script {path} can't be read: {error}")));
         }
-        outside
+        external
             .resource(call, path, Origin::Script)
             .await
             .map_err(|error| match error {
@@ -242,16 +257,18 @@ impl Inner {
     }
 
     async fn fetch(&self, call: &OperationCall, url: &str) -> Result<Vec<u8>, OperationError> {
-        let home = self.workplace.deployment_directory(&call.context);
-        let home = home.map_err(|error| local_failure(&error))?;
-        let actor = self
-            .workplace
-            .actor(&call.context)
-            .map_err(|error| local_failure(&error))?;
-        let environment = self.workplace.environment(&call.context, &home, &BTreeMap::new());
+        let home = self.execution_environment.deployment_directory(&call.context);
+        let home = home.map_err(|error| local_error(&error))?;
+        let sandbox = self
+            .execution_environment
+            .sandbox(&call.context)
+            .map_err(|error| local_error(&error))?;
+        let environment = self
+            .execution_environment
+            .environment(&call.context, &home, &BTreeMap::new());
         let certificates = call.inputs.get("ssl_cert_content").and_then(Value::as_str);
         let certificates = certificates.filter(|text| !text.is_empty()).map(str::to_owned);
-        fetch::fetch(&self.workplace, &actor, &environment, url, certificates).await
+        fetch::fetch(&sandbox, environment, url, certificates).await
     }
 
     fn environment(
@@ -261,45 +278,43 @@ impl Inner {
         home: &Path,
         proxy: Option<&Proxy>,
     ) -> BTreeMap<String, String> {
-        let mut own = inputs.environment.clone();
-        own.insert(
+        let mut overrides = inputs.environment.clone();
+        overrides.insert(
             "CTX_SOCKET_URL".into(),
             proxy.map(|proxy| proxy.url.clone()).unwrap_or_default(),
         );
-        self.workplace.environment(context, home, &own)
+        self.execution_environment.environment(context, home, &overrides)
     }
 
-    /// Runs the script to its end. The process is there still if it ended by itself: with what it left running.
-    async fn run_process(
-        &self,
-        assignment: Assignment,
-        content: Bytes,
+    /// Waits for the script to finish and logs its output. If the script exited on its own, also returns the process
+    /// handle, which still owns any background processes.
+    async fn supervise(
+        mut process: RunningProcess,
+        command: &str,
         inputs: &ScriptInputs,
         services: &dyn OperationServices,
         timeout: Option<Duration>,
         shutdown: &Shutdown,
     ) -> Result<(Finished, Option<RunningProcess>), OperationError> {
-        let (directory, command) = (assignment.directory.clone(), assignment.command.clone());
-        let mut process = self.spawner.spawn(assignment, content).await.map_err(|error| {
-            let directory = directory.display();
-            OperationError::recoverable(format!("the script can't be started in {directory}: {error}"))
-        })?;
         let id = process.id();
-        let ended = CancellationToken::new();
+        let exited = CancellationToken::new();
         let (log_stdout, log_stderr) = (inputs.process.log_stdout, inputs.process.log_stderr);
         let (stdout, stderr, script) = process.parts();
         let outputs = futures::future::join(
-            consume(stdout, &ended, line_logger(services, log_stdout.then_some("<out>"))),
-            consume(stderr, &ended, line_logger(services, log_stderr.then_some("<err>"))),
+            consume(stdout, &exited, line_logger(services, log_stdout.then_some("<out>"))),
+            consume(stderr, &exited, line_logger(services, log_stderr.then_some("<err>"))),
         );
         let watched = async {
-            let ending = watch(id, script, services, timeout, shutdown).await;
-            ended.cancel();
-            ending
+            let exit_reason = tokio::select! {
+                exit_reason = watch(id, script, services, timeout, shutdown) => exit_reason,
+                never = suspension::apply_suspensions(services, id, None) => match never {},
+            };
+            exited.cancel();
+            exit_reason
         };
-        let (ending, (stdout, stderr)) = futures::future::join(watched, outputs).await;
-        let ending = ending.map_err(|error| local_failure(&error))?;
-        let process = if let Ending::Exited(code) = &ending {
+        let (exit_reason, (stdout, stderr)) = futures::future::join(watched, outputs).await;
+        let exit_reason = exit_reason.map_err(|error| local_error(&error))?;
+        let process = if let ExitReason::Exited(code) = &exit_reason {
             let text = format!("Execution done (PID={id}, return_code={code}): {command}");
             services.log("info", &text).await;
             Some(process)
@@ -308,7 +323,7 @@ impl Inner {
             None
         };
         let finished = Finished {
-            ending,
+            exit_reason,
             stdout: Tail::into_text(stdout),
             stderr: Tail::into_text(stderr),
         };
@@ -316,7 +331,7 @@ impl Inner {
     }
 }
 
-/// Logs lines with a prefix; without one they are only read.
+/// Returns a callback that logs lines with a prefix. Without a prefix, it discards them.
 fn line_logger<'s>(
     services: &'s dyn OperationServices,
     prefix: Option<&'static str>,
@@ -330,19 +345,19 @@ fn line_logger<'s>(
     }
 }
 
-/// Waits for the end of the script and asks for it when it is time.
+/// Waits for the script to exit, and sends it `SIGTERM` on timeout or cancellation.
 async fn watch(
     id: i32,
-    mut script: Watch<'_>,
+    mut script: ScriptWatcher<'_>,
     services: &dyn OperationServices,
     timeout: Option<Duration>,
     shutdown: &Shutdown,
-) -> std::io::Result<Ending> {
-    // These wait for log lines to be taken, so they run beside the watching, never before it.
-    let reminders = async {
+) -> std::io::Result<ExitReason> {
+    // Logging can block on back-pressure, so it runs concurrently with the wait instead of before it.
+    let progress_logs = async {
         services.log("info", &format!("Process created, PID: {id}")).await;
         loop {
-            tokio::time::sleep(REMINDER).await;
+            tokio::time::sleep(PROGRESS_LOG_INTERVAL).await;
             services
                 .log("info", &format!("Waiting for process {id} to end..."))
                 .await;
@@ -354,20 +369,25 @@ async fn watch(
             None => std::future::pending().await,
         }
     };
-    let ending = tokio::select! {
+    let exit_reason = tokio::select! {
         biased;
-        () = shutdown.requested() => Ending::Cancelled,
-        code = script.wait() => return Ok(Ending::Exited(code?)),
-        () = deadline => Ending::TimedOut,
-        () = reminders => Ending::Cancelled,
+        () = shutdown.requested() => ExitReason::Cancelled,
+        code = script.wait() => return Ok(ExitReason::Exited(code?)),
+        () = deadline => ExitReason::TimedOut,
+        () = progress_logs => ExitReason::Cancelled,
     };
-    script.end().await;
-    Ok(ending)
+    script.terminate().await;
+    Ok(exit_reason)
 }
 
-/// What the end of the process means, given what the script said about it.
-fn judge(verdict: &Verdict, command: &str, code: i32, finished: &Finished) -> Result<Value, OperationError> {
-    if let Some(error) = CtxModel::verdict_error(verdict) {
+/// Determines the result from the exit code and the outcome that the script declared.
+fn script_result(
+    declared: &DeclaredOutcome,
+    command: &str,
+    code: i32,
+    finished: &Finished,
+) -> Result<Value, OperationError> {
+    if let Some(error) = CtxModel::declared_error(declared) {
         return Err(error);
     }
     if code != 0 {
@@ -379,29 +399,31 @@ fn judge(verdict: &Verdict, command: &str, code: i32, finished: &Finished) -> Re
         }
         return Err(OperationError::new(ErrorKind::Recoverable, "ProcessException", message));
     }
-    Ok(match verdict {
-        Verdict::Returned(value) => value.clone(),
+    Ok(match declared {
+        DeclaredOutcome::Returned(value) => value.clone(),
         _ => Value::Null,
     })
 }
 
-/// An outcome is only good when the runtime properties have been stored; the first error is the one that is reported.
-async fn settle(
-    judged: Result<Value, OperationError>,
+/// Fails a successful operation if its runtime properties could not be stored. If both failed, returns the operation's
+/// error and logs the other.
+async fn combine_with_write_result(
+    result: Result<Value, OperationError>,
     written: Result<(), ServiceError>,
     services: &dyn OperationServices,
 ) -> Result<Value, OperationError> {
-    let Err(reason) = written else { return judged };
+    let Err(reason) = written else { return result };
     let message = format!("runtime properties could not be stored: {reason}");
-    if judged.is_err() {
+    if result.is_err() {
         services.log("error", &message).await;
-        return judged;
+        return result;
     }
     Err(OperationError::recoverable(message))
 }
 
-/// The kernel would look for an interpreter whose name ends with the carriage return, and say that the *script* is not there.
-fn refuse_dos_line_ends(name: &str, content: &[u8]) -> Result<(), OperationError> {
+/// Rejects a `#!` line that ends in CRLF. The kernel would look for an interpreter whose name ends in a carriage
+/// return, and report that the *script* does not exist.
+fn reject_crlf_shebang(name: &str, content: &[u8]) -> Result<(), OperationError> {
     let first = content.split(|byte| *byte == b'\n').next().unwrap_or_default();
     if !first.starts_with(b"#!") || !first.ends_with(b"\r") {
         return Ok(());
@@ -412,7 +434,7 @@ fn refuse_dos_line_ends(name: &str, content: &[u8]) -> Result<(), OperationError
     )))
 }
 
-/// This machine's trouble, not the script's: another attempt may succeed.
-fn local_failure(error: &std::io::Error) -> OperationError {
+/// Wraps an error of this machine rather than of the script. It is recoverable, because a retry may succeed.
+fn local_error(error: &std::io::Error) -> OperationError {
     OperationError::recoverable(format!("failed to run the operation on this machine: {error}"))
 }

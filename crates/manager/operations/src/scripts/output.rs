@@ -1,4 +1,4 @@
-//! A process's output: split into lines for the log, its end kept for the error message.
+//! Splits a process's output into log lines, and keeps its tail for the error message.
 
 use std::os::fd::AsFd;
 use std::time::Duration;
@@ -7,23 +7,23 @@ use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio_util::sync::CancellationToken;
 
-use super::process::read_now;
+use super::process::read_available;
 
-/// Longer lines are logged in pieces.
-const LONGEST_LINE: usize = 64 * 1024;
-/// How much of the output an error message holds: its end says what went wrong.
-const KEPT: usize = 64 * 1024;
-/// Background processes that keep writing are not listened to for longer than this.
-const DRAIN: Duration = Duration::from_secs(2);
+/// Maximum length of a log line. Longer lines are split.
+const MAX_LINE_BYTES: usize = 64 * 1024;
+/// The number of output bytes that an error message includes. The tail is kept because it usually explains the failure.
+const TAIL_BYTES: usize = 64 * 1024;
+/// Maximum time to keep reading after the script exits, in case background processes keep writing.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Splits bytes into lines.
 #[derive(Debug, Default)]
-struct Lines {
+struct LineSplitter {
     partial: Vec<u8>,
 }
 
-impl Lines {
-    /// Takes `bytes`; answers the lines that are complete now.
+impl LineSplitter {
+    /// Appends `bytes` and returns the lines that are now complete.
     fn push(&mut self, bytes: &[u8]) -> Vec<String> {
         let mut lines = Vec::new();
         for byte in bytes {
@@ -31,7 +31,7 @@ impl Lines {
                 lines.push(self.end_line());
                 continue;
             }
-            if self.partial.len() == LONGEST_LINE {
+            if self.partial.len() == MAX_LINE_BYTES {
                 lines.push(self.end_line());
             }
             self.partial.push(*byte);
@@ -45,53 +45,53 @@ impl Lines {
         line
     }
 
-    /// What is left without an end of line.
+    /// Returns the remaining unterminated line, if there is one.
     fn take(&mut self) -> Option<String> {
         (!self.partial.is_empty()).then(|| self.end_line())
     }
 }
 
-/// The end of an output.
+/// The last bytes of an output stream.
 #[derive(Debug, Default)]
 pub(crate) struct Tail {
     bytes: std::collections::VecDeque<u8>,
-    cut: bool,
+    truncated: bool,
 }
 
 impl Tail {
     fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend(bytes);
-        if self.bytes.len() > KEPT {
-            self.bytes.drain(..self.bytes.len() - KEPT);
-            self.cut = true;
+        if self.bytes.len() > TAIL_BYTES {
+            self.bytes.drain(..self.bytes.len() - TAIL_BYTES);
+            self.truncated = true;
         }
     }
 
-    /// The text, with a mark where its beginning was cut off.
+    /// Returns the text, prefixed with `[...]` if it was truncated.
     pub(crate) fn into_text(self) -> String {
         let text = String::from_utf8_lossy(&Vec::from(self.bytes)).into_owned();
-        if self.cut { format!("[...]{text}") } else { text }
+        if self.truncated { format!("[...]{text}") } else { text }
     }
 }
 
-/// Reads `source` until `ended` is cancelled and everything is read that was written before: background processes that
-/// inherited the pipe must not hold the operation. Each line is given to `log`, in order.
-pub(crate) async fn consume<'l, S, L>(source: &mut S, ended: &CancellationToken, mut log: L) -> Tail
+/// Reads `source` and passes each line to `log`, in order. After `exited` is cancelled, it only drains the pipe,
+/// because background processes that inherited the pipe must not delay the operation.
+pub(crate) async fn consume<'l, S, L>(source: &mut S, exited: &CancellationToken, mut log: L) -> Tail
 where
     S: AsyncRead + AsFd + Unpin,
-    // Not an async closure: the compiler cannot show that the future of one may move between threads.
+    // This is not an async closure, because the compiler cannot prove that the future of an async closure is `Send`.
     L: FnMut(String) -> BoxFuture<'l, ()>,
 {
     let mut tail = Tail::default();
-    let mut lines = Lines::default();
+    let mut lines = LineSplitter::default();
     let mut chunk = vec![0; 16 * 1024];
     let mut drain_until = None;
     loop {
         let count = match drain_until {
             None => tokio::select! {
                 biased;
-                () = ended.cancelled() => {
-                    drain_until = Some(tokio::time::Instant::now() + DRAIN);
+                () = exited.cancelled() => {
+                    drain_until = Some(tokio::time::Instant::now() + DRAIN_TIMEOUT);
                     continue;
                 }
                 read = source.read(&mut chunk) => read.unwrap_or_else(|error| {
@@ -100,7 +100,7 @@ where
                 }),
             },
             Some(until) if tokio::time::Instant::now() >= until => break,
-            Some(_) => read_now(source, &mut chunk),
+            Some(_) => read_available(source, &mut chunk),
         };
         if count == 0 {
             break;
@@ -123,8 +123,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_whole_however_they_arrive() {
-        let mut lines = Lines::default();
+    fn lines_are_reassembled_across_chunks() {
+        let mut lines = LineSplitter::default();
         assert_eq!(lines.push(b"a\r\nb"), ["a"]);
         assert_eq!(lines.push(b"c\n\nd"), ["bc", ""]);
         assert_eq!(lines.take().as_deref(), Some("d"));
@@ -134,7 +134,7 @@ mod tests {
     proptest! {
         #[test]
         fn no_text_is_lost(pieces in proptest::collection::vec("[ab\n]{0,5}", 0..10)) {
-            let mut lines = Lines::default();
+            let mut lines = LineSplitter::default();
             let mut got: Vec<String> = pieces.iter().flat_map(|piece| lines.push(piece.as_bytes())).collect();
             got.extend(lines.take());
             let text = pieces.concat();
@@ -143,11 +143,11 @@ mod tests {
     }
 
     #[test]
-    fn the_end_is_kept() {
+    fn tail_keeps_the_last_bytes() {
         let mut tail = Tail::default();
-        tail.push(&vec![b'x'; KEPT]);
+        tail.push(&vec![b'x'; TAIL_BYTES]);
         tail.push(b"end");
         let text = tail.into_text();
-        assert!(text.starts_with("[...]x") && text.ends_with("end") && text.len() == KEPT + 5);
+        assert!(text.starts_with("[...]x") && text.ends_with("end") && text.len() == TAIL_BYTES + 5);
     }
 }

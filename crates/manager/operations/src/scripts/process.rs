@@ -1,6 +1,7 @@
-//! The manager's side of a [minder](super::minder): starts scripts, watches them, and never leaves one behind.
+//! The manager's side of the [script supervisor](super::supervisor). It starts and monitors scripts, and never leaves
+//! one orphaned.
 //!
-//! Minders are used again and again, so that a script costs no more than its own start.
+//! Supervisors are reused for the same account, so running a script only costs the script's own startup.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::process::Stdio;
@@ -8,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use conclave_runtime::account::Account;
 use futures::{SinkExt, StreamExt};
 use nix::sys::signal::Signal;
 use tokio::io::AsyncWriteExt;
@@ -15,113 +17,133 @@ use tokio::net::UnixStream;
 use tokio::process::{ChildStderr, ChildStdout};
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
-use super::minder::{Assignment, NAME, Order, Report};
-use crate::reach::goes_first;
-use crate::workplace::Workplace;
+use super::supervisor::{NAME, ScriptSpec, SupervisorReport, SupervisorRequest};
+use crate::execution_environment::ExecutionEnvironment;
+use crate::sandbox::Program;
 
-/// Between the polite signal and the one that can't be ignored.
-pub(crate) const GRACE: Duration = Duration::from_secs(5);
-/// Minders that wait for the next script.
-const IDLE: usize = 32;
+/// Grace period between `SIGTERM` and `SIGKILL`.
+pub(crate) const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// Maximum number of idle supervisors in the pool.
+const MAX_IDLE_SUPERVISORS: usize = 32;
 
-/// The largest script.
-const LARGEST: usize = 256 * 1024 * 1024;
+/// Maximum size of a script.
+const MAX_SCRIPT_BYTES: usize = 256 * 1024 * 1024;
 
 /// Starts scripts.
 #[derive(Debug)]
 pub(crate) struct Spawner {
-    workplace: Arc<Workplace>,
-    idle: Mutex<Vec<Minder>>,
+    execution_environment: Arc<ExecutionEnvironment>,
+    idle: Mutex<Vec<Supervisor>>,
 }
 
-/// Messages to and from a minder, each with its length in front.
+/// A connection to a supervisor, with length-prefixed messages.
 #[derive(Debug)]
 struct Connection(Framed<UnixStream, LengthDelimitedCodec>);
 
-/// A minder without a script.
+/// A handle to a supervisor process.
 #[derive(Debug)]
-struct Minder {
+struct Supervisor {
+    account: Account,
     connection: Connection,
     stdout: ChildStdout,
     stderr: ChildStderr,
 }
 
-/// A script with its minder. Dropped before [`Self::release`], it is killed with all that it has started.
+/// A script and its supervisor. Dropping it before [`Spawner::release`] kills the script and all its descendants.
 #[derive(Debug)]
 pub(crate) struct RunningProcess {
-    minder: Minder,
+    supervisor: Supervisor,
     id: i32,
     exited: Option<(i32, bool)>,
 }
 
 impl Spawner {
-    pub(crate) fn new(workplace: Arc<Workplace>) -> Self {
+    pub(crate) fn new(execution_environment: Arc<ExecutionEnvironment>) -> Self {
         Self {
-            workplace,
+            execution_environment,
             idle: Mutex::default(),
         }
     }
 
-    /// Starts a script with this text.
-    pub(crate) async fn spawn(&self, assignment: Assignment, text: Bytes) -> std::io::Result<RunningProcess> {
-        let waiting = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
-        if let Some(minder) = waiting {
-            // One that has been ended by somebody is no reason for a failure.
-            match minder.run(&assignment, text.clone()).await {
+    /// Starts a script with this content.
+    pub(crate) async fn spawn(
+        &self,
+        account: &Account,
+        spec: &ScriptSpec,
+        text: Bytes,
+    ) -> std::io::Result<RunningProcess> {
+        let pooled = {
+            let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+            idle.iter()
+                .rposition(|supervisor| supervisor.account == *account)
+                .map(|index| idle.remove(index))
+        };
+        if let Some(supervisor) = pooled {
+            // If the idle supervisor was killed in the meantime, a new one is started instead of failing the operation.
+            match supervisor.run(spec, text.clone()).await {
                 Ok(Ok(process)) => return Ok(process),
-                Ok(Err(refused)) => return Err(refused),
+                Ok(Err(rejected)) => return Err(rejected),
                 Err(error) => tracing::info!(%error, "an idle script supervisor has exited; starting another"),
             }
         }
-        Minder::start(&self.workplace)?.run(&assignment, text).await?
+        Supervisor::start(&self.execution_environment, account)?
+            .run(spec, text)
+            .await?
     }
 
-    /// The operation has ended: what the script has left running may stay.
+    /// Releases a script whose operation has finished. Its background processes may keep running.
     pub(crate) async fn release(&self, process: RunningProcess) {
-        let left = process.exited.is_none_or(|(_, left)| left);
-        let mut minder = process.minder;
-        if let Err(error) = minder.connection.order(&Order::Release).await {
+        let has_children = process.exited.is_none_or(|(_, has_children)| has_children);
+        let mut supervisor = process.supervisor;
+        if let Err(error) = supervisor.connection.send_request(&SupervisorRequest::Release).await {
             tracing::warn!(%error, "the script supervisor has exited");
-        } else if left {
-            // Until it reads the outputs itself, nobody else may close them.
-            let _closed = tokio::time::timeout(GRACE, minder.connection.0.next()).await;
+        } else if has_children {
+            // The pipes must stay open here until the supervisor has taken over reading them.
+            let _closed = tokio::time::timeout(KILL_GRACE_PERIOD, supervisor.connection.0.next()).await;
         } else {
             let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-            if idle.len() < IDLE {
-                idle.push(minder);
+            if idle.len() == MAX_IDLE_SUPERVISORS {
+                idle.remove(0);
             }
+            idle.push(supervisor);
         }
     }
 }
 
-impl Minder {
-    fn start(workplace: &Workplace) -> std::io::Result<Self> {
+impl Supervisor {
+    fn start(execution_environment: &ExecutionEnvironment, account: &Account) -> std::io::Result<Self> {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         ours.set_nonblocking(true)?;
-        let mut command = workplace.limited(&workplace.commands().join(NAME));
-        command.env_clear().stdin(Stdio::from(OwnedFd::from(theirs)));
-        let mut child = workplace.spawn_helper(command.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
-        goes_first(&child);
+        let mut command = execution_environment
+            .sandboxes()
+            .for_supervisor(account)
+            .command(&Program::helper(NAME))?;
+        command.stdin(Stdio::from(OwnedFd::from(theirs)));
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         let missing = || std::io::Error::other("a script supervisor was started without output pipes");
         Ok(Self {
+            account: account.clone(),
             connection: Connection::new(UnixStream::from_std(ours)?),
             stdout: child.stdout.take().ok_or_else(missing)?,
             stderr: child.stderr.take().ok_or_else(missing)?,
         })
     }
 
-    /// The outer error is the minder's, the inner one the script's.
-    async fn run(mut self, assignment: &Assignment, text: Bytes) -> std::io::Result<std::io::Result<RunningProcess>> {
-        self.connection.order(&Order::Run(assignment.clone())).await?;
+    /// Starts a script. The outer error is a supervisor failure, and the inner error means that the script could not
+    /// start.
+    async fn run(mut self, spec: &ScriptSpec, text: Bytes) -> std::io::Result<std::io::Result<RunningProcess>> {
+        self.connection
+            .send_request(&SupervisorRequest::Run(spec.clone()))
+            .await?;
         self.connection.0.send(text).await?;
         match self.connection.report().await? {
-            Report::Started(id) => Ok(Ok(RunningProcess {
-                minder: self,
+            SupervisorReport::Started(id) => Ok(Ok(RunningProcess {
+                supervisor: self,
                 id,
                 exited: None,
             })),
-            Report::Failed(reason) => Ok(Err(std::io::Error::other(reason))),
-            Report::Exited { .. } => Err(std::io::Error::other(
+            SupervisorReport::Failed(reason) => Ok(Err(std::io::Error::other(reason))),
+            SupervisorReport::Exited { .. } => Err(std::io::Error::other(
                 "a script supervisor reported on the wrong script",
             )),
         }
@@ -130,46 +152,48 @@ impl Minder {
 
 impl Connection {
     fn new(stream: UnixStream) -> Self {
-        let codec = LengthDelimitedCodec::builder().max_frame_length(LARGEST).new_codec();
+        let codec = LengthDelimitedCodec::builder()
+            .max_frame_length(MAX_SCRIPT_BYTES)
+            .new_codec();
         Self(Framed::new(stream, codec))
     }
 
-    async fn order(&mut self, order: &Order) -> std::io::Result<()> {
-        self.0.send(Bytes::from(serde_json::to_vec(order)?)).await
+    async fn send_request(&mut self, request: &SupervisorRequest) -> std::io::Result<()> {
+        self.0.send(Bytes::from(serde_json::to_vec(request)?)).await
     }
 
-    /// The next report. Dropping the future loses nothing.
-    async fn report(&mut self) -> std::io::Result<Report> {
-        let gone = || std::io::Error::other("the script supervisor was killed");
-        let text = self.0.next().await.ok_or_else(gone)??;
+    /// Receives the next report. This method is cancel safe.
+    async fn report(&mut self) -> std::io::Result<SupervisorReport> {
+        let disconnected = || std::io::Error::other("the script supervisor was killed");
+        let text = self.0.next().await.ok_or_else(disconnected)??;
         Ok(serde_json::from_slice(&text)?)
     }
 }
 
 impl RunningProcess {
-    /// Its process id, which is also that of its group.
+    /// Returns the process ID, which is also the process group ID.
     pub(crate) fn id(&self) -> i32 {
         self.id
     }
 
-    /// What the script writes, and a way to wait for its end meanwhile.
-    pub(crate) fn parts(&mut self) -> (&mut ChildStdout, &mut ChildStderr, Watch<'_>) {
-        let watch = Watch {
-            connection: &mut self.minder.connection,
+    /// Returns the script's output pipes and a handle for waiting on it concurrently.
+    pub(crate) fn parts(&mut self) -> (&mut ChildStdout, &mut ChildStderr, ScriptWatcher<'_>) {
+        let watch = ScriptWatcher {
+            connection: &mut self.supervisor.connection,
             exited: &mut self.exited,
         };
-        (&mut self.minder.stdout, &mut self.minder.stderr, watch)
+        (&mut self.supervisor.stdout, &mut self.supervisor.stderr, watch)
     }
 
-    /// Kills what is left of it, and waits until all is gone.
+    /// Kills the script and its descendants, and waits until they have exited.
     pub(crate) async fn kill(mut self) {
-        let ended = async {
-            let connection = &mut self.minder.connection.0;
+        let wait_for_exit = async {
+            let connection = &mut self.supervisor.connection.0;
             connection.get_mut().shutdown().await?;
             while connection.next().await.transpose()?.is_some() {}
             std::io::Result::Ok(())
         };
-        match tokio::time::timeout(GRACE, ended).await {
+        match tokio::time::timeout(KILL_GRACE_PERIOD, wait_for_exit).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::info!(pid = self.id, %error, "failed to observe the exit of a killed script"),
             Err(_) => tracing::warn!(
@@ -181,17 +205,20 @@ impl RunningProcess {
 }
 
 /// Waits for a script and signals it.
-pub(crate) struct Watch<'p> {
+pub(crate) struct ScriptWatcher<'p> {
     connection: &'p mut Connection,
     exited: &'p mut Option<(i32, bool)>,
 }
 
-impl Watch<'_> {
-    /// Waits for the end of the script; answers its exit code (128 and the number for a signal).
+impl ScriptWatcher<'_> {
+    /// Waits for the script to exit. Returns its exit code, or 128 plus the signal number.
     pub(crate) async fn wait(&mut self) -> std::io::Result<i32> {
         match self.connection.report().await? {
-            Report::Exited { code, left } => {
-                *self.exited = Some((code, left));
+            SupervisorReport::Exited {
+                code,
+                left: has_children,
+            } => {
+                *self.exited = Some((code, has_children));
                 Ok(code)
             }
             other => Err(std::io::Error::other(format!(
@@ -200,13 +227,15 @@ impl Watch<'_> {
         }
     }
 
-    /// Asks the script's group to end, and gives it [`GRACE`].
-    pub(crate) async fn end(&mut self) {
-        let asked = async {
-            self.connection.order(&Order::Signal(Signal::SIGTERM as i32)).await?;
+    /// Sends `SIGTERM` to the script's process group, and waits up to [`KILL_GRACE_PERIOD`] for the script to exit.
+    pub(crate) async fn terminate(&mut self) {
+        let signal_and_wait = async {
+            self.connection
+                .send_request(&SupervisorRequest::Signal(Signal::SIGTERM as i32))
+                .await?;
             self.wait().await
         };
-        match tokio::time::timeout(GRACE, asked).await {
+        match tokio::time::timeout(KILL_GRACE_PERIOD, signal_and_wait).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => tracing::info!(%error, "failed to send SIGTERM to a script"),
             Err(_) => tracing::info!("a script ignored SIGTERM; killing it"),
@@ -214,7 +243,7 @@ impl Watch<'_> {
     }
 }
 
-/// What is in a pipe now, without waiting for more.
-pub(crate) fn read_now(pipe: &impl AsFd, chunk: &mut [u8]) -> usize {
+/// Reads the bytes that are currently in a pipe, without blocking.
+pub(crate) fn read_available(pipe: &impl AsFd, chunk: &mut [u8]) -> usize {
     nix::unistd::read(pipe, chunk).unwrap_or(0)
 }

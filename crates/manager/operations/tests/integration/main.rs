@@ -5,3 +5,4 @@
 mod python;
 mod scripts;
 mod support;
+mod tenants;

@@ -1,4 +1,4 @@
-//! Real Python functions, run by Cloudify's own library in a fork server.
+//! Tests that run real Python functions through Cloudify's library in a fork server.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -7,15 +7,16 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use conclave_operations::{
-    ApiAccess, Dispatcher, End, Environment, Environments, ErrorKind, OperationCall, OperationContext, OperationError,
-    OperationServices, Origin, Outcome, PluginNeed, PythonOptions, ServiceError, Subject, WorkplaceOptions,
+    ApiAccess, Dispatcher, Environment, Environments, ErrorKind, ExecutionEnvironmentOptions, NodeWithInstance,
+    OperationCall, OperationContext, OperationError, OperationServices, Origin, Outcome, PluginSpec, PythonOptions,
+    ServiceError, Subject,
 };
 use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
 use serde_json::{Map, Value, json};
 
-use crate::support::{data, ground, home, is_root, shared, workplace};
+use crate::support::{create_test_root, data, execution_environment_options, home, is_root, shared};
 
-/// Functions of a plugin, one for each way to end.
+/// Plugin functions, one for each way in which an operation can finish.
 const PLUGIN: &str = r#"
 import os, signal, subprocess, sys, threading, time
 from cloudify import ctx
@@ -66,23 +67,23 @@ def goes_on(**_):
     return ctx.resume
 "#;
 
-/// A module that must not be imported where others are forked.
+/// A module that starts a thread at import time, so the fork server must not import it.
 const THREADED: &str = "import threading, time
 threading.Thread(target=time.sleep, args=(1000,), daemon=True).start()
 def run(**_):
     return threading.active_count()
 ";
 
-struct Quiet;
+struct NoopServices;
 
 #[async_trait::async_trait]
-impl OperationServices for Quiet {
+impl OperationServices for NoopServices {
     async fn log(&self, _: &str, _: &str) {}
     async fn event(&self, _: &str) {}
     async fn resource(&self, path: &str, _: Origin) -> Result<Bytes, ServiceError> {
         Err(ServiceError::NotFound(path.into()))
     }
-    async fn instances(&self, _: &[String]) -> Result<Vec<End>, ServiceError> {
+    async fn instances(&self, _: &[String]) -> Result<Vec<NodeWithInstance>, ServiceError> {
         Ok(Vec::new())
     }
     async fn update_instance(&self, id: &str, _: i32, _: &Map<String, Value>) -> Result<i32, ServiceError> {
@@ -90,11 +91,11 @@ impl OperationServices for Quiet {
     }
 }
 
-struct Fixed(PathBuf);
+struct FixedEnvironment(PathBuf);
 
 #[async_trait::async_trait]
-impl Environments for Fixed {
-    async fn provide(&self, _: &PluginNeed, _: &dyn OperationServices) -> Result<Environment, OperationError> {
+impl Environments for FixedEnvironment {
+    async fn provide(&self, _: &PluginSpec, _: &dyn OperationServices) -> Result<Environment, OperationError> {
         Ok(Environment {
             python: self.0.clone(),
             plugin: Map::new(),
@@ -102,13 +103,13 @@ impl Environments for Fixed {
     }
 }
 
-struct Bench {
+struct Fixture {
     dispatcher: Dispatcher,
     tasks: Tasks,
-    ground: tempfile::TempDir,
+    root: tempfile::TempDir,
 }
 
-/// The interpreter with Cloudify's library that `deploy/test` makes.
+/// Returns the interpreter with Cloudify's library that `deploy/test` creates.
 fn python() -> PathBuf {
     let home = || PathBuf::from(std::env::var_os("HOME").unwrap()).join(".cache");
     let cache = match nix::unistd::Uid::effective().is_root() {
@@ -120,32 +121,32 @@ fn python() -> PathBuf {
     python
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
-        let ground = ground();
-        let modules = ground.path().join("modules");
+        let root = create_test_root();
+        let modules = root.path().join("modules");
         std::fs::create_dir(&modules).unwrap();
         std::fs::write(modules.join("plugin.py"), PLUGIN).unwrap();
         std::fs::write(modules.join("threaded.py"), THREADED).unwrap();
-        let workplace = WorkplaceOptions {
+        let environment_options = ExecutionEnvironmentOptions {
             environment: BTreeMap::from([
                 ("PYTHONPATH".into(), modules.to_str().unwrap().into()),
                 ("GREETING".into(), "hello".into()),
             ]),
-            ..workplace(ground.path())
+            ..execution_environment_options(root.path(), |_| {})
         };
         let tasks = Tasks::new("test");
         let options = PythonOptions {
-            environments: Arc::new(Fixed(python())),
+            environments: Arc::new(FixedEnvironment(python())),
             api: ApiAccess::new(vec!["127.0.0.1".into()], 1, crate::support::authorities()),
             worker: conclave_operations::Worker::Manager("node1".into()),
-            files: data(ground.path()).join("python"),
+            files: data(root.path()).join("python"),
             tasks: tasks.clone(),
         };
         Self {
-            dispatcher: Dispatcher::new(workplace, options).unwrap(),
+            dispatcher: Dispatcher::new(environment_options, options).unwrap(),
             tasks,
-            ground,
+            root,
         }
     }
 
@@ -153,7 +154,7 @@ impl Bench {
         self.run_with(function, inputs, json!({}), Shutdown::never()).await
     }
 
-    async fn run_with(&self, function: &str, inputs: Value, more: Value, shutdown: Shutdown) -> Outcome {
+    async fn run_with(&self, function: &str, inputs: Value, extra_context: Value, shutdown: Shutdown) -> Outcome {
         let mut context = json!({
             "task_name": function, "task_id": "t1", "execution_id": "e1", "workflow_id": "install", "deployment_id": "d1",
             "blueprint_id": "b1", "tenant": {"name": "default_tenant"}, "operation": {"name": "i.create", "retry_number": 2},
@@ -161,18 +162,18 @@ impl Bench {
         context
             .as_object_mut()
             .unwrap()
-            .extend(more.as_object().unwrap().clone());
+            .extend(extra_context.as_object().unwrap().clone());
         let call = OperationCall {
             context: OperationContext::parse(&context).unwrap(),
             inputs: inputs.as_object().unwrap().clone(),
             subject: Subject::Deployment,
-            plugin: PluginNeed {
+            plugin: PluginSpec {
                 name: "mine".into(),
-                ..PluginNeed::default()
+                ..PluginSpec::default()
             },
             token: "token".into(),
         };
-        let run = self.dispatcher.run(call, Arc::new(Quiet), shutdown);
+        let run = self.dispatcher.run(call, Arc::new(NoopServices), shutdown);
         tokio::time::timeout(Duration::from_secs(120), run).await.unwrap()
     }
 
@@ -184,99 +185,112 @@ impl Bench {
     }
 
     async fn log(&self) -> String {
-        let path = home(self.ground.path(), "d1").join("operations.log");
+        let path = home(self.root.path(), "d1").join("operations.log");
         tokio::fs::read_to_string(path).await.unwrap()
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn functions_end_in_every_way() {
-    let bench = Bench::new();
+async fn results_and_exceptions_map_to_outcomes() {
+    let fixture = Fixture::new();
     let inputs = json!({"text": "ä", "list": [1, null, {"a": 0.5}]});
     assert_eq!(
-        bench.run("plugin.echo", inputs.clone()).await,
+        fixture.run("plugin.echo", inputs.clone()).await,
         Outcome::Succeeded(inputs)
     );
     let seen = json!(["deployment", "d1", "mine", 2, "hello"]);
-    assert_eq!(bench.run("plugin.context", json!({})).await, Outcome::Succeeded(seen));
+    assert_eq!(fixture.run("plugin.context", json!({})).await, Outcome::Succeeded(seen));
 
     for (kind, expected) in [
         ("value", ("ValueError", ErrorKind::Recoverable)),
         ("recoverable", ("RecoverableError", ErrorKind::Recoverable)),
         ("final", ("NonRecoverableError", ErrorKind::NonRecoverable)),
     ] {
-        let error = bench.fails("plugin.raises", json!({"kind": kind})).await;
+        let error = fixture.fails("plugin.raises", json!({"kind": kind})).await;
         assert_eq!((error.type_name.as_str(), error.kind), expected);
         assert_eq!(error.message, "because");
         assert!(error.causes[0].traceback.contains("in raises"), "{error:?}");
     }
-    assert!(bench.log().await.contains("Task plugin.raises[t1] raised"));
-    let retry = bench.fails("plugin.raises", json!({"kind": "retry"})).await;
+    assert!(fixture.log().await.contains("Task plugin.raises[t1] raised"));
+    let retry = fixture.fails("plugin.raises", json!({"kind": "retry"})).await;
     assert_eq!((retry.kind, retry.retry_after), (ErrorKind::Retry, Some(7.0)));
     assert_eq!(
-        bench.fails("plugin.raises", json!({"kind": "exit"})).await.kind,
+        fixture.fails("plugin.raises", json!({"kind": "exit"})).await.kind,
         ErrorKind::Recoverable
     );
-    let unhandled = bench.fails("plugin.unserializable", json!({})).await;
+    let unhandled = fixture.fails("plugin.unserializable", json!({})).await;
     assert!(unhandled.message.contains("rc=1") && unhandled.kind == ErrorKind::NonRecoverable);
-    let missing = bench.fails("plugin.nothing", json!({})).await;
+    let missing = fixture.fails("plugin.nothing", json!({})).await;
     assert!(
         missing.message.contains("has no function named 'nothing'"),
         "{missing:?}"
     );
-    assert!(bench.fails("nowhere.run", json!({})).await.message.contains("nowhere"));
+    assert!(
+        fixture
+            .fails("nowhere.run", json!({}))
+            .await
+            .message
+            .contains("nowhere")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deployments_are_kept_from_each_other() {
+async fn deployments_are_isolated_from_each_other() {
     if !is_root() {
         eprintln!("skipped: operations have an account of their own only where the manager is root");
         return;
     }
-    let bench = Bench::new();
-    let read = async |deployment: &str, of: &str, more: Value| {
-        let path = json!({"path": home(bench.ground.path(), of).join("mine")});
+    let fixture = Fixture::new();
+    let read = async |deployment: &str, owner: &str, extra_context: Value| {
+        let path = json!({"path": home(fixture.root.path(), owner).join("mine")});
         let mut context = json!({"deployment_id": deployment});
         context
             .as_object_mut()
             .unwrap()
-            .extend(more.as_object().unwrap().clone());
-        bench.run_with("plugin.reads", path, context, Shutdown::never()).await
+            .extend(extra_context.as_object().unwrap().clone());
+        fixture.run_with("plugin.reads", path, context, Shutdown::never()).await
     };
     let own = Outcome::Succeeded(json!("own"));
     assert_eq!(read("other", "other", json!({})).await, own);
-    // A fork, and an interpreter of its own.
-    for more in [json!({}), json!({"execution_env": {"GREETING": "own"}})] {
-        let refused = read("d1", "other", more.clone()).await;
+    // This covers both a forked process and a new interpreter.
+    for extra_context in [json!({}), json!({"execution_env": {"GREETING": "own"}})] {
+        let rejected = read("d1", "other", extra_context.clone()).await;
         assert!(
-            matches!(&refused, Outcome::Failed(error) if error.type_name == "PermissionError"),
-            "{refused:?}"
+            matches!(&rejected, Outcome::Failed(error) if error.type_name == "PermissionError"),
+            "{rejected:?}"
         );
-        assert_eq!(read("d1", "d1", more).await, own);
+        assert_eq!(read("d1", "d1", extra_context).await, own);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_must_not_be_forked_is_not() {
-    let bench = Bench::new();
+async fn fork_unsafe_modules_run_in_new_interpreters() {
+    let fixture = Fixture::new();
     for _ in 0..3 {
-        assert_eq!(bench.run("threaded.run", json!({})).await, Outcome::Succeeded(json!(2)));
+        assert_eq!(
+            fixture.run("threaded.run", json!({})).await,
+            Outcome::Succeeded(json!(2))
+        );
     }
-    let server = bench.run("plugin.who", json!({})).await;
-    assert_eq!(bench.run("plugin.who", json!({})).await, server, "one server for all");
-    let crash = bench.fails("plugin.crashes", json!({})).await;
-    assert!(crash.message.contains("rc=-11"), "{crash:?}");
-    // The server lives on, and gives that module interpreters of their own.
-    assert_eq!(bench.run("plugin.who", json!({})).await, server);
+    let server = fixture.run("plugin.who", json!({})).await;
     assert_eq!(
-        bench.run("plugin.echo", json!({"a": 1})).await,
+        fixture.run("plugin.who", json!({})).await,
+        server,
+        "operations share one fork server"
+    );
+    let crash = fixture.fails("plugin.crashes", json!({})).await;
+    assert!(crash.message.contains("rc=-11"), "{crash:?}");
+    // The server survives, and runs the crashed module in new interpreters from now on.
+    assert_eq!(fixture.run("plugin.who", json!({})).await, server);
+    assert_eq!(
+        fixture.run("plugin.echo", json!({"a": 1})).await,
         Outcome::Succeeded(json!({"a": 1}))
     );
 
-    // Variables that modules may read when they are imported.
-    let more = json!({"execution_env": {"GREETING": "own"}});
-    let seen = bench
-        .run_with("plugin.context", json!({}), more, Shutdown::never())
+    // Modules may read these variables at import time.
+    let extra_context = json!({"execution_env": {"GREETING": "own"}});
+    let seen = fixture
+        .run_with("plugin.context", json!({}), extra_context, Shutdown::never())
         .await;
     assert!(matches!(seen, Outcome::Succeeded(Value::Array(seen)) if seen[4] == "own"));
 
@@ -286,8 +300,8 @@ async fn what_must_not_be_forked_is_not() {
     };
     let pid = nix::unistd::Pid::from_raw(i32::try_from(server.as_i64().unwrap()).unwrap());
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL).unwrap();
-    until("the server's end", || !is_alive(pid.as_raw())).await;
-    let other = bench.run("plugin.who", json!({})).await;
+    wait_until("the fork server to exit", || !is_alive(pid.as_raw())).await;
+    let other = fixture.run("plugin.who", json!({})).await;
     assert!(
         matches!(&other, Outcome::Succeeded(other) if *other != server),
         "{other:?}"
@@ -295,59 +309,70 @@ async fn what_must_not_be_forked_is_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_can_go_on_knows_of_an_interruption() {
-    let bench = Bench::new();
-    let run = async |function: &str, more: Value| bench.run_with(function, json!({}), more, Shutdown::never()).await;
-    let said = |resumed: bool| Outcome::Succeeded(json!(resumed));
-    assert_eq!(run("plugin.goes_on", json!({})).await, said(false));
-    assert_eq!(run("plugin.goes_on", json!({"resume": true})).await, said(true));
-    assert_eq!(run("plugin.begins_anew", json!({"resume": true})).await, said(false));
-    let alone = json!({"resume": true, "execution_env": {"GREETING": "own"}});
-    assert_eq!(run("plugin.goes_on", alone).await, said(false));
+async fn only_resumable_functions_see_the_resume_flag() {
+    let fixture = Fixture::new();
+    let run = async |function: &str, extra_context: Value| {
+        fixture
+            .run_with(function, json!({}), extra_context, Shutdown::never())
+            .await
+    };
+    let succeeded = |resumed: bool| Outcome::Succeeded(json!(resumed));
+    assert_eq!(run("plugin.goes_on", json!({})).await, succeeded(false));
+    assert_eq!(run("plugin.goes_on", json!({"resume": true})).await, succeeded(true));
+    assert_eq!(
+        run("plugin.begins_anew", json!({"resume": true})).await,
+        succeeded(false)
+    );
+    let fresh_interpreter = json!({"resume": true, "execution_env": {"GREETING": "own"}});
+    assert_eq!(run("plugin.goes_on", fresh_interpreter).await, succeeded(false));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn operations_end_with_all_that_they_started() {
-    let bench = Arc::new(Bench::new());
-    let limited = |name: &str| json!({"path": shared(bench.ground.path()).join(name)});
-    let more = json!({"timeout": 3, "timeout_recoverable": true});
-    let timed_out = bench
-        .run_with("plugin.waits", limited("a"), more, Shutdown::never())
+async fn timeout_and_cancel_kill_child_processes() {
+    let fixture = Arc::new(Fixture::new());
+    let limited = |name: &str| json!({"path": shared(fixture.root.path()).join(name)});
+    let extra_context = json!({"timeout": 3, "timeout_recoverable": true});
+    let timed_out = fixture
+        .run_with("plugin.waits", limited("a"), extra_context, Shutdown::never())
         .await;
     assert!(
         matches!(&timed_out, Outcome::Failed(error) if error.kind == ErrorKind::Recoverable && error.message.contains("timeout of 3")),
         "{timed_out:?}"
     );
     let child = |name: &str| -> i32 {
-        std::fs::read_to_string(shared(bench.ground.path()).join(name))
+        std::fs::read_to_string(shared(fixture.root.path()).join(name))
             .unwrap()
             .parse()
             .unwrap()
     };
-    until("the end of the child", || !is_alive(child("a"))).await;
+    wait_until("the child process to exit", || !is_alive(child("a"))).await;
 
     let trigger = ShutdownTrigger::new();
-    let (own, signal, inputs) = (Arc::clone(&bench), trigger.signal(), limited("b"));
-    let run = bench.tasks.spawn("run", async move {
+    let (own, signal, inputs) = (Arc::clone(&fixture), trigger.signal(), limited("b"));
+    let run = fixture.tasks.spawn("run", async move {
         own.run_with("plugin.waits", inputs, json!({}), signal).await
     });
-    until("its start", || shared(bench.ground.path()).join("b").exists()).await;
+    wait_until("the operation to start", || {
+        shared(fixture.root.path()).join("b").exists()
+    })
+    .await;
     trigger.fire();
     assert_eq!(run.join().await.unwrap(), Outcome::Cancelled);
-    until("the end of the child", || !is_alive(child("b"))).await;
+    wait_until("the child process to exit", || !is_alive(child("b"))).await;
 }
 
 fn is_alive(pid: i32) -> bool {
-    // A zombie has closed its files: who writes to it knows of its end. Its state follows its name, which is in parentheses.
+    // A zombie counts as dead, because it has closed its files and writes to it fail. The state follows the name, which
+    // is in parentheses.
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ")
         .is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
 }
 
-async fn until(what: &str, is_so: impl Fn() -> bool) {
-    let end = Instant::now() + Duration::from_secs(30);
-    while !is_so() {
-        assert!(Instant::now() < end, "{what} did not come");
+async fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting for {description}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

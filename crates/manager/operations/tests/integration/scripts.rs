@@ -1,4 +1,4 @@
-//! Real scripts, run as real processes, with the real `ctx` command.
+//! Tests that run real scripts as processes, with the real `ctx` command.
 
 mod directories;
 
@@ -10,25 +10,27 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_operations::{
-    ApiAccess, Dispatcher, End, Environment, Environments, ErrorKind, InstanceView, Limits, NodeView, OperationCall,
-    OperationContext, OperationError, OperationServices, Origin, Outcome, PluginNeed, PythonOptions, ServiceError,
-    Subject, WorkplaceOptions,
+    ApiAccess, Dispatcher, Environment, Environments, ErrorKind, InstanceView, Limits, NodeView, NodeWithInstance,
+    OperationCall, OperationContext, OperationError, OperationServices, Origin, Outcome, PluginSpec, PythonOptions,
+    SandboxOptions, ServiceError, Subject,
 };
 use conclave_runtime::account::Account;
 use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
 use serde_json::{Map, Value, json};
 
-use crate::support::{data, ground, home, is_root, kill, lives, read, shared, wait_until, workplace};
+use crate::support::{
+    create_test_root, data, execution_environment_options, home, is_alive, is_root, kill, read, shared, wait_until,
+};
 
-/// The surroundings of the tests' operations: files in memory, everything else written down.
+/// Mock services that serve files from memory and record all other calls.
 #[derive(Default)]
-struct Recorder {
-    files: BTreeMap<String, String>,
-    /// As the record has them, whatever operations have been told.
-    instances: Vec<End>,
-    lines: Mutex<Vec<String>>,
-    updates: Mutex<Vec<(String, i32, Value)>>,
-    conflict: bool,
+pub struct Recorder {
+    pub files: BTreeMap<String, String>,
+    /// The instances in the mock database, which may differ from those passed to operations.
+    pub instances: Vec<NodeWithInstance>,
+    pub lines: Mutex<Vec<String>>,
+    pub updates: Mutex<Vec<(String, i32, Value)>>,
+    pub conflict: bool,
 }
 
 #[async_trait::async_trait]
@@ -48,7 +50,7 @@ impl OperationServices for Recorder {
             .ok_or_else(|| ServiceError::NotFound(path.into()))
     }
 
-    async fn instances(&self, ids: &[String]) -> Result<Vec<End>, ServiceError> {
+    async fn instances(&self, ids: &[String]) -> Result<Vec<NodeWithInstance>, ServiceError> {
         let all = self.instances.iter();
         Ok(all.filter(|end| ids.contains(&end.instance.id)).cloned().collect())
     }
@@ -72,7 +74,7 @@ impl OperationServices for Recorder {
 
 impl Recorder {
     fn has_line(&self, line: &str) -> bool {
-        self.lines.lock().unwrap().iter().any(|have| have == line)
+        self.lines.lock().unwrap().iter().any(|recorded| recorded == line)
     }
 }
 
@@ -80,40 +82,39 @@ struct NoEnvironments;
 
 #[async_trait::async_trait]
 impl Environments for NoEnvironments {
-    async fn provide(&self, _: &PluginNeed, _: &dyn OperationServices) -> Result<Environment, OperationError> {
+    async fn provide(&self, _: &PluginSpec, _: &dyn OperationServices) -> Result<Environment, OperationError> {
         Err(OperationError::non_recoverable("these tests run scripts only"))
     }
 }
 
-fn python(ground: &Path) -> PythonOptions {
+fn python(root: &Path) -> PythonOptions {
     PythonOptions {
         environments: Arc::new(NoEnvironments),
         api: ApiAccess::new(vec!["127.0.0.1".into()], 1, crate::support::authorities()),
         worker: conclave_operations::Worker::Manager("node1".into()),
-        files: data(ground).join("python"),
+        files: data(root).join("python"),
         tasks: Tasks::new("test"),
     }
 }
 
-struct Bench {
+pub struct Fixture {
     runner: Dispatcher,
     recorder: Arc<Recorder>,
-    ground: tempfile::TempDir,
+    pub root: tempfile::TempDir,
 }
 
-impl Bench {
+impl Fixture {
     fn new(recorder: Recorder) -> Self {
         Self::with(recorder, |_| {})
     }
 
-    fn with(recorder: Recorder, change: impl FnOnce(&mut WorkplaceOptions)) -> Self {
-        let ground = ground();
-        let mut options = workplace(ground.path());
-        change(&mut options);
+    pub fn with(recorder: Recorder, configure: impl FnOnce(&mut SandboxOptions)) -> Self {
+        let root = create_test_root();
+        let options = execution_environment_options(root.path(), configure);
         Self {
-            runner: Dispatcher::new(options, python(ground.path())).unwrap(),
+            runner: Dispatcher::new(options, python(root.path())).unwrap(),
             recorder: Arc::new(recorder),
-            ground,
+            root,
         }
     }
 
@@ -122,25 +123,25 @@ impl Bench {
             .await
     }
 
-    async fn run_call(&self, call: OperationCall, shutdown: Shutdown) -> Outcome {
+    pub async fn run_call(&self, call: OperationCall, shutdown: Shutdown) -> Outcome {
         let services: Arc<dyn OperationServices> = self.recorder.clone();
         tokio::time::timeout(Duration::from_secs(60), self.runner.run(call, services, shutdown))
             .await
             .unwrap()
     }
 
-    fn path(&self, name: &str) -> PathBuf {
-        shared(self.ground.path()).join(name)
+    pub fn path(&self, name: &str) -> PathBuf {
+        shared(self.root.path()).join(name)
     }
 }
 
-fn call(inputs: Value) -> OperationCall {
+pub fn call(inputs: Value) -> OperationCall {
     let context = json!({
         "task_name": "script_runner.tasks.run", "task_id": "t1", "execution_id": "e1", "workflow_id": "install",
         "deployment_id": "d1", "blueprint_id": "b1", "tenant": {"name": "default_tenant"},
         "operation": {"name": "cloudify.interfaces.lifecycle.create", "retry_number": 0, "max_retries": 60},
     });
-    let end = End {
+    let end = NodeWithInstance {
         node: NodeView {
             id: "web".into(),
             properties: json!({"port": 8080, "empty": ""}).as_object().unwrap().clone(),
@@ -158,12 +159,12 @@ fn call(inputs: Value) -> OperationCall {
         context: OperationContext::parse(&context).unwrap(),
         inputs: inputs.as_object().unwrap().clone(),
         subject: Subject::NodeInstance(Box::new(end)),
-        plugin: PluginNeed::default(),
+        plugin: PluginSpec::default(),
         token: String::new(),
     }
 }
 
-fn failure(outcome: Outcome) -> conclave_operations::OperationError {
+pub fn failure(outcome: Outcome) -> conclave_operations::OperationError {
     match outcome {
         Outcome::Failed(error) => error,
         other => panic!("not a failure: {other:?}"),
@@ -186,17 +187,17 @@ async fn a_script_reads_and_sets_its_context() {
         ctx send-event 'half way'
         ctx returns @'{\"done\": true}'
     ";
-    let bench = Bench::new(Recorder {
+    let fixture = Fixture::new(Recorder {
         files: [("scripts/a.sh".into(), script.into())].into(),
         ..Recorder::default()
     });
     let inputs = json!({"script_path": "scripts/a.sh", "greeting": "hello world", "list": [1, "two"]});
-    let outcome = bench.run_call(call(inputs), Shutdown::never()).await;
+    let outcome = fixture.run_call(call(inputs), Shutdown::never()).await;
     assert_eq!(
         outcome,
         Outcome::Succeeded(json!({"done": true})),
         "{:?}",
-        bench.recorder.lines.lock().unwrap()
+        fixture.recorder.lines.lock().unwrap()
     );
     for line in [
         "info port is 8080",
@@ -205,23 +206,23 @@ async fn a_script_reads_and_sets_its_context() {
         "event half way",
     ] {
         assert!(
-            bench.recorder.has_line(line),
+            fixture.recorder.has_line(line),
             "{line} in {:?}",
-            bench.recorder.lines.lock().unwrap()
+            fixture.recorder.lines.lock().unwrap()
         );
     }
     let stored = json!({"before": 1, "url": "http://localhost:8080/", "nested": {"count": 3}});
     assert_eq!(
-        *bench.recorder.updates.lock().unwrap(),
+        *fixture.recorder.updates.lock().unwrap(),
         [("web_abc123".to_owned(), 7, stored)]
     );
 }
 
 #[tokio::test]
-async fn a_failing_script_is_recoverable_and_keeps_what_it_set() {
-    let bench = Bench::new(Recorder::default());
+async fn failed_script_is_recoverable_and_saves_runtime_properties() {
+    let fixture = Fixture::new(Recorder::default());
     let error = failure(
-        bench
+        fixture
             .run("echo out; echo err >&2; ctx instance runtime-properties a b; exit 3")
             .await,
     );
@@ -234,19 +235,19 @@ async fn a_failing_script_is_recoverable_and_keeps_what_it_set() {
         command.starts_with("command: /") && command.ends_with("/script.sh"),
         "{command}"
     );
-    // Setting a property answers nothing, and `ctx` prints nothing.
+    // Setting a property returns nothing, so `ctx` prints nothing.
     assert_eq!(rest, "3, stdout: out\n, stderr: err\n");
-    assert_eq!(bench.recorder.updates.lock().unwrap().len(), 1);
+    assert_eq!(fixture.recorder.updates.lock().unwrap().len(), 1);
 }
 
 #[tokio::test]
-async fn updates_in_between_are_written_at_once_with_growing_versions() {
-    let bench = Bench::new(Recorder::default());
-    let outcome = bench
+async fn explicit_update_writes_immediately_and_increments_version() {
+    let fixture = Fixture::new(Recorder::default());
+    let outcome = fixture
         .run("ctx instance runtime-properties a 1; ctx instance update; ctx instance runtime-properties a 2")
         .await;
     assert_eq!(outcome, Outcome::Succeeded(Value::Null));
-    let versions: Vec<_> = bench
+    let versions: Vec<_> = fixture
         .recorder
         .updates
         .lock()
@@ -258,19 +259,19 @@ async fn updates_in_between_are_written_at_once_with_growing_versions() {
 }
 
 #[tokio::test]
-async fn a_script_begins_with_no_signal_blocked() {
-    let bench = Bench::new(Recorder::default());
-    bench.run("#!/bin/bash\nexec grep SigBlk /proc/self/status").await;
-    assert!(bench.recorder.has_line("info <out> SigBlk:\t0000000000000000"));
+async fn script_starts_with_no_signals_blocked() {
+    let fixture = Fixture::new(Recorder::default());
+    fixture.run("#!/bin/bash\nexec grep SigBlk /proc/self/status").await;
+    assert!(fixture.recorder.has_line("info <out> SigBlk:\t0000000000000000"));
 }
 
 #[tokio::test]
 async fn a_conflict_fails_the_operation() {
-    let bench = Bench::new(Recorder {
+    let fixture = Fixture::new(Recorder {
         conflict: true,
         ..Recorder::default()
     });
-    let error = failure(bench.run("ctx instance runtime-properties a 1").await);
+    let error = failure(fixture.run("ctx instance runtime-properties a 1").await);
     assert_eq!(error.kind, ErrorKind::Recoverable);
     assert!(
         error.message.contains("web_abc123 was modified concurrently"),
@@ -281,20 +282,24 @@ async fn a_conflict_fails_the_operation() {
 
 #[tokio::test]
 async fn retry_and_abort_decide_the_outcome() {
-    let bench = Bench::new(Recorder::default());
-    let error = failure(bench.run("ctx operation retry 'not yet' 9").await);
+    let fixture = Fixture::new(Recorder::default());
+    let error = failure(fixture.run("ctx operation retry 'not yet' 9").await);
     assert_eq!(
         (error.kind, error.retry_after, error.message.as_str()),
         (ErrorKind::Retry, Some(9.0), "not yet")
     );
-    let error = failure(bench.run("set -e; ctx abort-operation 'never'; echo not reached").await);
+    let error = failure(
+        fixture
+            .run("set -e; ctx abort-operation 'never'; echo not reached")
+            .await,
+    );
     assert_eq!(
         (error.kind, error.message.as_str()),
         (ErrorKind::NonRecoverable, "never")
     );
-    assert!(!bench.recorder.has_line("info <out> not reached"));
-    assert!(bench.recorder.has_line("info <err> never"));
-    let error = failure(bench.run("ctx returns 1; ctx returns 2").await);
+    assert!(!fixture.recorder.has_line("info <out> not reached"));
+    assert!(fixture.recorder.has_line("info <err> never"));
+    let error = failure(fixture.run("ctx returns 1; ctx returns 2").await);
     assert_eq!(error.message, "ctx may only abort or return once");
     assert_eq!(error.kind, ErrorKind::NonRecoverable);
 }
@@ -305,11 +310,11 @@ async fn resources_are_downloaded() {
         ("files/index.html".to_owned(), "<p>hello</p>".to_owned()),
         ("dos.sh".to_owned(), "#!/bin/bash\r\necho hello\r\n".to_owned()),
     ]);
-    let bench = Bench::new(Recorder {
+    let fixture = Fixture::new(Recorder {
         files,
         ..Recorder::default()
     });
-    let outcome = bench
+    let outcome = fixture
         .run(
             "set -e
              path=$(ctx download-resource files/index.html)
@@ -319,11 +324,11 @@ async fn resources_are_downloaded() {
         )
         .await;
     assert_eq!(outcome, Outcome::Succeeded(json!("<p>hello</p> <p>hello</p>")));
-    assert_eq!(read(&home(bench.ground.path(), "d1").join("copy.html")), "<p>hello</p>");
-    let error = failure(bench.run("ctx get-resource nothing").await);
+    assert_eq!(read(&home(fixture.root.path(), "d1").join("copy.html")), "<p>hello</p>");
+    let error = failure(fixture.run("ctx get-resource nothing").await);
     assert!(error.message.contains("nothing was not found"), "{}", error.message);
     let error = failure(
-        bench
+        fixture
             .run_call(call(json!({"script_path": "nothing.sh"})), Shutdown::never())
             .await,
     );
@@ -334,12 +339,12 @@ async fn resources_are_downloaded() {
     );
     assert_eq!(error.kind, ErrorKind::NonRecoverable);
     let dos = call(json!({"script_path": "dos.sh"}));
-    let error = failure(bench.run_call(dos, Shutdown::never()).await);
+    let error = failure(fixture.run_call(dos, Shutdown::never()).await);
     assert!(error.message.contains("Windows line endings"), "{}", error.message);
 }
 
-fn instance(node: &str, id: &str, properties: Value) -> End {
-    End {
+fn instance(node: &str, id: &str, properties: Value) -> NodeWithInstance {
+    NodeWithInstance {
         node: NodeView {
             id: node.into(),
             ..NodeView::default()
@@ -354,10 +359,10 @@ fn instance(node: &str, id: &str, properties: Value) -> End {
 }
 
 #[tokio::test]
-async fn templates_are_filled_in_with_what_ctx_knows() {
+async fn templates_are_rendered_with_ctx() {
     let sign = "{{ ctx.node.name }} for {{ who | default('all') }}:\
         {% for r in ctx.instance.relationships %} {{ r.target.instance.runtime_properties.ip }}{% endfor %}\n";
-    let bench = Bench::new(Recorder {
+    let fixture = Fixture::new(Recorder {
         files: [
             ("conf/sign.txt".into(), sign.into()),
             ("plain".into(), "no template {\n".into()),
@@ -379,8 +384,8 @@ async fn templates_are_filled_in_with_what_ctx_knows() {
         test "$(ctx capabilities get-all)" = "{'db_1': {'ip': '10.0.0.9'}}"
         ctx get-resource-and-render wrong 2>&1 || true
         ctx get-resource-and-render endless 2>&1 || true"#;
-    let outcome = bench.run(script).await;
-    let lines = bench.recorder.lines.lock().unwrap().join("\n");
+    let outcome = fixture.run(script).await;
+    let lines = fixture.recorder.lines.lock().unwrap().join("\n");
     assert_eq!(outcome, Outcome::Succeeded(Value::Null), "{lines}");
     for part in [
         "<out> web for all: 10.0.0.9",
@@ -394,29 +399,29 @@ async fn templates_are_filled_in_with_what_ctx_knows() {
 }
 
 #[tokio::test]
-async fn a_refreshed_instance_shows_what_others_have_stored() {
-    let bench = Bench::new(Recorder {
+async fn refresh_loads_concurrent_changes() {
+    let fixture = Fixture::new(Recorder {
         instances: vec![instance("web", "web_abc123", json!({"before": 2}))],
         ..Recorder::default()
     });
     let script = "set -e
         ctx instance refresh
         ctx instance runtime-properties after $(ctx instance runtime-properties before)";
-    assert_eq!(bench.run(script).await, Outcome::Succeeded(Value::Null));
+    assert_eq!(fixture.run(script).await, Outcome::Succeeded(Value::Null));
     let stored = json!({"before": 2, "after": "2"});
     assert_eq!(
-        *bench.recorder.updates.lock().unwrap(),
+        *fixture.recorder.updates.lock().unwrap(),
         [("web_abc123".to_owned(), 20, stored)]
     );
 }
 
-/// Serves scripts on a port of its own.
+/// Starts an HTTP server for scripts on a free port, and returns its address.
 async fn script_server(tasks: &Tasks) -> String {
     use axum::http::{HeaderMap, StatusCode, header};
     use axum::response::{IntoResponse, Redirect};
     use axum::routing::get;
     let private = async |headers: HeaderMap| match headers.get(header::AUTHORIZATION) {
-        Some(said) if said == "Basic bWU6c2VjcmV0" => "ctx returns private".into_response(),
+        Some(credentials) if credentials == "Basic bWU6c2VjcmV0" => "ctx returns private".into_response(),
         _ => StatusCode::UNAUTHORIZED.into_response(),
     };
     let router = axum::Router::new()
@@ -443,14 +448,14 @@ async fn script_server(tasks: &Tasks) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn scripts_at_addresses_are_fetched() {
-    let (bench, tasks) = (Bench::new(Recorder::default()), Tasks::new("server"));
+async fn scripts_are_downloaded_from_urls() {
+    let (fixture, tasks) = (Fixture::new(Recorder::default()), Tasks::new("server"));
     let server = script_server(&tasks).await;
     let run = async |path: &str| {
         let inputs = json!({"script_path": format!("http://{path}"), "word": "you"});
-        bench.run_call(call(inputs), Shutdown::never()).await
+        fixture.run_call(call(inputs), Shutdown::never()).await
     };
-    let account = Account::for_children_or_new("conclave-operations").unwrap();
+    let account = Account::for_children_or_create("conclave-operations").unwrap();
     let fetched = Outcome::Succeeded(format!("fetched by {} for you", account.name()).into());
     assert_eq!(run(&format!("{server}/x.sh")).await, fetched);
     assert_eq!(run(&format!("{server}/moved")).await, fetched);
@@ -460,7 +465,7 @@ async fn scripts_at_addresses_are_fetched() {
     );
     let private = run(&format!("me:secret@{server}/private.sh")).await;
     assert_eq!(private, Outcome::Succeeded("private".into()));
-    for (path, kind, why) in [
+    for (path, kind, expected) in [
         ("nothing.sh", ErrorKind::NonRecoverable, "responded with 404"),
         ("private.sh", ErrorKind::NonRecoverable, "responded with 401"),
         ("circle", ErrorKind::NonRecoverable, "too many redirects (limit: 5)"),
@@ -469,20 +474,25 @@ async fn scripts_at_addresses_are_fetched() {
     ] {
         let error = failure(run(&format!("{server}/{path}")).await);
         assert_eq!(error.kind, kind, "{}", error.message);
-        assert!(error.message.contains(why), "{}", error.message);
+        assert!(error.message.contains(expected), "{}", error.message);
     }
     tasks.stop(Duration::from_secs(5)).await;
-    let gone = failure(run(&format!("{server}/x.sh")).await);
-    assert_eq!(gone.kind, ErrorKind::Recoverable, "{}", gone.message);
+    let unreachable_error = failure(run(&format!("{server}/x.sh")).await);
+    assert_eq!(
+        unreachable_error.kind,
+        ErrorKind::Recoverable,
+        "{}",
+        unreachable_error.message
+    );
 }
 
 #[tokio::test]
 async fn scripts_run_as_their_account() {
-    let bench = Bench::new(Recorder {
+    let fixture = Fixture::new(Recorder {
         files: [("a".into(), "changed".into())].into(),
         ..Recorder::default()
     });
-    let secret = bench.path("key");
+    let secret = fixture.path("key");
     std::fs::write(&secret, "secret").unwrap();
     std::fs::set_permissions(&secret, std::fs::Permissions::from_mode(0o600)).unwrap();
     let script = format!(
@@ -492,23 +502,23 @@ async fn scripts_run_as_their_account() {
         cat {0} 2>&1 || true
         ls {1}/work/deployments 2>&1 || true",
         secret.display(),
-        data(bench.ground.path()).display()
+        data(fixture.root.path()).display()
     );
-    assert_eq!(bench.run(&script).await, Outcome::Succeeded(Value::Null));
-    assert!(bench.recorder.has_line("info <out> by name"));
+    assert_eq!(fixture.run(&script).await, Outcome::Succeeded(Value::Null));
+    assert!(fixture.recorder.has_line("info <out> by name"));
     if is_root() {
-        let home = home(bench.ground.path(), "d1");
+        let home = home(fixture.root.path(), "d1");
         let user = "user conclave-operations groups conclave-operations";
         assert!(
-            bench
+            fixture
                 .recorder
                 .has_line(&format!("info <out> {user} home {}", home.display()))
         );
-        let lines = bench.recorder.lines.lock().unwrap().join("\n");
+        let lines = fixture.recorder.lines.lock().unwrap().join("\n");
         assert_eq!(lines.matches("ermission denied").count(), 3, "{lines}");
         assert_eq!(read(&secret), "secret");
         let error = failure(
-            bench
+            fixture
                 .run_call(
                     call(json!({"script_path": format!("file://{}", secret.display())})),
                     Shutdown::never(),
@@ -520,23 +530,24 @@ async fn scripts_run_as_their_account() {
 }
 
 #[tokio::test]
-async fn operations_take_no_more_than_they_may() {
-    let bench = Bench::with(Recorder::default(), |options| {
-        options.limits = Limits {
-            memory: 256 << 20,
+async fn memory_and_process_limits_are_enforced() {
+    let fixture = Fixture::with(Recorder::default(), |options| {
+        options.limits = Some(Limits {
+            process_memory: 256 << 20,
             processes: 300,
-        };
+            ..crate::support::LIMITS
+        });
     });
-    let takes = |megabytes: u32| format!("python3 -c 'print(len(b\"x\" * ({megabytes} << 20)))'");
-    assert_eq!(bench.run(&takes(100)).await, Outcome::Succeeded(Value::Null));
-    let error = failure(bench.run(&takes(300)).await);
+    let allocate = |megabytes: u32| format!("python3 -c 'print(len(b\"x\" * ({megabytes} << 20)))'");
+    assert_eq!(fixture.run(&allocate(100)).await, Outcome::Succeeded(Value::Null));
+    let error = failure(fixture.run(&allocate(300)).await);
     assert!(error.message.contains("MemoryError"), "{}", error.message);
     if is_root() {
-        let error = failure(bench.run("for n in $(seq 400); do sleep 2 & done").await);
-        // Others of the account count as well: it may be refused before it starts.
-        let said = ["fork", "temporarily unavailable"];
+        let error = failure(fixture.run("for n in $(seq 400); do sleep 2 & done").await);
+        // Other processes of the account also count, so the limit may be hit before the script starts.
+        let expected = ["fork", "temporarily unavailable"];
         assert!(
-            said.iter().any(|said| error.message.contains(said)),
+            expected.iter().any(|expected| error.message.contains(expected)),
             "{}",
             error.message
         );
@@ -544,47 +555,47 @@ async fn operations_take_no_more_than_they_may() {
 }
 
 #[tokio::test]
-async fn a_service_that_was_left_running_can_go_on_writing() {
-    let bench = Bench::new(Recorder::default());
-    let (pid_file, go) = (bench.path("pid"), bench.path("go"));
+async fn background_process_keeps_logging_after_manager_exit() {
+    let fixture = Fixture::new(Recorder::default());
+    let (pid_file, go) = (fixture.path("pid"), fixture.path("go"));
     let script = format!(
         "(while [ ! -e {go} ]; do sleep 0.02; done; echo still here; echo and here >&2; exec sleep 300) &
         echo $! > {pid}; echo started",
         go = go.display(),
         pid = pid_file.display()
     );
-    assert_eq!(bench.run(&script).await, Outcome::Succeeded(Value::Null));
-    assert!(bench.recorder.has_line("info <out> started"));
-    let Bench { runner, ground, .. } = bench;
-    // The manager has gone, and nobody of it holds the outputs.
+    assert_eq!(fixture.run(&script).await, Outcome::Succeeded(Value::Null));
+    assert!(fixture.recorder.has_line("info <out> started"));
+    let Fixture { runner, root, .. } = fixture;
+    // Dropping the runner simulates a manager exit, which closes the manager's ends of the output pipes.
     drop(runner);
     std::fs::write(&go, "").unwrap();
-    let log = home(ground.path(), "d1").join("services.log");
-    wait_until("the service's lines", || read(&log).lines().count() == 2).await;
+    let log = home(root.path(), "d1").join("services.log");
+    wait_until("the service to write its log lines", || read(&log).lines().count() == 2).await;
     let pid = read(&pid_file);
-    assert!(lives(&pid), "a started service lives on");
+    assert!(is_alive(&pid), "the background service keeps running");
     kill(&pid);
 }
 
 #[tokio::test]
-async fn a_timeout_kills_the_whole_group() {
-    let bench = Bench::new(Recorder::default());
-    let pid_file = bench.path("pid");
+async fn timeout_kills_the_process_group() {
+    let fixture = Fixture::new(Recorder::default());
+    let pid_file = fixture.path("pid");
     let script = format!("(trap '' TERM; sleep 300) & echo $! > {}; wait", pid_file.display());
     let mut operation = call(json!({"script_source": script}));
     operation.context.timeout = Some(0.5);
-    let error = failure(bench.run_call(operation, Shutdown::never()).await);
+    let error = failure(fixture.run_call(operation, Shutdown::never()).await);
     assert_eq!(error.kind, ErrorKind::NonRecoverable);
     assert_eq!(error.message, "Process killed due to timeout of 0.5 seconds");
     let pid = read(&pid_file);
-    wait_until("the end of the group", || !lives(&pid)).await;
+    wait_until("the process group to exit", || !is_alive(&pid)).await;
 }
 
 #[tokio::test]
-async fn a_cancelled_script_may_clean_up_and_keeps_what_it_has_stored() {
-    let bench = Bench::new(Recorder::default());
-    let pid_file = bench.path("pid");
-    // What has left the script's group ends as well.
+async fn cancelled_script_cleans_up_and_saves_runtime_properties() {
+    let fixture = Fixture::new(Recorder::default());
+    let pid_file = fixture.path("pid");
+    // A process that has left the script's process group must also be killed.
     let script = format!(
         "trap 'sleep 0.3; ctx instance runtime-properties cleaned yes; exit 1' TERM
         ctx instance runtime-properties made disk-7
@@ -595,41 +606,44 @@ async fn a_cancelled_script_may_clean_up_and_keeps_what_it_has_stored() {
     let trigger = ShutdownTrigger::new();
     let shutdown = trigger.signal();
     let started = async {
-        wait_until("the start of the script", || !read(&pid_file).is_empty()).await;
+        wait_until("the script to start", || !read(&pid_file).is_empty()).await;
         trigger.fire();
     };
     let (outcome, ()) = tokio::join!(
-        bench.run_call(call(json!({"script_source": script})), shutdown),
+        fixture.run_call(call(json!({"script_source": script})), shutdown),
         started
     );
     assert_eq!(outcome, Outcome::Cancelled);
     let stored = json!({"before": 1, "made": "disk-7", "cleaned": "yes"});
     assert_eq!(
-        *bench.recorder.updates.lock().unwrap(),
+        *fixture.recorder.updates.lock().unwrap(),
         [("web_abc123".to_owned(), 7, stored)]
     );
-    assert!(!lives(&read(&pid_file)), "it has ended before the operation has");
+    assert!(
+        !is_alive(&read(&pid_file)),
+        "the child exits before the operation finishes"
+    );
 }
 
 #[tokio::test]
-async fn scripts_die_when_nobody_waits_for_them() {
-    let bench = Bench::new(Recorder::default());
-    let pid_file = bench.path("pid");
-    // The subshell stands for a program that the script runs: it must end as well.
+async fn dropping_the_future_kills_the_script() {
+    let fixture = Fixture::new(Recorder::default());
+    let pid_file = fixture.path("pid");
+    // The subshell represents a program that the script runs. It must also be killed.
     let script = format!("(echo $BASHPID; exec sleep 300) > {} ; echo done", pid_file.display());
     let inputs = json!({"script_source": script, "process": {"command_prefix": "bash"}});
     {
-        let services: Arc<dyn OperationServices> = bench.recorder.clone();
-        let run = bench.runner.run(call(inputs), services, Shutdown::never());
+        let services: Arc<dyn OperationServices> = fixture.recorder.clone();
+        let run = fixture.runner.run(call(inputs), services, Shutdown::never());
         tokio::pin!(run);
         tokio::select! {
             outcome = &mut run => panic!("ended early: {outcome:?}"),
-            () = wait_until("the start of the script", || !read(&pid_file).is_empty()) => {}
+            () = wait_until("the script to start", || !read(&pid_file).is_empty()) => {}
         }
-        // Dropped here: the caller has lost interest.
+        // The future is dropped here, as if the caller had been cancelled.
     }
     let pid = read(&pid_file);
-    wait_until("the end of the script", || !lives(&pid)).await;
+    wait_until("the script to exit", || !is_alive(&pid)).await;
 }
 
 #[tokio::test]
@@ -638,52 +652,59 @@ async fn python_scripts_run_as_processes() {
         "a.py".to_owned(),
         "import os, subprocess\nsubprocess.check_call(['ctx', 'returns', 'python ' + os.environ['x']])\n".to_owned(),
     )]);
-    let bench = Bench::new(Recorder {
+    let fixture = Fixture::new(Recorder {
         files,
         ..Recorder::default()
     });
-    let outcome = bench
+    let outcome = fixture
         .run_call(call(json!({"script_path": "a.py", "x": "works"})), Shutdown::never())
         .await;
     assert_eq!(outcome, Outcome::Succeeded(json!("python works")));
 }
 
 #[tokio::test]
-async fn process_options_are_followed() {
-    let bench = Bench::new(Recorder::default());
+async fn process_options_are_applied() {
+    let fixture = Fixture::new(Recorder::default());
     let inputs = json!({
         "script_source": "pwd; echo \"$1-$2\" >&2; echo [$CTX_SOCKET_URL]",
         "process": {"cwd": "/", "args": ["a", "'b c'"], "command_prefix": "bash", "stderr_to_stdout": true, "ctx_proxy_type": "none"},
     });
     assert_eq!(
-        bench.run_call(call(inputs), Shutdown::never()).await,
+        fixture.run_call(call(inputs), Shutdown::never()).await,
         Outcome::Succeeded(Value::Null)
     );
     for line in ["info <out> /", "info <out> a-b c", "info <out> []"] {
         assert!(
-            bench.recorder.has_line(line),
+            fixture.recorder.has_line(line),
             "{line} in {:?}",
-            bench.recorder.lines.lock().unwrap()
+            fixture.recorder.lines.lock().unwrap()
         );
     }
     let mut other = call(json!({}));
     other.context.task_name = "my_plugin.tasks.create".into();
-    let error = failure(bench.run_call(other, Shutdown::never()).await);
+    let error = failure(fixture.run_call(other, Shutdown::never()).await);
     assert_eq!(error.message, "these tests run scripts only");
 }
 
-/// Names the folder that [`a_manager`] works in.
-const FOLDER: &str = "CONCLAVE_TEST_MANAGER";
+/// The environment variable that names the directory for [`a_manager`].
+const MANAGER_DIR_VARIABLE: &str = "CONCLAVE_TEST_MANAGER";
 
-/// No test of its own, but the process that is killed below: it starts scripts without end, whose children leave their group.
+/// The manager process that the next test kills; it is not a test itself. It keeps starting scripts whose children
+/// leave their process group.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_manager() {
-    let Ok(folder) = std::env::var(FOLDER) else { return };
-    let runner = Dispatcher::new(workplace(folder.as_ref()), python(folder.as_ref())).unwrap();
+    let Ok(dir) = std::env::var(MANAGER_DIR_VARIABLE) else {
+        return;
+    };
+    let runner = Dispatcher::new(
+        execution_environment_options(dir.as_ref(), |_| {}),
+        python(dir.as_ref()),
+    )
+    .unwrap();
     let operations = (0..8).map(|_| async {
         loop {
             let script = "setsid sleep 300 & (sleep 300 &); wait";
-            let inputs = json!({"script_source": script, "process": {"env": {"MARK": folder}}});
+            let inputs = json!({"script_source": script, "process": {"env": {"MARK": dir}}});
             let mut operation = call(inputs);
             operation.context.timeout = Some(0.05);
             let services: Arc<dyn OperationServices> = Arc::new(Recorder::default());
@@ -694,7 +715,7 @@ async fn a_manager() {
 }
 
 #[tokio::test]
-async fn a_killed_manager_takes_its_unfinished_operations_with_it() {
+async fn killing_the_manager_kills_unfinished_operations() {
     let count = |file: &str, mark: &str| {
         let processes = std::fs::read_dir("/proc").unwrap().flatten();
         let texts = processes.filter_map(|process| std::fs::read(process.path().join(file)).ok());
@@ -702,23 +723,23 @@ async fn a_killed_manager_takes_its_unfinished_operations_with_it() {
         texts.filter(has_mark).count()
     };
     for round in 0..40 {
-        let folder = ground();
-        let path = folder.path().to_str().unwrap();
+        let dir = create_test_root();
+        let path = dir.path().to_str().unwrap();
         let scripts = || count("environ", &format!("MARK={path}"));
-        // A minder that lives may still start what it was told to, and ends it then.
-        let minders = || count("cmdline", path);
+        // A live supervisor may still start a script that was already requested, and then kills it.
+        let supervisors = || count("cmdline", path);
         let mut manager = std::process::Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "scripts::a_manager"])
-            .env(FOLDER, path)
+            .env(MANAGER_DIR_VARIABLE, path)
             .stdout(std::process::Stdio::null())
             .spawn()
             .unwrap();
-        wait_until("the first script", || scripts() > 0 && minders() > 0).await;
-        // Another moment each time: it is what the test is about.
+        wait_until("the first script to start", || scripts() > 0 && supervisors() > 0).await;
+        // Each round kills the manager at a different moment, because the test looks for races.
         tokio::time::sleep(Duration::from_millis(round * 7)).await;
         manager.kill().unwrap();
         manager.wait().unwrap();
-        // A process shows neither for a moment when it becomes another program. A script that was left would outlast the wait.
-        wait_until("the end of all minders and scripts", || minders() + scripts() == 0).await;
+        // During `exec`, a process briefly matches neither count. An orphaned script would still outlast the wait.
+        wait_until("all supervisors and scripts to exit", || supervisors() + scripts() == 0).await;
     }
 }

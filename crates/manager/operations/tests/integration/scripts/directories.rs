@@ -1,4 +1,4 @@
-//! The directories that a script can and cannot use.
+//! Tests of which directories a script can access.
 
 use std::path::Path;
 
@@ -6,33 +6,33 @@ use conclave_operations::{Area, DirectoryName, Outcome};
 use conclave_runtime::Shutdown;
 use serde_json::{Value, json};
 
-use super::{Bench, Recorder, call, failure};
-use crate::support::{data, home, is_root, lives, read, wait_until};
+use super::{Fixture, Recorder, call, failure};
+use crate::support::{data, home, is_alive, is_root, read, wait_until};
 
 #[tokio::test]
-async fn deployments_are_kept_from_each_other_and_from_the_manager() {
+async fn deployments_are_isolated_from_each_other_and_the_manager() {
     if !is_root() {
         eprintln!("skipped: operations have an account of their own only where the manager is root");
         return;
     }
-    let bench = Bench::new(Recorder {
+    let fixture = Fixture::new(Recorder {
         files: [("a".into(), "changed".into())].into(),
         ..Recorder::default()
     });
     let run = async |deployment: &str, inputs: Value| {
         let mut call = call(inputs);
         call.context.deployment_id = Some(deployment.into());
-        bench.run_call(call, Shutdown::never()).await
+        fixture.run_call(call, Shutdown::never()).await
     };
     let (note, record) = (
-        home(bench.ground.path(), "other").join("note"),
-        data(bench.ground.path()).join("record"),
+        home(fixture.root.path(), "other").join("note"),
+        data(fixture.root.path()).join("record"),
     );
     std::fs::write(&record, "secret").unwrap();
-    let pid_file = bench.path("pid");
-    let leave = format!("echo secret > note; sleep 300 & echo $! > {}", pid_file.display());
-    let left = run("other", json!({"script_source": leave})).await;
-    assert_eq!(left, Outcome::Succeeded(Value::Null));
+    let pid_file = fixture.path("pid");
+    let start_service = format!("echo secret > note; sleep 300 & echo $! > {}", pid_file.display());
+    let outcome = run("other", json!({"script_source": start_service})).await;
+    assert_eq!(outcome, Outcome::Succeeded(Value::Null));
     let service = read(&pid_file);
 
     let script = format!(
@@ -49,12 +49,16 @@ async fn deployments_are_kept_from_each_other_and_from_the_manager() {
         run("d1", json!({"script_source": script})).await,
         Outcome::Succeeded(Value::Null)
     );
-    let lines = bench.recorder.lines.lock().unwrap().join("\n");
-    assert_eq!(lines.matches("ermission denied").count(), 7, "{lines}");
+    let lines = fixture.recorder.lines.lock().unwrap().join("\n");
+    // The other deployment's process is hidden where the host allows that, and otherwise unreadable.
+    let hidden = lines
+        .lines()
+        .filter(|line| line.contains("/proc/") && line.contains("No such file"));
+    assert_eq!(lines.matches("ermission denied").count() + hidden.count(), 7, "{lines}");
     assert!(!lines.contains("secret"), "{lines}");
     for line in ["own", "and shared", "changed"] {
         assert!(
-            bench.recorder.has_line(&format!("info <out> {line}")),
+            fixture.recorder.has_line(&format!("info <out> {line}")),
             "{line}: {lines}"
         );
     }
@@ -62,10 +66,10 @@ async fn deployments_are_kept_from_each_other_and_from_the_manager() {
     let error = failure(run("d1", json!({"script_path": format!("file://{}", note.display())})).await);
     assert!(error.message.contains("ermission denied"), "{}", error.message);
 
-    // Who has started something can end it later.
-    let end = json!({"script_source": format!("cat note && kill {service}")});
-    assert_eq!(run("other", end).await, Outcome::Succeeded(Value::Null));
-    wait_until("the end of the service", || !lives(&service)).await;
+    // A deployment can kill a process that it started earlier.
+    let stop_service = json!({"script_source": format!("cat note && kill {service}")});
+    assert_eq!(run("other", stop_service).await, Outcome::Succeeded(Value::Null));
+    wait_until("the service to exit", || !is_alive(&service)).await;
 }
 
 #[tokio::test]
@@ -74,8 +78,10 @@ async fn the_fixed_paths_show_only_the_operations_own_directories() {
         eprintln!("skipped: only root can create a mount namespace");
         return;
     }
-    let bench = Bench::with(Recorder::default(), |options| options.fixed_paths = true);
-    let directories = bench.runner.directories();
+    let fixture = Fixture::with(Recorder::default(), |options| {
+        options.fixed_paths = options.hidden_dir.as_ref().map(|data| data.path.join("work"));
+    });
+    let directories = fixture.runner.directories();
     for blueprint in ["own", "other"] {
         let name = DirectoryName::new("default_tenant", blueprint);
         directories.create_blueprint(&name).unwrap();
@@ -85,7 +91,7 @@ async fn the_fixed_paths_show_only_the_operations_own_directories() {
         let mut call = call(json!({"script_source": format!("#!/bin/sh -ex\n{script}")}));
         (call.context.deployment_id, call.context.blueprint_id) = (Some(name.into()), Some(name.into()));
         assert_eq!(
-            bench.run_call(call, Shutdown::never()).await,
+            fixture.run_call(call, Shutdown::never()).await,
             Outcome::Succeeded(Value::Null)
         );
     };
@@ -101,7 +107,7 @@ async fn the_fixed_paths_show_only_the_operations_own_directories() {
             if cat $directory/default_tenant/other/note; then false; fi
         done";
     run("own", check).await;
-    assert_eq!(read(&home(bench.ground.path(), "own").join("note")), "secret");
+    assert_eq!(read(&home(fixture.root.path(), "own").join("note")), "secret");
     assert!(
         !Path::new("/opt/mgmtworker/work/deployments").exists(),
         "the mounts are private"
@@ -109,12 +115,12 @@ async fn the_fixed_paths_show_only_the_operations_own_directories() {
 }
 
 #[tokio::test]
-async fn a_deployment_finds_nothing_of_a_deleted_one_of_its_name() {
-    let bench = Bench::new(Recorder::default());
+async fn recreated_deployment_gets_an_empty_directory() {
+    let fixture = Fixture::new(Recorder::default());
     let run = async |number: i64, script: &str| {
         let mut call = call(json!({"script_source": script}));
         call.context.deployment_number = Some(number);
-        bench.run_call(call, Shutdown::never()).await
+        fixture.run_call(call, Shutdown::never()).await
     };
     let done = Outcome::Succeeded(Value::Null);
     assert_eq!(run(7, "echo secret > note").await, done);

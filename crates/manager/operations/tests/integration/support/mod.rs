@@ -1,72 +1,90 @@
-//! The ground that the tests' operations run on: a manager's folder, as on a real machine, and one that scripts and tests share.
+//! Test setup: a manager data directory like that of a real machine, and a directory that scripts and tests share.
 
 use std::collections::BTreeMap;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_net::{Authorities, CertificateAuthority};
-use conclave_operations::{ClosedFolder, Limits, WorkplaceOptions};
+use conclave_net::{CaBundle, CertificateAuthority};
+use conclave_operations::{
+    ExecutionEnvironmentOptions, HiddenDirectory, Limits, SandboxOptions, Sandboxes, TenantAccounts,
+};
 use conclave_runtime::account::Account;
 use tempfile::TempDir;
 
-/// Of no manager: nobody asks one here.
-pub fn authorities() -> Authorities {
-    Authorities::new(CertificateAuthority::create("test").unwrap().certificate_pem()).unwrap()
+/// Returns a throwaway CA. These tests never call a manager.
+pub fn authorities() -> CaBundle {
+    CaBundle::new(CertificateAuthority::create("test").unwrap().certificate_pem()).unwrap()
 }
 
 pub fn is_root() -> bool {
     nix::unistd::Uid::effective().is_root()
 }
 
-pub fn ground() -> TempDir {
-    // What lies where everybody may write can't be closed to anybody.
-    let ground = if is_root() {
+pub fn create_test_root() -> TempDir {
+    // The sandbox cannot hide a directory that has a world-writable parent.
+    let root = if is_root() {
         tempfile::tempdir_in("/var/cache")
     } else {
         tempfile::tempdir()
     };
-    let ground = ground.unwrap();
-    std::fs::create_dir(data(ground.path())).unwrap();
-    std::fs::create_dir(shared(ground.path())).unwrap();
+    let root = root.unwrap();
+    std::fs::create_dir(data(root.path())).unwrap();
+    std::fs::create_dir(shared(root.path())).unwrap();
     // Scripts run under another account when the tests run as root.
-    for (folder, mode) in [(ground.path(), 0o755), (&shared(ground.path()), 0o777)] {
-        std::fs::set_permissions(folder, Permissions::from_mode(mode)).unwrap();
+    for (dir, mode) in [(root.path(), 0o755), (&shared(root.path()), 0o777)] {
+        std::fs::set_permissions(dir, Permissions::from_mode(mode)).unwrap();
     }
-    ground
+    root
 }
 
-/// The manager's folder.
-pub fn data(ground: &Path) -> PathBuf {
-    ground.join("data")
+/// Returns the manager's data directory.
+pub fn data(root: &Path) -> PathBuf {
+    root.join("data")
 }
 
-pub fn shared(ground: &Path) -> PathBuf {
-    ground.join("shared")
+pub fn shared(root: &Path) -> PathBuf {
+    root.join("shared")
 }
 
-/// Where the operations of a deployment run.
-pub fn home(ground: &Path, deployment: &str) -> PathBuf {
-    let all = data(ground).join("work/deployments/default_tenant");
+/// Returns the working directory of a deployment.
+pub fn home(root: &Path, deployment: &str) -> PathBuf {
+    let all = data(root).join("work/deployments/default_tenant");
     all.join(deployment)
 }
 
-pub fn workplace(ground: &Path) -> WorkplaceOptions {
-    WorkplaceOptions {
-        work_dir: data(ground).join("work"),
-        program: env!("CARGO_BIN_EXE_ctx").into(),
-        account: Account::for_children_or_new("conclave-operations").unwrap(),
-        environment: BTreeMap::new(),
-        closed: Some(ClosedFolder {
-            path: data(ground),
-            readable: vec![data(ground).join("python")],
+pub const LIMITS: Limits = Limits {
+    process_memory: 4 << 30,
+    processes: 4096,
+    memory: None,
+    cpus: None,
+    disk: None,
+};
+
+pub fn execution_environment_options(
+    root: &Path,
+    configure: impl FnOnce(&mut SandboxOptions),
+) -> ExecutionEnvironmentOptions {
+    let account = Account::for_children_or_create("conclave-operations").unwrap();
+    let mut sandboxes = SandboxOptions {
+        launcher: env!("CARGO_BIN_EXE_ctx").into(),
+        accounts: Arc::new(TenantAccounts::separate(account, BTreeMap::new())),
+        hidden_dir: Some(HiddenDirectory {
+            path: data(root),
+            readable: vec![data(root).join("python")],
         }),
-        limits: Limits {
-            memory: 4 << 30,
-            processes: 4096,
-        },
-        fixed_paths: false,
+        limits: Some(LIMITS),
+        fixed_paths: None,
+    };
+    configure(&mut sandboxes);
+    ExecutionEnvironmentOptions {
+        work_dir: data(root).join("work"),
+        program: env!("CARGO_BIN_EXE_ctx").into(),
+        sandboxes: Arc::new(Sandboxes::detect(sandboxes)),
+        environment: BTreeMap::new(),
+        is_in_use: false,
     }
 }
 
@@ -75,16 +93,19 @@ pub fn kill(pid: &str) {
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL).unwrap();
 }
 
-pub async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+pub async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
     while !condition() {
-        assert!(tokio::time::Instant::now() < deadline, "{what} did not happen");
+        assert!(
+            tokio::time::Instant::now() < deadline,
+            "timed out waiting for {description}"
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// Whether the process lives. A zombie does not.
-pub fn lives(pid: &str) -> bool {
+/// Returns whether the process is running. A zombie is not.
+pub fn is_alive(pid: &str) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(')')
         .is_some_and(|(_, rest)| !rest.trim_start().starts_with('Z'))

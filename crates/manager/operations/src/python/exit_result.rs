@@ -1,4 +1,5 @@
-//! What the end of an operation's process means (docs/reference/operation-protocol.md#python-processes). Pure.
+//! Converts the exit code and output of a Python process into a result
+//! (docs/reference/operation-protocol.md#python-processes). Does no I/O.
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -11,34 +12,35 @@ use crate::python_text;
 #[serde(tag = "type", content = "payload", rename_all = "lowercase")]
 enum Output {
     Result(Value),
-    Error(Raised),
+    Error(PythonException),
 }
 
-/// An exception as the library writes it.
+/// An exception as Cloudify's library serializes it.
 #[derive(Deserialize)]
-struct Raised {
+struct PythonException {
     exception_type: String,
     message: Value,
     known_exception_type: String,
     #[serde(default)]
     known_exception_type_args: Vec<Value>,
     #[serde(default)]
-    known_exception_type_kwargs: Details,
+    known_exception_type_kwargs: ExceptionKwargs,
     #[serde(default)]
     traceback: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
-struct Details {
+struct ExceptionKwargs {
     #[serde(default)]
     causes: Option<Vec<Value>>,
 }
 
-/// The result of a process that ended by itself with this code (below zero: a signal) and left this output.
+/// Returns the result of a process that exited on its own with this code and output. A negative code is a signal
+/// number.
 ///
 /// # Errors
-/// What the operation raised, or how its process ended without a word.
-pub(super) fn judge(code: i32, output: &[u8]) -> Result<Value, OperationError> {
+/// Returns the exception that the operation raised, or a non-recoverable error if the process left no valid result.
+pub(super) fn parse_result(code: i32, output: &[u8]) -> Result<Value, OperationError> {
     match serde_json::from_slice(output) {
         Ok(Output::Result(value)) if code == 0 => Ok(value),
         Ok(Output::Error(raised)) if code == 0 => Err(raised.into_error()),
@@ -53,24 +55,26 @@ pub(super) fn judge(code: i32, output: &[u8]) -> Result<Value, OperationError> {
 }
 
 impl crate::Outcome {
-    /// What the reply of a Python agent means (docs/reference/operation-protocol.md#replies).
+    /// Parses the reply of a Python agent (docs/reference/operation-protocol.md#replies).
     #[must_use]
     pub fn from_reply(body: &[u8]) -> Self {
         let reply: Value = serde_json::from_slice(body).unwrap_or_default();
         if reply["ok"] == true {
             return Self::Succeeded(reply["result"].clone());
         }
-        let own = |_| {
+        let agent_error = |_| {
             OperationError::recoverable(format!(
                 "the agent has failed: {}",
                 python_text::display(&reply["error"])
             ))
         };
-        Self::Failed(Raised::deserialize(&reply["error"]).map_or_else(own, Raised::into_error))
+        Self::Failed(
+            PythonException::deserialize(&reply["error"]).map_or_else(agent_error, PythonException::into_error),
+        )
     }
 }
 
-impl Raised {
+impl PythonException {
     fn into_error(self) -> OperationError {
         let kind = match self.known_exception_type.as_str() {
             "OperationRetry" => ErrorKind::Retry,
@@ -92,11 +96,11 @@ impl Raised {
                 traceback: self.traceback.clone().unwrap_or_default(),
             });
         }
-        // An address and a status are no pause.
-        let pause = self.known_exception_type_args.first();
+        // The arguments of an `HttpException` are a URL and a status, not a retry delay.
+        let delay = self.known_exception_type_args.first();
         OperationError {
             kind,
-            retry_after: pause
+            retry_after: delay
                 .filter(|_| kind != ErrorKind::NonRecoverable)
                 .and_then(python_text::seconds),
             type_name: self.exception_type,
@@ -107,16 +111,16 @@ impl Raised {
     }
 }
 
-/// Plugins make causes themselves, so that anything may be missing.
-fn cause(given: &Value) -> ErrorCause {
+/// Parses one cause. Plugins build causes themselves, so any field may be missing.
+fn cause(entry: &Value) -> ErrorCause {
     let text = |key: &str| {
-        given
+        entry
             .get(key)
             .filter(|value| !value.is_null())
             .map(python_text::display)
     };
     ErrorCause {
-        message: text("message").unwrap_or_else(|| python_text::display(given)),
+        message: text("message").unwrap_or_else(|| python_text::display(entry)),
         type_name: text("type").unwrap_or_default(),
         traceback: text("traceback").unwrap_or_default(),
     }
@@ -133,20 +137,23 @@ mod tests {
             "exception_type": "Mine", "message": "no", "known_exception_type": known, "known_exception_type_args": arguments,
             "known_exception_type_kwargs": {"causes": causes}, "append_message": false, "traceback": "line 1",
         }});
-        judge(0, output.to_string().as_bytes()).unwrap_err()
+        parse_result(0, output.to_string().as_bytes()).unwrap_err()
     }
 
     #[test]
-    fn a_result_is_any_value() {
+    fn result_can_be_any_json_value() {
         assert_eq!(
-            judge(0, br#"{"type": "result", "payload": [1, null]}"#),
+            parse_result(0, br#"{"type": "result", "payload": [1, null]}"#),
             Ok(json!([1, null]))
         );
-        assert_eq!(judge(0, br#"{"type": "result", "payload": null}"#), Ok(Value::Null));
+        assert_eq!(
+            parse_result(0, br#"{"type": "result", "payload": null}"#),
+            Ok(Value::Null)
+        );
     }
 
     #[test]
-    fn the_nearest_known_class_decides_about_retries() {
+    fn known_exception_type_determines_retries() {
         let error = raised("RecoverableError", json!(["9"]), json!([]));
         assert_eq!((error.kind, error.retry_after), (ErrorKind::Recoverable, Some(9.0)));
         assert_eq!(error.type_name, "Mine");
@@ -171,16 +178,16 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_says_nothing_has_failed_for_good() {
-        for (code, output, said) in [
+    fn exit_without_valid_result_is_non_recoverable() {
+        for (code, output, expected) in [
             (1, r#"{"type": "result", "payl"#, "rc=1"),
             (-9, "", "Process terminated (rc=-9)"),
             (0, "", "rc=0"),
             (1, r#"{"type": "result", "payload": 1}"#, "rc=1"),
         ] {
-            let error = judge(code, output.as_bytes()).unwrap_err();
+            let error = parse_result(code, output.as_bytes()).unwrap_err();
             assert!(
-                error.kind == ErrorKind::NonRecoverable && error.message.contains(said),
+                error.kind == ErrorKind::NonRecoverable && error.message.contains(expected),
                 "{error:?}"
             );
         }

@@ -1,29 +1,30 @@
-//! What an operation reaches beyond itself by its `ctx`: files, other node instances, and what the manager knows.
+//! The I/O behind `ctx`: access to files, other node instances and the manager's REST API.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde_json::{Map, Value, json};
 
-use crate::api::{ManagerApi, encoded};
-use crate::call::{End, EndOfRelationship, OperationCall};
-use crate::ctx::{Question, related};
-use crate::directories::TEMPORARY;
+use crate::api::{ManagerApi, encode_path};
+use crate::call::{EndOfRelationship, NodeWithInstance, OperationCall};
+use crate::ctx::{ManagerQuery, related_to_json};
+use crate::directories::TEMP_DIR;
 use crate::files;
-use crate::reach::Actor;
+use crate::sandbox::Sandbox;
 use crate::services::{OperationServices, Origin, ServiceError};
 
-/// The surroundings of one operation.
-pub(crate) struct Outside {
+/// Gives one operation access to external resources.
+pub(crate) struct ExternalAccess {
     pub(crate) services: Arc<dyn OperationServices>,
     pub(crate) api: Arc<ManagerApi>,
-    pub(crate) actor: Actor,
-    /// The working directory of its deployment's operations.
-    pub(crate) home: PathBuf,
+    pub(crate) sandbox: Sandbox,
+    /// The deployment's working directory.
+    pub(crate) work_dir: PathBuf,
 }
 
-impl Outside {
-    /// A file of the deployment or its blueprint, else one of the file server that the execution may read.
+impl ExternalAccess {
+    /// Returns a file of the deployment or its blueprint. Falls back to any file on the file server that the execution
+    /// may read.
     pub(crate) async fn resource(
         &self,
         call: &OperationCall,
@@ -35,17 +36,20 @@ impl Outside {
                 if matches!(origin, Origin::Nearest | Origin::Script) && path.contains('/') => {}
             found_or_failed => return found_or_failed.map(Into::into),
         }
-        let file = self.api.file(call, &encoded(path.trim_start_matches('/'))).await;
+        let file = self
+            .api
+            .get_file(call, &encode_path(path.trim_start_matches('/')))
+            .await;
         file.map(Into::into).map_err(|error| match error {
             ServiceError::NotFound(_) => ServiceError::NotFound(path.to_owned()),
             other => other,
         })
     }
 
-    /// Writes a file where the script wants it, or where no other is; answers its path.
+    /// Writes a downloaded file to `target`, or to a unique temporary path if there is no target. Returns the path.
     pub(crate) async fn save(&self, path: &str, target: Option<String>, content: &[u8]) -> Result<Value, ServiceError> {
-        let target = target.map_or_else(|| self.new_path(path), PathBuf::from);
-        let written = files::write(&self.actor, &self.home, &target, content).await;
+        let target = target.map_or_else(|| self.temp_path(path), PathBuf::from);
+        let written = files::write(&self.sandbox, &self.work_dir, &target, content).await;
         written.map_err(|reason| {
             ServiceError::Failed(format!("{path} could not be written to {}: {reason}", target.display()))
         })?;
@@ -54,23 +58,24 @@ impl Outside {
         Ok(json!(target))
     }
 
-    /// Brings all files below a folder of the blueprint and of the deployment, whose own come last; answers the folder that they are in.
-    pub(crate) async fn download_folder(
+    /// Downloads a directory from the blueprint and then from the deployment, whose files take precedence. Returns the
+    /// local directory.
+    pub(crate) async fn download_dir(
         &self,
         call: &OperationCall,
         path: &str,
         target: Option<String>,
     ) -> Result<Value, ServiceError> {
-        let target = target.map_or_else(|| self.new_path(path), PathBuf::from);
+        let target = target.map_or_else(|| self.temp_path(path), PathBuf::from);
         let mut found = false;
-        for folder in [self.of_blueprint(call), self.of_deployment(call)] {
-            let packed = format!("{folder}/{}/?archive=true", encoded(path.trim_matches('/')));
-            let archive = match self.api.file(call, &packed).await {
+        for dir in [self.blueprint_dir(call), self.deployment_dir(call)] {
+            let archive_path = format!("{dir}/{}/?archive=true", encode_path(path.trim_matches('/')));
+            let archive = match self.api.get_file(call, &archive_path).await {
                 Err(ServiceError::NotFound(_)) => continue,
                 other => other?,
             };
             found = true;
-            let unpacked = files::unpack(&self.actor, &self.home, &target, &archive).await;
+            let unpacked = files::unpack(&self.sandbox, &self.work_dir, &target, &archive).await;
             unpacked.map_err(|reason| {
                 ServiceError::Failed(format!(
                     "{path} could not be unpacked to {}: {reason}",
@@ -84,7 +89,7 @@ impl Outside {
         Ok(json!(target))
     }
 
-    /// Gives a file of this machine to the deployment.
+    /// Uploads a local file to the deployment's resources.
     pub(crate) async fn upload(
         &self,
         call: &OperationCall,
@@ -93,32 +98,34 @@ impl Outside {
         modified: Option<&str>,
     ) -> Result<Value, ServiceError> {
         let unreadable = |reason| ServiceError::Failed(format!("{source} can't be read: {reason}"));
-        let source = self.home.join(source);
-        let content = files::read(&self.actor, &source).await.map_err(unreadable)?;
-        let place = self.place(call, target);
-        self.api.put_file(call, &place, &content, modified).await?;
+        let source = self.work_dir.join(source);
+        let content = files::read(&self.sandbox, &source).await.map_err(unreadable)?;
+        let remote_path = self.deployment_file_path(call, target);
+        self.api.put_file(call, &remote_path, &content, modified).await?;
         Ok(Value::Null)
     }
 
-    /// Takes a file from the deployment.
+    /// Deletes a file from the deployment's resources.
     pub(crate) async fn delete(&self, call: &OperationCall, path: &str) -> Result<Value, ServiceError> {
-        self.api.delete_file(call, &self.place(call, path)).await?;
+        self.api
+            .delete_file(call, &self.deployment_file_path(call, path))
+            .await?;
         Ok(Value::Null)
     }
 
-    /// One instance as it is now.
-    pub(crate) async fn instance(&self, id: &str) -> Result<End, ServiceError> {
+    /// Returns the current state of a node instance.
+    pub(crate) async fn instance(&self, id: &str) -> Result<NodeWithInstance, ServiceError> {
         let found = self.services.instances(&[id.to_owned()]).await?;
         let missing = || ServiceError::NotFound(format!("node instance {id}"));
         found.into_iter().next().ok_or_else(missing)
     }
 
-    /// Answers a question.
-    pub(crate) async fn answer(&self, call: &OperationCall, question: &Question) -> Result<Value, ServiceError> {
+    /// Runs a query and returns its result.
+    pub(crate) async fn run_query(&self, call: &OperationCall, query: &ManagerQuery) -> Result<Value, ServiceError> {
         let get = |path: String| async move { self.api.get(call, &path).await };
-        match question {
-            Question::Relationships(which) => self.relationships(call, *which).await.map(Value::Array),
-            Question::Capabilities => {
+        match query {
+            ManagerQuery::Relationships(which) => self.relationships(call, *which).await.map(Value::Array),
+            ManagerQuery::Capabilities => {
                 let Some(own) = call.own_end() else {
                     return Ok(json!({}));
                 };
@@ -132,20 +139,19 @@ impl Outside {
                 };
                 Ok(Value::Object(relationships.iter().filter_map(capability).collect()))
             }
-            Question::PluginFolder => {
-                let folder = self.home.join("plugins").join(&call.plugin.name);
-                let made = files::make_folder(&self.actor, &folder).await;
-                made.map_err(|reason| {
-                    ServiceError::Failed(format!("failed to create {}: {reason}", folder.display()))
-                })?;
-                Ok(json!(folder))
+            ManagerQuery::PluginWorkdir => {
+                let dir = self.work_dir.join("plugins").join(&call.plugin.name);
+                let created = files::create_dir(&self.sandbox, &dir).await;
+                created
+                    .map_err(|reason| ServiceError::Failed(format!("failed to create {}: {reason}", dir.display())))?;
+                Ok(json!(dir))
             }
-            Question::Tenant => {
+            ManagerQuery::Tenant => {
                 let name = call.context.tenant.as_deref().unwrap_or_default();
-                get(format!("/tenants/{}", encoded(name))).await
+                get(format!("/tenants/{}", encode_path(name))).await
             }
-            Question::ProviderContext => Ok(get("/provider/context".into()).await?["context"].take()),
-            Question::BootstrapContext => {
+            ManagerQuery::ProviderContext => Ok(get("/provider/context".into()).await?["context"].take()),
+            ManagerQuery::BootstrapContext => {
                 let mut provider = get("/provider/context".into()).await?;
                 let settings = get("/config?scope=workflow".into()).await?;
                 let settings = settings["items"].as_array().into_iter().flatten();
@@ -156,29 +162,29 @@ impl Outside {
                 context["workflows"] = Value::Object(settings);
                 Ok(context)
             }
-            Question::Operation => {
+            ManagerQuery::Operation => {
                 let id = call.context.task_id.as_deref().unwrap_or_default();
-                get(format!("/operations/{}", encoded(id))).await
+                get(format!("/operations/{}", encode_path(id))).await
             }
-            Question::Execution(id) => {
+            ManagerQuery::Execution(id) => {
                 let id = id
                     .as_deref()
                     .or(call.context.execution_id.as_deref())
                     .unwrap_or_default();
-                get(format!("/executions/{}", encoded(id))).await
+                get(format!("/executions/{}", encode_path(id))).await
             }
-            Question::Managers(network) => Ok(on_network(get("/managers".into()).await?, network)),
-            Question::Brokers(network) => Ok(on_network(get("/brokers".into()).await?, network)),
-            Question::Configuration { name, scope } => match (name, scope) {
-                (Some(name), Some(scope)) => get(format!("/config/{}.{}", encoded(scope), encoded(name))).await,
-                (Some(name), None) => get(format!("/config/{}", encoded(name))).await,
-                (None, Some(scope)) => Ok(get(format!("/config?scope={}", encoded(scope))).await?["items"].take()),
+            ManagerQuery::Managers(network) => Ok(filter_by_network(get("/managers".into()).await?, network)),
+            ManagerQuery::Brokers(network) => Ok(filter_by_network(get("/brokers".into()).await?, network)),
+            ManagerQuery::Configuration { name, scope } => match (name, scope) {
+                (Some(name), Some(scope)) => get(format!("/config/{}.{}", encode_path(scope), encode_path(name))).await,
+                (Some(name), None) => get(format!("/config/{}", encode_path(name))).await,
+                (None, Some(scope)) => Ok(get(format!("/config?scope={}", encode_path(scope))).await?["items"].take()),
                 (None, None) => Ok(get("/config".into()).await?["items"].take()),
             },
         }
     }
 
-    /// The relationships of an instance, each with what it leads to.
+    /// Returns the relationships of an instance, each with its target node and instance.
     async fn relationships(&self, call: &OperationCall, which: EndOfRelationship) -> Result<Vec<Value>, ServiceError> {
         let Some(end) = call.subject.end(which) else {
             return Ok(Vec::new());
@@ -193,44 +199,48 @@ impl Outside {
         }
         let targets = self.services.instances(&ids).await?;
         let with_target = |relationship: &Value| {
-            let mut shown = relationship.clone();
+            let mut entry = relationship.clone();
             let target = targets
                 .iter()
                 .find(|end| relationship["target_id"] == end.instance.id.as_str());
-            shown["target"] = target.map_or(Value::Null, related);
-            shown
+            entry["target"] = target.map_or(Value::Null, related_to_json);
+            entry
         };
         Ok(relationships.iter().map(with_target).collect())
     }
 
-    fn new_path(&self, path: &str) -> PathBuf {
+    fn temp_path(&self, path: &str) -> PathBuf {
         let name = Path::new(path).file_name().unwrap_or("resource".as_ref());
         let unique = uuid::Uuid::new_v4().simple();
-        self.home
-            .join(TEMPORARY)
+        self.work_dir
+            .join(TEMP_DIR)
             .join(format!("{unique}-{}", name.to_string_lossy()))
     }
 
-    /// The folder of the deployment's own files.
-    fn of_deployment(&self, call: &OperationCall) -> String {
+    /// Returns the deployment's directory on the file server.
+    fn deployment_dir(&self, call: &OperationCall) -> String {
         let (tenant, deployment) = (&call.context.tenant, &call.context.deployment_id);
-        let part = |text: &Option<String>| encoded(text.as_deref().unwrap_or_default());
-        format!("deployments/{}/{}", part(tenant), part(deployment))
+        let segment = |text: &Option<String>| encode_path(text.as_deref().unwrap_or_default());
+        format!("deployments/{}/{}", segment(tenant), segment(deployment))
     }
 
-    fn of_blueprint(&self, call: &OperationCall) -> String {
+    fn blueprint_dir(&self, call: &OperationCall) -> String {
         let (tenant, blueprint) = (&call.context.blueprint_tenant, &call.context.blueprint_id);
-        let part = |text: &Option<String>| encoded(text.as_deref().unwrap_or_default());
-        format!("blueprints/{}/{}", part(tenant), part(blueprint))
+        let segment = |text: &Option<String>| encode_path(text.as_deref().unwrap_or_default());
+        format!("blueprints/{}/{}", segment(tenant), segment(blueprint))
     }
 
-    fn place(&self, call: &OperationCall, path: &str) -> String {
-        format!("{}/{}", self.of_deployment(call), encoded(path.trim_start_matches('/')))
+    fn deployment_file_path(&self, call: &OperationCall, path: &str) -> String {
+        format!(
+            "{}/{}",
+            self.deployment_dir(call),
+            encode_path(path.trim_start_matches('/'))
+        )
     }
 }
 
-/// The members of a list that can be reached on a network.
-fn on_network(mut list: Value, network: &str) -> Value {
+/// Returns the items of a list response that have an address on `network`.
+fn filter_by_network(mut list: Value, network: &str) -> Value {
     if let Some(items) = list["items"].as_array_mut() {
         items.retain(|item| item["networks"].get(network).is_some());
     }

@@ -1,18 +1,19 @@
-//! Whole numbers beyond 64 bits, which plans carry as `{"$int": "18446744073709551616"}`: operations get the number.
+//! Integers larger than 64 bits. Plans encode them as `{"$int": "18446744073709551616"}`, and operations receive them
+//! as plain numbers.
 
 use serde::ser::Error;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-const MARK: &str = "$int";
+const BIGINT_KEY: &str = "$int";
 
-/// The digits, if it is such a number.
+/// Returns the digits if the value is an encoded big integer.
 pub(crate) fn digits(value: &Value) -> Option<&str> {
     let digits = value
         .as_object()
         .filter(|fields| fields.len() == 1)?
-        .get(MARK)?
+        .get(BIGINT_KEY)?
         .as_str()?;
     let unsigned = digits.strip_prefix('-').unwrap_or(digits);
     let is_number =
@@ -20,23 +21,23 @@ pub(crate) fn digits(value: &Value) -> Option<&str> {
     is_number.then_some(digits)
 }
 
-/// Writes a value as JSON, with such numbers as numbers.
+/// Serializes a value as JSON, and writes big integers as plain numbers.
 pub(crate) fn serialize<S: Serializer>(value: &Value, serializer: S) -> Result<S::Ok, S::Error> {
-    Exact(value).serialize(serializer)
+    WithBigInts(value).serialize(serializer)
 }
 
-/// See [`serialize`].
-pub(crate) struct Exact<'v>(pub(crate) &'v Value);
+/// A wrapper that serializes a value as [`serialize`] does.
+pub(crate) struct WithBigInts<'v>(pub(crate) &'v Value);
 
-impl Serialize for Exact<'_> {
+impl Serialize for WithBigInts<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.0 {
-            Value::Array(items) => serializer.collect_seq(items.iter().map(Exact)),
+            Value::Array(items) => serializer.collect_seq(items.iter().map(WithBigInts)),
             Value::Object(fields) => match digits(self.0) {
                 Some(digits) => RawValue::from_string(digits.to_owned())
                     .map_err(S::Error::custom)?
                     .serialize(serializer),
-                None => serializer.collect_map(fields.iter().map(|(name, value)| (name, Exact(value)))),
+                None => serializer.collect_map(fields.iter().map(|(name, value)| (name, WithBigInts(value)))),
             },
             scalar => scalar.serialize(serializer),
         }
@@ -50,9 +51,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_keep_their_digits() {
+    fn big_integers_serialize_without_precision_loss() {
         let value = json!({"a": [{"$int": "-18446744073709551616"}], "b": {"$int": "x"}, "c": {"$int": "1", "d": 2}});
-        let text = serde_json::to_string(&Exact(&value)).unwrap();
+        let text = serde_json::to_string(&WithBigInts(&value)).unwrap();
         assert_eq!(
             text,
             r#"{"a":[-18446744073709551616],"b":{"$int":"x"},"c":{"$int":"1","d":2}}"#

@@ -1,0 +1,135 @@
+//! The connection between a workflow process and this manager. `conclave_workflow.py` describes the protocol.
+//!
+//! Any local user can connect to the port, so the process must first send a secret.
+
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use futures::{SinkExt, StreamExt};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio_util::codec::{Framed, LinesCodec, LinesCodecError};
+
+/// Maximum message size. It is large because operation inputs may contain files.
+const MAX_LINE_BYTES: usize = 64 << 20;
+/// Timeout for receiving the secret, which the process sends immediately after it connects.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An operation that workflow code has submitted for execution.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct SubmittedOperation {
+    /// The ID that Cloudify's library generated.
+    pub id: String,
+    /// The inputs, including the context.
+    pub kwargs: Map<String, Value>,
+    /// The queue of the worker that should run the operation.
+    pub target: Option<String>,
+}
+
+/// A message to a workflow process.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum WorkflowMessage {
+    /// The outcome of an operation.
+    Reply {
+        /// The ID of the operation.
+        id: String,
+        /// The outcome, in the format of a worker's reply.
+        reply: Value,
+    },
+    /// A request to cancel the execution.
+    Cancel {
+        /// The execution's status, such as `cancelling`.
+        cancel: String,
+    },
+}
+
+/// The channels to and from a workflow process.
+#[derive(Debug)]
+pub struct WorkflowChannels {
+    /// Carries the operations that the process submits.
+    pub operations: mpsc::Sender<SubmittedOperation>,
+    /// Carries the messages for the process.
+    pub messages: mpsc::Receiver<WorkflowMessage>,
+}
+
+#[derive(Deserialize)]
+struct Handshake {
+    secret: String,
+}
+
+type Lines = Framed<TcpStream, LinesCodec>;
+
+/// A listener that accepts the connection of one workflow process.
+pub(super) struct Link {
+    listener: TcpListener,
+    secret: String,
+}
+
+impl Link {
+    pub(super) async fn open() -> std::io::Result<Self> {
+        Ok(Self {
+            listener: TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?,
+            secret: uuid::Uuid::new_v4().simple().to_string(),
+        })
+    }
+
+    /// Returns the address and secret to pass to the process.
+    pub(super) fn address(&self) -> std::io::Result<String> {
+        Ok(format!("{}:{}", self.listener.local_addr()?, self.secret))
+    }
+
+    /// Relays messages in both directions until the process disconnects or the manager stops receiving operations.
+    pub(super) async fn serve(self, mut channels: WorkflowChannels) {
+        let lines = self.accept().await;
+        let (mut to_process, mut from_process) = lines.split();
+        let read_loop = async {
+            while let Some(line) = from_process.next().await {
+                match line.map(|line| serde_json::from_str::<SubmittedOperation>(&line)) {
+                    Ok(Ok(operation)) => {
+                        if channels.operations.send(operation).await.is_err() {
+                            return;
+                        }
+                    }
+                    Ok(Err(error)) => tracing::warn!(%error, "a workflow process sent an invalid operation request"),
+                    Err(error) => {
+                        tracing::warn!(%error, "failed to read from a workflow process");
+                        return;
+                    }
+                }
+            }
+        };
+        let write_loop = async {
+            while let Some(message) = channels.messages.recv().await {
+                to_process.send(serde_json::to_string(&message)?).await?;
+            }
+            Ok::<(), Box<dyn std::error::Error + Send + Sync>>(())
+        };
+        tokio::select! {
+            () = read_loop => {}
+            // The task that waits for the process handles its exit.
+            Err(error) = write_loop => tracing::debug!(%error, "failed to write to a workflow process"),
+        }
+    }
+
+    /// Accepts connections until a client sends the correct secret.
+    async fn accept(self) -> Lines {
+        loop {
+            let Ok((stream, _)) = self.listener.accept().await else {
+                // Accepting can fail temporarily, for example if no file descriptors are free.
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                continue;
+            };
+            let mut lines = Framed::new(stream, LinesCodec::new_with_max_length(MAX_LINE_BYTES));
+            let first: Option<Result<String, LinesCodecError>> = tokio::time::timeout(HANDSHAKE_TIMEOUT, lines.next())
+                .await
+                .unwrap_or(None);
+            let handshake = first.and_then(|line| serde_json::from_str::<Handshake>(&line.ok()?).ok());
+            if handshake.is_some_and(|handshake| handshake.secret == self.secret) {
+                return lines;
+            }
+        }
+    }
+}
