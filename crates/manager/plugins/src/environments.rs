@@ -1,4 +1,5 @@
-//! Provides environments: finds the one that is meant, and has it made, once, when it is not there.
+//! Provides Python environments: resolves a plugin to its environment, and builds the environment once if it is
+//! missing.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -6,9 +7,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use conclave_blueprint::compare_versions;
-use conclave_operations::{Environment, Environments, OperationError, OperationServices, PluginNeed};
+use conclave_operations::{
+    Environment, Environments, OperationError, OperationServices, PluginSpec, Sandboxes, TenantAccounts,
+};
 use conclave_runtime::Tasks;
-use conclave_runtime::account::Account;
 use conclave_types::Wagon;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
@@ -16,31 +18,36 @@ use serde_json::{Map, Value, json};
 use tokio::sync::{OnceCell, Semaphore};
 use uuid::Uuid;
 
-use crate::choice::{Interpreter, USUAL, Version};
+use crate::builder::{
+    BaseEnvironment, BuiltEnvironment, EnvironmentBuilder, SourceLocation, SourcePlugin, describe, interpreter_for,
+    non_recoverable, recoverable,
+};
+use crate::interpreter_selection::{DEFAULT_PYTHON_VERSION, Interpreter, Version};
 use crate::interpreters;
-use crate::program::Place;
-use crate::recipes::{Base, Code, Made, Source, Workshop, describe, final_problem, interpreter_for, recoverable};
-use crate::stock::{Origin, Purpose, Stock};
-use crate::supplies::Supplies;
+use crate::ownership::share;
+use crate::package_source::PackageSource;
+use crate::program::ProgramRunner;
+use crate::store::{EnvironmentKey, EnvironmentStore, Origin, create_dir_with_mode};
 
-/// How many environments are made at once: unpacking wheels keeps a processor and the disk busy, and both are the cluster's too.
-const AT_ONCE: usize = 2;
-/// Between two looks for environments that nobody needs any more.
-const CLEARING: Duration = Duration::from_secs(60);
+/// Maximum number of concurrent builds per tenant. Unpacking wheels uses a CPU and the disk, which the cluster also
+/// needs.
+const MAX_CONCURRENT_BUILDS: usize = 2;
+/// Interval between scans for unused environments.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Where environments are made, and what from.
+/// Options for building environments.
 #[derive(Debug, Clone)]
 pub struct EnvironmentsOptions {
-    /// Everything lies below this folder. The account of operations must be able to enter it.
+    /// The directory that holds all environments. Tenants' accounts must be able to enter it.
     pub root: PathBuf,
-    /// The account that operations run under.
-    pub account: Account,
-    /// The interpreter of an environment with Cloudify's library; made with pip when absent.
+    /// The accounts and protections of builds.
+    pub sandboxes: Arc<Sandboxes>,
+    /// The interpreter of an existing environment with Cloudify's library. If it is `None`, one is built with pip.
     pub python: Option<PathBuf>,
-    /// Interpreters, before those on `PATH`.
+    /// Interpreters that take precedence over those on `PATH`.
     pub interpreters: Vec<PathBuf>,
     /// This manager's name.
-    pub me: String,
+    pub node_name: String,
 }
 
 /// The environments of this node. Cheap to clone.
@@ -49,108 +56,113 @@ pub struct PluginEnvironments {
     inner: Arc<Inner>,
 }
 
-type Making = Shared<BoxFuture<'static, Result<Made, OperationError>>>;
+type SharedBuild = Shared<BoxFuture<'static, Result<BuiltEnvironment, OperationError>>>;
 
 struct Inner {
     options: EnvironmentsOptions,
-    stock: Stock,
-    /// For programs that are only asked something.
-    home: PathBuf,
-    supplies: Arc<dyn Supplies>,
+    store: EnvironmentStore,
+    package_source: Arc<dyn PackageSource>,
     tasks: Tasks,
-    making: Mutex<HashMap<Purpose, Making>>,
-    turns: Semaphore,
-    configured: OnceCell<Base>,
-    usual: OnceCell<Version>,
-    /// Base environments that were made here.
-    bases: Mutex<HashMap<Version, Base>>,
-    /// Which of several uploads this machine takes.
-    chosen: Mutex<HashMap<Vec<Uuid>, Uuid>>,
+    builds: Mutex<HashMap<EnvironmentKey, SharedBuild>>,
+    build_permits: Mutex<HashMap<String, Arc<Semaphore>>>,
+    configured: OnceCell<BaseEnvironment>,
+    default_version: OnceCell<Version>,
+    /// Cache of the base environments that were built on this node.
+    bases: Mutex<HashMap<Version, BaseEnvironment>>,
+    /// Cache of the upload that was selected for this machine from each list of candidates.
+    selected_uploads: Mutex<HashMap<Vec<Uuid>, Uuid>>,
 }
 
-/// What an environment is made from.
+/// The source from which an environment is built.
 #[derive(Clone)]
-enum Recipe {
+enum BuildSource {
     Base,
     Upload { plugin: Box<Wagon>, arguments: Vec<String> },
-    Source(Source),
+    Source(SourcePlugin),
 }
 
 impl PluginEnvironments {
-    /// Prepares the folders, and removes what an earlier process has left half-made.
+    /// Prepares the directories, and starts the task that removes unused environments and incomplete builds of an
+    /// earlier process.
     ///
     /// # Errors
-    /// When the folders can't be made.
+    /// Fails if the directories cannot be created.
     pub fn start(
         options: EnvironmentsOptions,
-        supplies: Arc<dyn Supplies>,
+        package_source: Arc<dyn PackageSource>,
         tasks: &Tasks,
     ) -> Result<Self, std::io::Error> {
-        let stock = Stock::new(&options.root)?;
-        let home = options.root.join("home");
-        std::fs::create_dir_all(&home)?;
-        options.account.own(&home).map_err(std::io::Error::other)?;
+        let store = EnvironmentStore::new(&options.root)?;
+        // An earlier release made environments world-readable, and the operator may have changed a tenant's account.
+        for (tenant, dir) in store.tenant_environments().into_iter().filter(|(_, dir)| dir.is_dir()) {
+            match options.sandboxes.accounts().get(&tenant) {
+                Ok(account) => share(&dir, account.ids().map(|(_, group)| group))?,
+                Err(error) => {
+                    tracing::warn!(tenant, %error, "failed to give a plugin's environment to its tenant");
+                    create_dir_with_mode(&dir, 0o700)?;
+                }
+            }
+        }
         let inner = Arc::new(Inner {
             options,
-            stock,
-            home,
-            supplies,
+            store,
+            package_source,
             tasks: tasks.clone(),
-            making: Mutex::default(),
-            turns: Semaphore::new(AT_ONCE),
+            builds: Mutex::default(),
+            build_permits: Mutex::default(),
             configured: OnceCell::new(),
-            usual: OnceCell::new(),
+            default_version: OnceCell::new(),
             bases: Mutex::default(),
-            chosen: Mutex::default(),
+            selected_uploads: Mutex::default(),
         });
-        tasks.spawn("old plugin environments", Arc::clone(&inner).keep_clear());
+        tasks.spawn("old plugin environments", Arc::clone(&inner).cleanup_loop());
         Ok(Self { inner })
     }
 
-    /// Removes a plugin's environment, if there is one; it is made anew when it is needed.
+    /// Removes a plugin's environment, if there is one. It is rebuilt when it is next needed.
     ///
     /// # Errors
-    /// When the plugin is not known, or the machine refuses.
-    pub async fn remove(&self, need: &PluginNeed) -> Result<(), OperationError> {
+    /// Fails if the plugin is unknown, or on a file system error.
+    pub async fn remove(&self, spec: &PluginSpec) -> Result<(), OperationError> {
         self.inner
-            .meant(need)
+            .resolve(spec)
             .await?
-            .map_or(Ok(()), |(purpose, ..)| self.unlink(&purpose))
+            .map_or(Ok(()), |(key, ..)| self.unlink(&key))
     }
 
-    /// Makes the environment of an upload before it is needed.
+    /// Builds the environment of an uploaded plugin before it is needed.
     ///
     /// # Errors
-    /// When it cannot be made here.
+    /// Fails if the environment cannot be built on this node.
     pub async fn install(&self, plugin: Wagon) -> Result<(), OperationError> {
-        let (making, _) = self.inner.make(
-            Purpose::of_upload(&plugin),
-            Recipe::Upload {
+        let (build, _) = self.inner.start_build(
+            EnvironmentKey::of_upload(&plugin),
+            BuildSource::Upload {
                 plugin: Box::new(plugin),
                 arguments: Vec::new(),
             },
         );
-        making.await.map(drop)
+        build.await.map(drop)
     }
 
-    /// Removes that of an upload, if there is one.
+    /// Removes the environment of an uploaded plugin, if there is one.
     ///
     /// # Errors
-    /// When the machine refuses.
+    /// Fails on a file system error.
     pub fn uninstall(&self, plugin: &Wagon) -> Result<(), OperationError> {
-        self.unlink(&Purpose::of_upload(plugin))
+        self.unlink(&EnvironmentKey::of_upload(plugin))
     }
 
-    fn unlink(&self, purpose: &Purpose) -> Result<(), OperationError> {
-        let stock = &self.inner.stock;
-        stock.find(purpose).map_or(Ok(()), |_| {
-            stock.link(purpose).and_then(std::fs::remove_file).map_err(recoverable)
+    fn unlink(&self, key: &EnvironmentKey) -> Result<(), OperationError> {
+        let store = &self.inner.store;
+        store.find(key).map_or(Ok(()), |_| {
+            store.link(key).and_then(std::fs::remove_file).map_err(recoverable)
         })
     }
 
-    /// What `CFY_PLUGINS_ROOT` is to be for operations.
+    /// Returns the value of `CFY_PLUGINS_ROOT` for operations.
     pub fn root(&self) -> &Path {
-        self.inner.stock.root()
+        self.inner.store.root()
     }
 }
 
@@ -158,228 +170,260 @@ impl PluginEnvironments {
 impl Environments for PluginEnvironments {
     async fn provide(
         &self,
-        need: &PluginNeed,
+        spec: &PluginSpec,
         services: &dyn OperationServices,
     ) -> Result<Environment, OperationError> {
         let inner = &self.inner;
-        let Some((purpose, recipe, plugin)) = inner.meant(need).await? else {
+        let Some((key, build_source, plugin)) = inner.resolve(spec).await? else {
             let python = inner.base(None, Some(services)).await?.python;
             return Ok(Environment {
                 python,
                 plugin: Map::new(),
             });
         };
-        let python = inner.have(purpose, recipe, &title(need), Some(services)).await?;
+        let python = inner
+            .get_or_build(key, build_source, &display_name(spec), Some(services))
+            .await?;
         Ok(Environment { python, plugin })
     }
 }
 
-/// A plugin's name for people.
-fn title(need: &PluginNeed) -> String {
-    let package = need.package_name.as_ref().unwrap_or(&need.name);
-    match &need.package_version {
+/// Returns the name of a plugin for use in messages.
+fn display_name(spec: &PluginSpec) -> String {
+    let package = spec.package_name.as_ref().unwrap_or(&spec.name);
+    match &spec.package_version {
         Some(version) => format!("plugin {package} {version}"),
         None => format!("plugin {package}"),
     }
 }
 
 impl Inner {
-    fn place(&self) -> Place<'_> {
-        Place {
-            account: &self.options.account,
-            folder: &self.home,
-        }
+    /// Returns the sandbox for querying interpreters, which runs no tenant's code.
+    async fn query_runner(&self) -> Result<ProgramRunner, OperationError> {
+        let sandboxes = &self.options.sandboxes;
+        let account = sandboxes
+            .accounts()
+            .load(TenantAccounts::SHARED_CODE)
+            .await
+            .map_err(recoverable)?;
+        let home = self.options.root.join("home");
+        create_dir_with_mode(&home, 0o700).map_err(recoverable)?;
+        account.chown(&home).map_err(recoverable)?;
+        Ok(ProgramRunner {
+            sandbox: sandboxes
+                .sandbox(&account, vec![home.clone()], Vec::new())
+                .map_err(recoverable)?,
+            home_dir: home,
+        })
     }
 
-    /// What a need means: an upload if there is one, else the blueprint's own code; nothing when the base environment will do.
-    async fn meant(&self, need: &PluginNeed) -> Result<Option<(Purpose, Recipe, Map<String, Value>)>, OperationError> {
-        let arguments: Vec<String> = need
+    /// Resolves a plugin to a matching upload, or else to its source code. Returns `None` if the base environment is
+    /// sufficient.
+    async fn resolve(
+        &self,
+        spec: &PluginSpec,
+    ) -> Result<Option<(EnvironmentKey, BuildSource, Map<String, Value>)>, OperationError> {
+        let arguments: Vec<String> = spec
             .install_arguments
             .iter()
             .flat_map(|text| text.split_whitespace())
             .map(str::to_owned)
             .collect();
-        if let Some(package) = &need.package_name {
-            let mut uploads = self.supplies.plugins(&need.tenant, package).await?;
-            uploads.retain(|one| {
-                need.package_version
+        if let Some(package) = &spec.package_name {
+            let mut uploads = self.package_source.plugins(&spec.tenant, package).await?;
+            uploads.retain(|candidate| {
+                spec.package_version
                     .as_ref()
-                    .is_none_or(|version| *version == one.package.version)
+                    .is_none_or(|version| *version == candidate.package.version)
             });
-            // Stable: a tenant's own stay before those of others.
-            uploads.sort_by(|one, other| compare_versions(&other.package.version, &one.package.version));
+            // The sort is stable, so the tenant's own uploads stay ahead of those of other tenants.
+            uploads.sort_by(|candidate, other| compare_versions(&other.package.version, &candidate.package.version));
             if !uploads.is_empty() {
-                let plugin = self.pick(uploads).await?;
-                let purpose = Purpose::of_upload(&plugin);
-                let shown = json!({
+                let plugin = self.select_upload(uploads).await?;
+                let key = EnvironmentKey::of_upload(&plugin);
+                let metadata = json!({
                     "package_name": plugin.package.name, "package_version": plugin.package.version,
                     "visibility": plugin.visibility, "tenant_name": plugin.tenant,
                 });
                 let plugin = Box::new(plugin);
-                return Ok(Some((purpose, Recipe::Upload { plugin, arguments }, object(shown))));
+                return Ok(Some((key, BuildSource::Upload { plugin, arguments }, object(metadata))));
             }
         }
-        let Some(source) = need
+        let Some(source) = spec
             .source
             .as_deref()
             .map(str::trim)
             .filter(|source| !source.is_empty())
         else {
-            return match &need.package_name {
+            return match &spec.package_name {
                 None => Ok(None),
-                Some(_) => Err(final_problem(format!(
+                Some(_) => Err(non_recoverable(format!(
                     "{} is not installed: it has not been uploaded to tenant {} (`cfy plugins upload`)",
-                    title(need),
-                    need.tenant
+                    display_name(spec),
+                    spec.tenant
                 ))),
             };
         };
         let code = match source.split_once("://") {
-            Some(("http" | "https", _)) => Code::Address(source.to_owned()),
+            Some(("http" | "https", _)) => SourceLocation::Url(source.to_owned()),
             Some((scheme, _)) => {
-                return Err(final_problem(format!(
+                return Err(non_recoverable(format!(
                     "{}: its source {source:?} has the scheme {scheme}; only http and https are supported",
-                    title(need)
+                    display_name(spec)
                 )));
             }
-            None => Code::Folder(format!(
+            None => SourceLocation::Directory(format!(
                 "blueprints/{}/{}/plugins/{source}",
-                need.tenant, need.blueprint
+                spec.tenant, spec.blueprint
             )),
         };
-        let purpose = Purpose::Source {
-            deployment_row: self.supplies.deployment(&need.tenant, &need.deployment).await?,
-            tenant: need.tenant.clone(),
-            deployment: need.deployment.clone(),
-            name: need.package_name.as_ref().unwrap_or(&need.name).clone(),
-            version: need.package_version.clone().unwrap_or_else(|| "0.0.0".into()),
+        let key = EnvironmentKey::Source {
+            deployment_row: self.package_source.deployment(&spec.tenant, &spec.deployment).await?,
+            tenant: spec.tenant.clone(),
+            deployment: spec.deployment.clone(),
+            name: spec.package_name.as_ref().unwrap_or(&spec.name).clone(),
+            version: spec.package_version.clone().unwrap_or_else(|| "0.0.0".into()),
         };
-        let shown = json!({"package_name": need.package_name, "package_version": need.package_version});
+        let metadata = json!({"package_name": spec.package_name, "package_version": spec.package_version});
         Ok(Some((
-            purpose,
-            Recipe::Source(Source { code, arguments }),
-            object(shown),
+            key,
+            BuildSource::Source(SourcePlugin { code, arguments }),
+            object(metadata),
         )))
     }
 
-    /// The first upload that this machine has an interpreter for.
-    async fn pick(&self, mut uploads: Vec<Wagon>) -> Result<Wagon, OperationError> {
+    /// Returns the first upload for which this machine has a compatible interpreter.
+    async fn select_upload(&self, mut uploads: Vec<Wagon>) -> Result<Wagon, OperationError> {
         if uploads.len() == 1 {
             return Ok(uploads.remove(0));
         }
-        let ids: Vec<Uuid> = uploads.iter().map(|one| one.id).collect();
-        let known = self.lock(&self.chosen).get(&ids).copied();
+        let ids: Vec<Uuid> = uploads.iter().map(|candidate| candidate.id).collect();
+        let known = self.lock(&self.selected_uploads).get(&ids).copied();
         let id = match known {
             Some(id) => id,
             None => {
-                let there = interpreters::find(&self.options.interpreters, self.place()).await;
-                let first = uploads.iter().find(|one| interpreter_for(one, &there).is_ok());
-                // When none fits, making the first one says why.
+                let available = interpreters::find(&self.options.interpreters, &self.query_runner().await?).await;
+                let first = uploads
+                    .iter()
+                    .find(|candidate| interpreter_for(candidate, &available).is_ok());
+                // If no upload is compatible, building the first one reports the reason.
                 let id = first.unwrap_or(&uploads[0]).id;
-                self.lock(&self.chosen).insert(ids, id);
+                self.lock(&self.selected_uploads).insert(ids, id);
                 id
             }
         };
-        let found = uploads.into_iter().find(|one| one.id == id);
+        let found = uploads.into_iter().find(|candidate| candidate.id == id);
         found.ok_or_else(|| recoverable("the uploaded plugins changed during the installation"))
     }
 
-    fn lock<'a, T>(&self, what: &'a Mutex<T>) -> std::sync::MutexGuard<'a, T> {
-        what.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock<'a, T>(&self, mutex: &'a Mutex<T>) -> std::sync::MutexGuard<'a, T> {
+        mutex.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The interpreter of an environment, which is made if it is not there. Whoever asks meanwhile waits for the same one.
-    async fn have(
+    /// Returns the interpreter of an environment, and builds the environment if it is missing. Concurrent callers share
+    /// one build.
+    async fn get_or_build(
         self: &Arc<Self>,
-        purpose: Purpose,
-        recipe: Recipe,
-        title: &str,
+        key: EnvironmentKey,
+        build_source: BuildSource,
+        display_name: &str,
         services: Option<&dyn OperationServices>,
     ) -> Result<PathBuf, OperationError> {
-        if let Some(folder) = self.stock.find(&purpose) {
-            return Ok(folder.join("bin/python"));
+        if let Some(dir) = self.store.find(&key) {
+            return Ok(dir.join("bin/python"));
         }
-        let (making, is_first) = self.make(purpose, recipe);
-        let tell = async |text: String| {
+        let (build, is_first) = self.start_build(key, build_source);
+        let send_event = async |text: String| {
             if let Some(services) = services {
                 services.event(&text).await;
             }
         };
-        let me = &self.options.me;
-        let doing = if is_first {
+        let node_name = &self.options.node_name;
+        let action = if is_first {
             "Installing"
         } else {
             "Waiting for the installation of"
         };
-        tell(format!("{doing} {title} on {me}")).await;
-        let made = making.await?;
+        send_event(format!("{action} {display_name} on {node_name}")).await;
+        let built = build.await?;
         if is_first {
-            tell(format!("Installed {title} on {me}: {}", made.account)).await;
+            send_event(format!("Installed {display_name} on {node_name}: {}", built.summary)).await;
         }
-        Ok(made.python)
+        Ok(built.python)
     }
 
-    /// The task that makes an environment; whether it was started for this. It goes on when whoever asked for it is cancelled.
-    fn make(self: &Arc<Self>, purpose: Purpose, recipe: Recipe) -> (Making, bool) {
-        let mut making = self.lock(&self.making);
-        if let Some(running) = making.get(&purpose) {
+    /// Starts the build task, or joins the one in progress. Returns the build and whether this call started it. The
+    /// build continues if the caller is cancelled.
+    fn start_build(self: &Arc<Self>, key: EnvironmentKey, build_source: BuildSource) -> (SharedBuild, bool) {
+        let mut builds = self.lock(&self.builds);
+        if let Some(running) = builds.get(&key) {
             return (running.clone(), false);
         }
         let work = {
-            let (inner, purpose) = (Arc::clone(self), purpose.clone());
+            let (inner, key) = (Arc::clone(self), key.clone());
             async move {
-                let _listed = Listed(&inner, &purpose);
+                let _guard = BuildGuard(&inner, &key);
                 let stopping = || recoverable("this manager is shutting down");
-                let built = inner.tasks.shutdown().run_until(inner.build(&purpose, recipe)).await;
+                let built = inner.tasks.shutdown().run_until(inner.build(&key, build_source)).await;
                 built.unwrap_or_else(|| Err(stopping()))
             }
         };
         let task = self.tasks.spawn("plugin environment", work);
         let outcome = async move { task.join().await.unwrap_or_else(|error| Err(recoverable(error))) };
         let outcome = outcome.boxed().shared();
-        making.insert(purpose, outcome.clone());
+        builds.insert(key, outcome.clone());
         (outcome, true)
     }
 
-    /// Makes an environment, and writes down how it goes.
-    async fn build(self: &Arc<Self>, purpose: &Purpose, recipe: Recipe) -> Result<Made, OperationError> {
-        // Somebody else may have made it between the look and this.
-        if let Some(folder) = self.stock.find(purpose) {
-            let python = folder.join("bin/python");
-            return Ok(Made {
+    /// Builds an environment and reports its installation state.
+    async fn build(
+        self: &Arc<Self>,
+        key: &EnvironmentKey,
+        build_source: BuildSource,
+    ) -> Result<BuiltEnvironment, OperationError> {
+        // Another task may have finished the build since the caller checked.
+        if let Some(dir) = self.store.find(key) {
+            let python = dir.join("bin/python");
+            return Ok(BuiltEnvironment {
                 python,
-                account: "already installed".into(),
+                summary: "already installed".into(),
             });
         }
-        let upload = match purpose {
-            Purpose::Uploaded { id, .. } => Some(*id),
+        let upload = match key {
+            EnvironmentKey::Uploaded { id, .. } => Some(*id),
             _ => None,
         };
         if let Some(id) = upload {
-            self.supplies.tell(id, "installing", None).await;
+            self.package_source.report_state(id, "installing", None).await;
         }
-        let outcome = self.follow(purpose, recipe).await;
+        let outcome = self.run_build(key, build_source).await;
         if let Some(id) = upload {
             let failure = outcome.as_ref().err().map(|error| error.message.as_str());
             let state = if failure.is_some() { "error" } else { "installed" };
-            self.supplies.tell(id, state, failure).await;
+            self.package_source.report_state(id, state, failure).await;
         }
         outcome
     }
 
-    /// Follows a recipe.
-    async fn follow(self: &Arc<Self>, purpose: &Purpose, recipe: Recipe) -> Result<Made, OperationError> {
-        let there = interpreters::find(&self.options.interpreters, self.place()).await;
-        let (interpreter, base) = match (&recipe, purpose) {
-            (Recipe::Upload { plugin, .. }, _) => {
-                let interpreter = interpreter_for(plugin, &there)?;
+    /// Selects the interpreter and base environment, installs the packages, and publishes the environment.
+    async fn run_build(
+        self: &Arc<Self>,
+        key: &EnvironmentKey,
+        build_source: BuildSource,
+    ) -> Result<BuiltEnvironment, OperationError> {
+        let available = interpreters::find(&self.options.interpreters, &self.query_runner().await?).await;
+        let (interpreter, base) = match (&build_source, key) {
+            (BuildSource::Upload { plugin, .. }, _) => {
+                let interpreter = interpreter_for(plugin, &available)?;
                 let base = self.base_for(plugin, interpreter.version).await?;
                 (interpreter, base)
             }
-            (Recipe::Source(_), _) => {
+            (BuildSource::Source(_), _) => {
                 let base = self.base(None, None).await?;
-                let same = there.into_iter().find(|one| one.version == base.version);
-                // The base environment's own interpreter can make others.
+                let same = available
+                    .into_iter()
+                    .find(|candidate| candidate.version == base.version);
+                // The base environment's interpreter can also create virtualenvs.
                 let machine = std::env::consts::ARCH.to_owned();
                 let own = Interpreter {
                     path: base.python.clone(),
@@ -388,36 +432,56 @@ impl Inner {
                 };
                 (same.unwrap_or(own), Some(base))
             }
-            (Recipe::Base, Purpose::Base(version)) => {
-                let found = there.into_iter().find(|one| one.version == *version);
-                let missing = || final_problem(format!("there is no Python {version} that operations can use"));
+            (BuildSource::Base, EnvironmentKey::Base(version)) => {
+                let found = available.into_iter().find(|candidate| candidate.version == *version);
+                let missing = || non_recoverable(format!("there is no Python {version} that operations can use"));
                 (found.ok_or_else(missing)?, None)
             }
-            (Recipe::Base, _) => return Err(final_problem("the base environment does not belong to a plugin")),
+            (BuildSource::Base, _) => return Err(non_recoverable("the base environment does not belong to a plugin")),
         };
         let helper = match &base {
             Some(base) => Some(base.clone()),
             None => self.configured().await.ok().flatten(),
         };
-        let _turn = self.turns.acquire().await.map_err(recoverable)?;
-        let draft = self.stock.begin(purpose).map_err(final_problem)?;
-        let mut workshop = Workshop::open(&draft, &self.options.account, &interpreter, helper.as_ref()).await?;
-        match (&recipe, &base) {
-            (Recipe::Upload { plugin, arguments }, base) => {
-                workshop
-                    .install_wagon(plugin, &*self.supplies, base.as_ref(), arguments)
+        let build_tenant = key.tenant().unwrap_or(TenantAccounts::SHARED_CODE);
+        let new_semaphore = || Arc::new(Semaphore::new(MAX_CONCURRENT_BUILDS));
+        let build_permits = Arc::clone(
+            self.lock(&self.build_permits)
+                .entry(build_tenant.to_owned())
+                .or_insert_with(new_semaphore),
+        );
+        let _permit = build_permits.acquire().await.map_err(recoverable)?;
+        let draft = self.store.begin(key).map_err(non_recoverable)?;
+        let sandboxes = &self.options.sandboxes;
+        let account = sandboxes.accounts().load(build_tenant).await.map_err(recoverable)?;
+        let mut environment_builder =
+            EnvironmentBuilder::create(&draft, sandboxes, &account, &interpreter, helper.as_ref()).await?;
+        match (&build_source, &base) {
+            (BuildSource::Upload { plugin, arguments }, base) => {
+                environment_builder
+                    .install_wagon(plugin, &*self.package_source, base.as_ref(), arguments)
                     .await?;
             }
-            (Recipe::Source(source), Some(base)) => workshop.install_source(source, &*self.supplies, base).await?,
-            _ => workshop.install_base().await?,
+            (BuildSource::Source(source), Some(base)) => {
+                environment_builder
+                    .install_source(source, &*self.package_source, base)
+                    .await?
+            }
+            _ => environment_builder.install_base().await?,
         }
-        let made = workshop.close().await?;
-        self.stock.publish(&draft, purpose).map_err(recoverable)?;
-        Ok(made)
+        let built = environment_builder
+            .finish(key.tenant().and(account.ids()).map(|(_, group)| group))
+            .await?;
+        self.store.publish(&draft, key).map_err(recoverable)?;
+        Ok(built)
     }
 
-    /// The base environment behind a plugin. One that brings Cloudify's library can do without.
-    async fn base_for(self: &Arc<Self>, plugin: &Wagon, version: Version) -> Result<Option<Base>, OperationError> {
+    /// Returns the base environment for a plugin. A plugin that bundles Cloudify's library does not need one.
+    async fn base_for(
+        self: &Arc<Self>,
+        plugin: &Wagon,
+        version: Version,
+    ) -> Result<Option<BaseEnvironment>, OperationError> {
         if plugin
             .package
             .wheels
@@ -430,27 +494,27 @@ impl Inner {
         self.base(Some(version), None).await.map(Some)
     }
 
-    /// The one that the configuration names, if it names one.
-    async fn configured(&self) -> Result<Option<Base>, OperationError> {
+    /// Returns the base environment that the configuration specifies, if any.
+    async fn configured(&self) -> Result<Option<BaseEnvironment>, OperationError> {
         let Some(python) = &self.options.python else {
             return Ok(None);
         };
-        let look = async || describe(python, self.place()).await;
-        let base = self.configured.get_or_try_init(look).await.map_err(|error| {
-            let account = self.options.account.name();
-            final_problem(format!(
-                "`operations.python` of this node's configuration can't dispatch operations as {account}: {error}"
-            ))
-        })?;
-        Ok(Some(base.clone()))
+        let inspect = async || {
+            describe(python, &self.query_runner().await?).await.map_err(|error| {
+                non_recoverable(format!(
+                    "`operations.python` of this node's configuration can't dispatch operations under an unprivileged account: {error}"
+                ))
+            })
+        };
+        Ok(Some(self.configured.get_or_try_init(inspect).await?.clone()))
     }
 
-    /// An environment with Cloudify's library, for a version of Python if that matters.
+    /// Returns an environment with Cloudify's library, for a specific Python version if `version` is set.
     async fn base(
         self: &Arc<Self>,
         version: Option<Version>,
         services: Option<&dyn OperationServices>,
-    ) -> Result<Base, OperationError> {
+    ) -> Result<BaseEnvironment, OperationError> {
         if let Some(base) = self.configured().await?
             && version.is_none_or(|version| version == base.version)
         {
@@ -458,29 +522,36 @@ impl Inner {
         }
         let version = match version {
             Some(version) => version,
-            None => *self.usual.get_or_try_init(|| self.usual()).await?,
+            None => *self.default_version.get_or_try_init(|| self.default_version()).await?,
         };
         if let Some(base) = self.lock(&self.bases).get(&version) {
             return Ok(base.clone());
         }
-        let title = format!("Cloudify's library for Python {version}");
-        // Boxed: making a plugin's environment may ask for this one.
-        let having: BoxFuture<'_, _> = Box::pin(self.have(Purpose::Base(version), Recipe::Base, &title, services));
-        let python = having.await?;
-        let base = describe(&python, self.place()).await.map_err(recoverable)?;
+        let display_name = format!("Cloudify's library for Python {version}");
+        // The future is boxed because it is recursive: building a plugin's environment may require this one.
+        let base_build: BoxFuture<'_, _> = Box::pin(self.get_or_build(
+            EnvironmentKey::Base(version),
+            BuildSource::Base,
+            &display_name,
+            services,
+        ));
+        let python = base_build.await?;
+        let base = describe(&python, &self.query_runner().await?)
+            .await
+            .map_err(recoverable)?;
         self.lock(&self.bases).insert(version, base.clone());
         Ok(base)
     }
 
-    /// The version of Python that is taken when nobody asks for one.
-    async fn usual(&self) -> Result<Version, OperationError> {
-        let there = interpreters::find(&self.options.interpreters, self.place()).await;
-        let nearest = there
+    /// Returns the Python version to use when none is requested.
+    async fn default_version(&self) -> Result<Version, OperationError> {
+        let available = interpreters::find(&self.options.interpreters, &self.query_runner().await?).await;
+        let nearest = available
             .iter()
-            .map(|one| one.version)
-            .min_by_key(|version| version.distance(USUAL));
+            .map(|candidate| candidate.version)
+            .min_by_key(|version| version.distance(DEFAULT_PYTHON_VERSION));
         let missing = || {
-            final_problem(
+            non_recoverable(
                 "this machine has no Python 3 that operations can use: install one, or add it to \
                  `operations.interpreters` in the node's configuration",
             )
@@ -488,19 +559,19 @@ impl Inner {
         nearest.ok_or_else(missing)
     }
 
-    /// Removes environments of plugins and deployments that are gone.
-    async fn keep_clear(self: Arc<Self>) {
+    /// Periodically removes the environments of deleted plugins and deployments.
+    async fn cleanup_loop(self: Arc<Self>) {
         let shutdown = self.tasks.shutdown();
         loop {
-            self.clear().await;
-            if !shutdown.sleep(CLEARING).await {
+            self.remove_unused().await;
+            if !shutdown.sleep(CLEANUP_INTERVAL).await {
                 return;
             }
         }
     }
 
-    async fn clear(&self) {
-        let origins = self.stock.origins();
+    async fn remove_unused(&self) {
+        let origins = self.store.origins();
         let rows = origins.iter().filter_map(|(_, origin)| match origin {
             Origin::Source(row) => Some(*row),
             _ => None,
@@ -509,20 +580,20 @@ impl Inner {
         let known = if rows.is_empty() {
             Some(Vec::new())
         } else {
-            self.supplies.deployments_known(&rows).await
+            self.package_source.existing_deployments(&rows).await
         };
         for (link, origin) in origins {
             let is_needed = match origin {
                 Origin::Base => true,
-                Origin::Uploaded(id) => self.supplies.has_plugin(id),
+                Origin::Uploaded(id) => self.package_source.has_plugin(id),
                 Origin::Source(row) => known.as_ref().is_none_or(|known| known.contains(&row)),
             };
             if !is_needed && let Err(error) = std::fs::remove_file(&link) {
                 tracing::warn!(link = %link.display(), %error, "failed to remove an old plugin environment");
             }
         }
-        let stock = self.stock.clone();
-        if let Err(error) = tokio::task::spawn_blocking(move || stock.clear()).await {
+        let store = self.store.clone();
+        if let Err(error) = tokio::task::spawn_blocking(move || store.remove_unlinked()).await {
             tracing::warn!(%error, "failed to remove old plugin environments");
         }
     }
@@ -535,12 +606,12 @@ fn object(value: Value) -> Map<String, Value> {
     }
 }
 
-/// Takes a purpose off the list when its task ends, however it ends.
-struct Listed<'a>(&'a Inner, &'a Purpose);
+/// Removes a build from `builds` when its task ends for any reason.
+struct BuildGuard<'a>(&'a Inner, &'a EnvironmentKey);
 
-impl Drop for Listed<'_> {
+impl Drop for BuildGuard<'_> {
     fn drop(&mut self) {
-        self.0.lock(&self.0.making).remove(self.1);
+        self.0.lock(&self.0.builds).remove(self.1);
     }
 }
 

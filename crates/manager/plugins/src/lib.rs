@@ -1,24 +1,24 @@
-//! Plugins: what uploaded archives hold, and the Python environments that their operations run in.
+//! Reads uploaded plugin archives, and builds the Python environments that plugin operations run in.
 //!
-//! An environment is made by the manager that first needs it, from the plugin's wagon alone, and is never changed afterwards: a link
-//! with the plugin's name leads to it once it is whole ([`stock`]). What it is made from, and by which interpreter, is decided without
-//! I/O ([`choice`]).
+//! A manager builds an environment when it first needs it, using only the plugin's wagon, and never changes it
+//! afterwards. When the build is complete, a symlink with the plugin's name is pointed at it ([`store`]). The selection
+//! of the interpreter does no I/O ([`interpreter_selection`]).
 //!
-//! Must not know: HTTP, workflows, how operations are run.
+//! This crate must not depend on HTTP, workflows or the way operations are run.
 //!
-//! Invariant: code of plugins runs under the account of operations, also while they are installed, and that account can't change an
-//! environment once it is in use.
+//! Invariant: a plugin is installed in its tenant's sandbox, or under a dedicated account if it is global. No tenant
+//! can change an environment once it is in use, or read another tenant's environment.
 
-mod choice;
+mod builder;
 mod environments;
+mod interpreter_selection;
 mod interpreters;
 mod ownership;
+mod package_source;
 mod program;
-mod recipes;
-mod stock;
-mod supplies;
+mod store;
 mod upload;
 
 pub use environments::{EnvironmentsOptions, PluginEnvironments};
-pub use supplies::Supplies;
+pub use package_source::PackageSource;
 pub use upload::{UploadError, UploadedPlugin, read_upload};

@@ -1,4 +1,4 @@
-//! Runs programs that make environments: under the account of operations, for a limited time, and to their last child.
+//! Runs the programs that build environments in a sandbox and with a timeout, and kills their process group afterwards.
 
 use std::ffi::OsStr;
 use std::io::{Read, Seek, SeekFrom};
@@ -6,15 +6,14 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use conclave_runtime::account::Account;
+use conclave_operations::{Program, Sandbox};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use tokio::process::Command;
 
-/// How much of its last output a failure shows.
-const SHOWN_BYTES: u64 = 2000;
-/// Variables of this process that pip and the programs that it starts need: where packages come from, and the way there.
-const INHERITED: [&str; 12] = [
+/// The number of trailing output bytes that are returned or included in an error.
+const OUTPUT_TAIL_BYTES: u64 = 2000;
+/// The environment variables that pip and its child processes inherit, mainly to locate and connect to package indexes.
+const INHERITED_VARIABLES: [&str; 12] = [
     "PATH",
     "http_proxy",
     "https_proxy",
@@ -29,13 +28,13 @@ const INHERITED: [&str; 12] = [
     "TZ",
 ];
 
-/// Why a program did not do its work.
+/// An error from running a program.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ProgramError {
     #[error("{program} can't be started: {source}")]
     Start { program: PathBuf, source: std::io::Error },
     #[error("{program} timed out after {} s", limit.as_secs())]
-    TooLong { program: PathBuf, limit: Duration },
+    Timeout { program: PathBuf, limit: Duration },
     #[error("{program} failed ({status}): {output}")]
     Failed {
         program: PathBuf,
@@ -44,28 +43,29 @@ pub(crate) enum ProgramError {
     },
 }
 
-/// Where and as whom programs run.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Place<'a> {
-    pub(crate) account: &'a Account,
-    /// The account's own: home, temporary files, working directory unless another is named.
-    pub(crate) folder: &'a Path,
+/// Runs programs in a sandbox with a home directory.
+#[derive(Debug)]
+pub(crate) struct ProgramRunner {
+    pub(crate) sandbox: Sandbox,
+    /// A directory owned by the account. It serves as the home, the temporary directory and the default working
+    /// directory.
+    pub(crate) home_dir: PathBuf,
 }
 
-/// The group of a program. It ends with this.
-struct Group(Option<Pid>);
+/// Kills a program's process group when it is dropped.
+struct ProcessGroupGuard(Option<Pid>);
 
-impl Drop for Group {
+impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // Nobody is left when the program has ended well, with all its children.
-            let _gone = killpg(group, Signal::SIGKILL);
+            // The group no longer exists if the program and all its children have exited.
+            let _already_exited = killpg(group, Signal::SIGKILL);
         }
     }
 }
 
-impl Place<'_> {
-    /// Runs a program to its end; what it has written.
+impl ProgramRunner {
+    /// Runs a program to completion and returns the tail of its output.
     pub(crate) async fn run<A: AsRef<OsStr>>(
         &self,
         program: &Path,
@@ -73,38 +73,40 @@ impl Place<'_> {
         directory: Option<&Path>,
         limit: Duration,
     ) -> Result<String, ProgramError> {
-        let start = |source| ProgramError::Start {
+        let start_error = |source| ProgramError::Start {
             program: program.to_owned(),
             source,
         };
-        // To a file: a program may write more than memory holds, and its children may keep a pipe open.
-        let mut output = tempfile::tempfile().map_err(start)?;
-        let mut command = Command::new(program);
+        // The output goes to a file, because it may not fit in memory and child processes may keep a pipe open.
+        let mut output = tempfile::tempfile().map_err(start_error)?;
+        let mut sandboxed = Program::new(program, arguments);
+        sandboxed.directory = directory.unwrap_or(&self.home_dir).to_owned();
+        let home = self.home_dir.to_string_lossy();
+        let overrides = [
+            ("HOME", &*home),
+            ("TMPDIR", &*home),
+            ("LANG", "C.UTF-8"),
+            ("PYTHONNOUSERSITE", "1"),
+        ];
+        sandboxed.environment = inherited()
+            .chain(overrides.map(|(name, value)| (name.into(), value.into())))
+            .collect();
+        let mut command = self.sandbox.command(&sandboxed).map_err(start_error)?;
         command
-            .args(arguments)
-            .current_dir(directory.unwrap_or(self.folder))
-            .env_clear()
-            .envs(inherited())
-            .env("HOME", self.folder)
-            .env("TMPDIR", self.folder)
-            .env("LANG", "C.UTF-8")
-            .env("PYTHONNOUSERSITE", "1")
             .stdin(Stdio::null())
-            .stdout(output.try_clone().map_err(start)?)
-            .stderr(output.try_clone().map_err(start)?)
-            .process_group(0)
+            .stdout(output.try_clone().map_err(start_error)?)
+            .stderr(output.try_clone().map_err(start_error)?)
             .kill_on_drop(true);
-        self.account.apply(&mut command);
-        let mut child = command.spawn().map_err(start)?;
-        let _group = Group(child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw));
-        let Ok(ended) = tokio::time::timeout(limit, child.wait()).await else {
-            return Err(ProgramError::TooLong {
+        let mut child = command.spawn().map_err(start_error)?;
+        let _group = ProcessGroupGuard(child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw));
+        let Ok(wait_result) = tokio::time::timeout(limit, child.wait()).await else {
+            return Err(ProgramError::Timeout {
                 program: program.to_owned(),
                 limit,
             });
         };
-        let status = ended.map_err(start)?;
-        let text = tail(&mut output).map_err(start)?;
+        let status = wait_result.map_err(start_error)?;
+        let text = tail(&mut output).map_err(start_error)?;
         if status.success() {
             return Ok(text);
         }
@@ -117,13 +119,13 @@ impl Place<'_> {
 }
 
 fn inherited() -> impl Iterator<Item = (String, String)> {
-    std::env::vars().filter(|(name, _)| INHERITED.contains(&name.as_str()) || name.starts_with("PIP_"))
+    std::env::vars().filter(|(name, _)| INHERITED_VARIABLES.contains(&name.as_str()) || name.starts_with("PIP_"))
 }
 
 fn tail(output: &mut std::fs::File) -> std::io::Result<String> {
     let length = output.seek(SeekFrom::End(0))?;
-    output.seek(SeekFrom::Start(length.saturating_sub(SHOWN_BYTES)))?;
+    output.seek(SeekFrom::Start(length.saturating_sub(OUTPUT_TAIL_BYTES)))?;
     let mut bytes = Vec::new();
-    output.take(SHOWN_BYTES).read_to_end(&mut bytes)?;
+    output.take(OUTPUT_TAIL_BYTES).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).trim().to_owned())
 }

@@ -1,70 +1,67 @@
-//! What an uploaded archive holds: a wagon alone, one with its YAML files and icon in a zip, or a bundle of several.
+//! Reads an uploaded archive. It is a wagon, a zip of a wagon with its YAML files and icon, or a bundle of several
+//! plugins.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use conclave_archive::{ArchiveError, Limits, single_folder, unpack};
+use conclave_archive::{ArchiveError, Limits, single_dir, unpack};
 use conclave_types::Package;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-const WAGON: &str = "wgn";
-/// Names which wagon of a bundle goes with which YAML file.
-const BUNDLE_LIST: &str = "METADATA";
-/// What consoles show.
+const WAGON_EXTENSION: &str = "wgn";
+/// The bundle file that maps each wagon to its YAML file.
+const BUNDLE_MANIFEST: &str = "METADATA";
+/// The icon that web consoles display.
 const ICON: &str = "icon.png";
 
 /// A plugin as it was uploaded.
 #[derive(Debug)]
 pub struct UploadedPlugin {
-    /// Whether it came in a bundle, even as its only one.
+    /// Whether the plugin came in a bundle, even a bundle of one.
     pub is_bundled: bool,
-    /// What its wagon says.
+    /// The metadata from the wagon.
     pub package: Package,
-    /// A folder with all its files: the wagon under its own name, YAML files, and an icon if there is one.
-    pub folder: PathBuf,
-    /// Names of its YAML files.
+    /// The directory with all of the plugin's files: the wagon under its archive name, the YAML files and an optional
+    /// icon.
+    pub dir: PathBuf,
+    /// The names of the YAML files.
     pub yaml_files: Vec<String>,
-    /// What its YAML file gives to deployments, by key.
+    /// The deployment labels that the YAML file defines, by key.
     pub labels: Option<Value>,
-    /// What it gives to blueprints, by key.
+    /// The blueprint labels that the YAML file defines, by key.
     pub blueprint_labels: Option<Value>,
-    /// Any values by name.
+    /// The resource tags: arbitrary values by name.
     pub resource_tags: Option<Value>,
 }
 
-/// Why an upload is refused.
+/// The reason why an upload is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum UploadError {
     /// The archive can't be unpacked.
     #[error(transparent)]
     Archive(#[from] ArchiveError),
-    /// It holds something else than a plugin.
+    /// The archive does not contain a valid plugin.
     #[error("{0}")]
     Invalid(String),
-    /// The system refused.
+    /// A file system operation failed.
     #[error("reading the upload at {path}: {source}", path = path.display())]
-    System {
-        /// Where.
-        path: PathBuf,
-        /// Its answer.
-        source: std::io::Error,
-    },
+    Io { path: PathBuf, source: std::io::Error },
 }
 
 fn invalid<T>(message: impl Into<String>) -> Result<T, UploadError> {
     Err(UploadError::Invalid(message.into()))
 }
 
-fn system(path: &Path) -> impl FnOnce(std::io::Error) -> UploadError {
+fn io_error(path: &Path) -> impl FnOnce(std::io::Error) -> UploadError {
     let path = path.to_owned();
-    move |source| UploadError::System { path, source }
+    move |source| UploadError::Io { path, source }
 }
 
-/// Reads an upload; `work` is an empty folder for what is in it. Blocking.
+/// Reads an upload and extracts it into `work`, which must be an empty directory. This function blocks.
 ///
 /// # Errors
-/// When it holds no plugin, or one that can't be read.
+/// Fails if the archive contains no plugin, or one that cannot be read.
 pub fn read_upload(archive: &Path, work: &Path) -> Result<Vec<UploadedPlugin>, UploadError> {
     let unpacked = work.join("upload");
     unpack(archive, &unpacked, &Limits::default())?;
@@ -72,8 +69,8 @@ pub fn read_upload(archive: &Path, work: &Path) -> Result<Vec<UploadedPlugin>, U
         let package = read_wagon(&root)?;
         return Ok(vec![assemble(package, archive, &[], None, &work.join("plugin"))?]);
     }
-    let root = single_folder(&unpacked).unwrap_or(unpacked);
-    if root.join(BUNDLE_LIST).is_file() {
+    let root = single_dir(&unpacked).unwrap_or(unpacked);
+    if root.join(BUNDLE_MANIFEST).is_file() {
         let plugins = read_bundle(&root, work)?.into_iter();
         return Ok(plugins
             .map(|plugin| UploadedPlugin {
@@ -83,13 +80,16 @@ pub fn read_upload(archive: &Path, work: &Path) -> Result<Vec<UploadedPlugin>, U
             .collect());
     }
     let mut files = BTreeMap::new();
-    for entry in std::fs::read_dir(&root).map_err(system(&root))? {
-        let path = entry.map_err(system(&root))?.path();
-        let ending = path.extension().and_then(|ending| ending.to_str()).unwrap_or_default();
-        files.entry(ending.to_owned()).or_insert_with(Vec::new).push(path);
+    for entry in std::fs::read_dir(&root).map_err(io_error(&root))? {
+        let path = entry.map_err(io_error(&root))?.path();
+        let extension = path
+            .extension()
+            .and_then(|extension| extension.to_str())
+            .unwrap_or_default();
+        files.entry(extension.to_owned()).or_insert_with(Vec::new).push(path);
     }
     let (wagons, mut yamls) = (
-        files.remove(WAGON).unwrap_or_default(),
+        files.remove(WAGON_EXTENSION).unwrap_or_default(),
         files.remove("yaml").unwrap_or_default(),
     );
     yamls.sort();
@@ -104,23 +104,23 @@ pub fn read_upload(archive: &Path, work: &Path) -> Result<Vec<UploadedPlugin>, U
 }
 
 fn read_bundle(root: &Path, work: &Path) -> Result<Vec<UploadedPlugin>, UploadError> {
-    let list = root.join(BUNDLE_LIST);
+    let list = root.join(BUNDLE_MANIFEST);
     let text = std::fs::read(&list)
         .and_then(conclave_yaml::decode)
-        .map_err(system(&list))?;
+        .map_err(io_error(&list))?;
     let pairs: BTreeMap<String, String> = serde_json::from_str(&text)
-        .map_err(|error| UploadError::Invalid(format!("{BUNDLE_LIST} of the bundle: {error}")))?;
+        .map_err(|error| UploadError::Invalid(format!("{BUNDLE_MANIFEST} of the bundle: {error}")))?;
     if pairs.is_empty() {
-        return invalid(format!("{BUNDLE_LIST} of the bundle names no plugin"));
+        return invalid(format!("{BUNDLE_MANIFEST} of the bundle names no plugin"));
     }
-    // Unpacking has refused links that lead out, and these names must not either.
+    // Unpacking has already rejected symlinks that escape the directory. These names must not escape it either.
     let inside = |name: &String| {
         let path = root.join(name);
         let real = path.canonicalize().ok().filter(|real| real.is_file());
         match (real, root.canonicalize()) {
             (Some(real), Ok(root)) if real.starts_with(&root) => Ok(real),
             _ => invalid(format!(
-                "the bundle has no file {name:?}, which its {BUNDLE_LIST} names"
+                "the bundle has no file {name:?}, which its {BUNDLE_MANIFEST} names"
             )),
         }
     };
@@ -144,17 +144,17 @@ fn read_plugin(
         return invalid(format!("{name} is not a wagon: it has no package.json"));
     };
     let package = read_wagon(&root)?;
-    std::fs::remove_dir_all(&unpacked).map_err(system(&unpacked))?;
+    std::fs::remove_dir_all(&unpacked).map_err(io_error(&unpacked))?;
     assemble(package, wagon, yamls, icon, &work.join(format!("plugin{number}")))
 }
 
-/// The folder of an unpacked wagon that has its `package.json`.
+/// Returns the directory of an unpacked wagon that contains its `package.json`.
 pub(crate) fn wagon_root(unpacked: &Path) -> Option<PathBuf> {
-    let root = single_folder(unpacked).unwrap_or_else(|| unpacked.to_owned());
+    let root = single_dir(unpacked).unwrap_or_else(|| unpacked.to_owned());
     root.join("package.json").is_file().then_some(root)
 }
 
-/// `package.json` of a wagon, as the tool `wagon` writes it.
+/// The `package.json` of a wagon, as the `wagon` tool writes it.
 #[derive(Deserialize)]
 struct Metadata {
     package_name: String,
@@ -183,15 +183,15 @@ struct Distribution {
     distribution_release: Option<String>,
 }
 
-/// Names become parts of paths and of pip's command line.
-fn is_plain(name: &str) -> bool {
-    let fits = |c: char| c.is_ascii_alphanumeric() || "._-+!".contains(c);
-    name.len() <= 200 && name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(fits)
+/// Returns whether a name is safe to use in paths and on pip's command line.
+fn is_safe_name(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-+!".contains(c);
+    name.len() <= 200 && name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(is_allowed)
 }
 
 fn read_wagon(root: &Path) -> Result<Package, UploadError> {
     let path = root.join("package.json");
-    let text = std::fs::read_to_string(&path).map_err(system(&path))?;
+    let text = std::fs::read_to_string(&path).map_err(io_error(&path))?;
     let metadata: Metadata = serde_json::from_str(&text)
         .map_err(|error| UploadError::Invalid(format!("package.json of the wagon: {error}")))?;
     for (field, name) in [
@@ -199,7 +199,7 @@ fn read_wagon(root: &Path) -> Result<Package, UploadError> {
         ("package_version", &metadata.package_version),
         ("archive_name", &metadata.archive_name),
     ] {
-        if !is_plain(name) {
+        if !is_safe_name(name) {
             return invalid(format!(
                 "package.json of the wagon: {field} {name:?} may only contain letters, digits and ._-+!"
             ));
@@ -208,13 +208,13 @@ fn read_wagon(root: &Path) -> Result<Package, UploadError> {
     if let Some(missing) = metadata
         .wheels
         .iter()
-        .find(|wheel| !is_plain(wheel) || !root.join("wheels").join(wheel).is_file())
+        .find(|wheel| !is_safe_name(wheel) || !root.join("wheels").join(wheel).is_file())
     {
         return invalid(format!(
             "the wagon lacks the wheel {missing:?}, which its package.json names"
         ));
     }
-    let made_on = metadata.build_server_os_properties.unwrap_or_default();
+    let build_os = metadata.build_server_os_properties.unwrap_or_default();
     Ok(Package {
         name: metadata.package_name,
         version: metadata.package_version,
@@ -222,65 +222,69 @@ fn read_wagon(root: &Path) -> Result<Package, UploadError> {
         source: metadata.package_source,
         platform: metadata.supported_platform,
         python_versions: metadata.supported_python_versions.unwrap_or_default(),
-        distribution: made_on.distribution,
-        distribution_version: made_on.distribution_version,
-        distribution_release: made_on.distribution_release,
+        distribution: build_os.distribution,
+        distribution_version: build_os.distribution_version,
+        distribution_release: build_os.distribution_release,
         wheels: metadata.wheels,
         excluded_wheels: metadata.excluded_wheels.unwrap_or_default(),
     })
 }
 
-/// Puts the files of a plugin into a folder of their own.
+/// Moves the files of a plugin into a new directory.
 fn assemble(
     package: Package,
     wagon: &Path,
     yamls: &[PathBuf],
     icon: Option<&Path>,
-    folder: &Path,
+    dir: &Path,
 ) -> Result<UploadedPlugin, UploadError> {
-    std::fs::create_dir(folder).map_err(system(folder))?;
+    std::fs::create_dir(dir).map_err(io_error(dir))?;
     let mut yaml_files = Vec::new();
-    let mut texts = Vec::new();
+    let mut documents = Vec::new();
     for yaml in yamls {
         let name = yaml.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let text = std::fs::read(yaml)
             .and_then(conclave_yaml::decode)
-            .map_err(system(yaml))?;
+            .map_err(io_error(yaml))?;
         let content =
             conclave_yaml::to_json(&text).map_err(|error| UploadError::Invalid(format!("{name}: {error}")))?;
-        std::fs::rename(yaml, folder.join(&name)).map_err(system(yaml))?;
-        texts.push((name.clone(), content));
+        std::fs::rename(yaml, dir.join(&name)).map_err(io_error(yaml))?;
+        documents.push((name.clone(), content));
         yaml_files.push(name);
     }
-    if let Some((name, _)) = texts.iter().find(|(_, content)| names_another(content, &package.name)) {
+    if let Some((name, _)) = documents
+        .iter()
+        .find(|(_, content)| lists_only_other_packages(content, &package.name))
+    {
         return invalid(format!(
             "{name}: no plugin in it has the package_name {:?} of the wagon",
             package.name
         ));
     }
-    std::fs::rename(wagon, folder.join(&package.archive_name)).map_err(system(wagon))?;
+    std::fs::rename(wagon, dir.join(&package.archive_name)).map_err(io_error(wagon))?;
     if let Some(icon) = icon {
-        std::fs::rename(icon, folder.join(ICON)).map_err(system(icon))?;
+        std::fs::rename(icon, dir.join(ICON)).map_err(io_error(icon))?;
     }
-    let main = texts
+    let main = documents
         .iter()
         .find(|(name, _)| name.contains("plugin."))
-        .or(texts.first());
-    let nothing = Value::Null;
-    let main = main.map_or(&nothing, |(_, content)| content);
+        .or(documents.first());
+    let null = Value::Null;
+    let main = main.map_or(&null, |(_, content)| content);
     Ok(UploadedPlugin {
         is_bundled: false,
         labels: labels(main, "labels")?,
         blueprint_labels: labels(main, "blueprint_labels")?,
         resource_tags: main.get("resource_tags").filter(|tags| !tags.is_null()).cloned(),
         package,
-        folder: folder.to_owned(),
+        dir: dir.to_owned(),
         yaml_files,
     })
 }
 
-/// Whether a YAML file names packages, and this one is not among them: blueprints that import it would not find their plugin.
-fn names_another(yaml: &Value, package: &str) -> bool {
+/// Returns whether a YAML file lists packages but not this one. Blueprints that import such a file would not find their
+/// plugin.
+fn lists_only_other_packages(yaml: &Value, package: &str) -> bool {
     let plugins = yaml.get("plugins").and_then(Value::as_object);
     let mut names = plugins
         .into_iter()
@@ -290,7 +294,7 @@ fn names_another(yaml: &Value, package: &str) -> bool {
     names.peek().is_some() && names.all(|name| name != package)
 }
 
-/// `{key: {values: [...]}}` as `{key: [...]}`.
+/// Converts `{key: {values: [...]}}` to `{key: [...]}`.
 fn labels(yaml: &Value, section: &str) -> Result<Option<Value>, UploadError> {
     let labels = match yaml.get(section) {
         None | Some(Value::Null) => return Ok(None),
@@ -351,11 +355,11 @@ mod tests {
     const WHEELS: &[&str] = &["a-1.0-py3-none-any.whl"];
 
     #[test]
-    fn a_wagon_comes_alone_or_with_company() {
+    fn reads_bare_wagon_and_zip_with_yaml_and_icon() {
         let (_work, alone) = read(&wagon("p", WHEELS));
         let alone = alone.unwrap().remove(0);
         assert_eq!((alone.package.name.as_str(), alone.yaml_files.len()), ("p", 0));
-        assert!(alone.folder.join("p-1.0.wgn").is_file());
+        assert!(alone.dir.join("p-1.0.wgn").is_file());
 
         let yaml = b"plugins: {x: {package_name: p}}\nlabels: {k: {values: [v]}}\nresource_tags: {t: 1}\n";
         let both = zip(&[
@@ -371,11 +375,11 @@ mod tests {
             (both.labels, both.resource_tags),
             (Some(json!({"k": ["v"]})), Some(json!({"t": 1})))
         );
-        assert!(both.folder.join("icon.png").is_file() && both.folder.join("p-1.0.wgn").is_file());
+        assert!(both.dir.join("icon.png").is_file() && both.dir.join("p-1.0.wgn").is_file());
     }
 
     #[test]
-    fn a_bundle_has_several() {
+    fn reads_bundle_with_several_plugins() {
         let list = json!({"one.wgn": "one.yaml", "two.wgn": "two.yaml"}).to_string();
         let bundle = zip(&[
             ("b/METADATA", list.as_bytes()),
@@ -384,23 +388,24 @@ mod tests {
             ("b/two.wgn", &wagon("two", WHEELS)),
             ("b/two.yaml", b"plugins: {}"),
         ]);
-        let names = |found: Vec<UploadedPlugin>| found.into_iter().map(|one| one.package.name).collect::<Vec<_>>();
+        let names =
+            |found: Vec<UploadedPlugin>| found.into_iter().map(|plugin| plugin.package.name).collect::<Vec<_>>();
         assert_eq!(names(read(&bundle).1.unwrap()), ["one", "two"]);
         let outside = zip(&[("b/METADATA", br#"{"../../archive": "x"}"#)]);
         assert!(read(&outside).1.is_err());
     }
 
     #[test]
-    fn what_is_no_plugin_is_refused_with_the_reason() {
-        let refusal = |upload: &[u8]| read(upload).1.unwrap_err().to_string();
-        assert!(refusal(b"hello").contains("not an archive"));
-        assert!(refusal(&zip(&[("a.txt", b"x")])).contains("0 .wgn files"));
-        assert!(refusal(&zip(&[("a.wgn", &zip(&[("x", b"")]))])).contains("a.wgn is not a wagon"));
-        assert!(refusal(&wagon("p", &["b.whl"])).contains("b.whl"));
-        assert!(refusal(&wagon("../p", WHEELS)).contains("package_name"));
+    fn invalid_upload_is_rejected_with_reason() {
+        let rejection = |upload: &[u8]| read(upload).1.unwrap_err().to_string();
+        assert!(rejection(b"hello").contains("not an archive"));
+        assert!(rejection(&zip(&[("a.txt", b"x")])).contains("0 .wgn files"));
+        assert!(rejection(&zip(&[("a.wgn", &zip(&[("x", b"")]))])).contains("a.wgn is not a wagon"));
+        assert!(rejection(&wagon("p", &["b.whl"])).contains("b.whl"));
+        assert!(rejection(&wagon("../p", WHEELS)).contains("package_name"));
         let with = |yaml: &[u8]| zip(&[("a.wgn", &wagon("p", WHEELS)), ("plugin.yaml", yaml)]);
-        assert!(refusal(&with(b"plugins: {x: {package_name: q}}")).contains("package_name"));
-        assert!(refusal(&with(b"a: [")).contains("plugin.yaml"));
-        assert!(refusal(&with(b"labels: {k: v}")).contains("labels"));
+        assert!(rejection(&with(b"plugins: {x: {package_name: q}}")).contains("package_name"));
+        assert!(rejection(&with(b"a: [")).contains("plugin.yaml"));
+        assert!(rejection(&with(b"labels: {k: v}")).contains("labels"));
     }
 }

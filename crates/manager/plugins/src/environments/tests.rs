@@ -1,20 +1,22 @@
-//! Environments made by this machine's Python and its pip, from packages that are written here: nothing comes from an index.
+//! Tests that build environments with this machine's Python and pip. The tests generate all packages, so no index is
+//! needed.
 
 use std::collections::HashMap;
 use std::io::{Cursor, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use conclave_operations::{End, ErrorKind, Origin, ServiceError};
+use conclave_operations::{ErrorKind, NodeWithInstance, Origin, SandboxOptions, ServiceError};
+use conclave_runtime::account::Account;
 use conclave_types::Package;
 
 use super::*;
 
-/// A library that can dispatch, as far as installing goes.
+/// A stub of Cloudify's library that passes the installation checks.
 const LIBRARY: &[(&str, &str)] = &[("cloudify/__init__.py", ""), ("cloudify/dispatch.py", "")];
 
-/// A wheel of pure Python; `needs` are lines of its metadata.
-fn wheel(name: &str, needs: &str, files: &[(&str, &str)]) -> (String, Vec<u8>) {
+/// Builds a pure Python wheel. `requirements` holds extra lines for its metadata.
+fn wheel(name: &str, requirements: &str, files: &[(&str, &str)]) -> (String, Vec<u8>) {
     let info = format!("{name}-1.0.dist-info");
     let record: Vec<String> = files.iter().map(|(path, _)| format!("{path},,")).collect();
     let mut all: Vec<(String, String)> = files
@@ -23,7 +25,7 @@ fn wheel(name: &str, needs: &str, files: &[(&str, &str)]) -> (String, Vec<u8>) {
         .collect();
     all.push((
         format!("{info}/METADATA"),
-        format!("Metadata-Version: 2.1\nName: {name}\nVersion: 1.0\n{needs}"),
+        format!("Metadata-Version: 2.1\nName: {name}\nVersion: 1.0\n{requirements}"),
     ));
     all.push((
         format!("{info}/WHEEL"),
@@ -46,14 +48,14 @@ fn zipped<N: AsRef<str>, C: AsRef<[u8]>>(files: &[(N, C)]) -> Vec<u8> {
 }
 
 #[derive(Default)]
-struct Shelf {
+struct MockPackageSource {
     plugins: Vec<Wagon>,
     files: HashMap<String, Vec<(String, Vec<u8>)>>,
-    told: Mutex<Vec<String>>,
+    reported_states: Mutex<Vec<String>>,
 }
 
-impl Shelf {
-    /// Puts a wagon of these wheels on it.
+impl MockPackageSource {
+    /// Adds a wagon that contains these wheels.
     fn upload(&mut self, package: &str, python: &str, wheels: Vec<(String, Vec<u8>)>) {
         let package = Package {
             name: package.into(),
@@ -82,12 +84,12 @@ impl Shelf {
 }
 
 #[async_trait::async_trait]
-impl Supplies for Shelf {
+impl PackageSource for MockPackageSource {
     async fn plugins(&self, _: &str, package: &str) -> Result<Vec<Wagon>, OperationError> {
         Ok(self
             .plugins
             .iter()
-            .filter(|one| one.package.name == package)
+            .filter(|plugin| plugin.package.name == package)
             .cloned()
             .collect())
     }
@@ -96,7 +98,7 @@ impl Supplies for Shelf {
         id.parse().map_err(recoverable)
     }
 
-    async fn deployments_known(&self, _: &[i64]) -> Option<Vec<i64>> {
+    async fn existing_deployments(&self, _: &[i64]) -> Option<Vec<i64>> {
         Some(vec![1])
     }
 
@@ -117,19 +119,19 @@ impl Supplies for Shelf {
     }
 
     fn has_plugin(&self, id: Uuid) -> bool {
-        self.plugins.iter().any(|one| one.id == id)
+        self.plugins.iter().any(|plugin| plugin.id == id)
     }
 
-    async fn tell(&self, _: Uuid, state: &str, _: Option<&str>) {
-        self.told.lock().unwrap().push(state.into());
+    async fn report_state(&self, _: Uuid, state: &str, _: Option<&str>) {
+        self.reported_states.lock().unwrap().push(state.into());
     }
 }
 
 #[derive(Default)]
-struct Listener(Mutex<Vec<String>>);
+struct EventRecorder(Mutex<Vec<String>>);
 
 #[async_trait::async_trait]
-impl OperationServices for Listener {
+impl OperationServices for EventRecorder {
     async fn log(&self, _: &str, _: &str) {}
 
     async fn event(&self, text: &str) {
@@ -140,7 +142,7 @@ impl OperationServices for Listener {
         Err(ServiceError::NotFound(path.into()))
     }
 
-    async fn instances(&self, _: &[String]) -> Result<Vec<End>, ServiceError> {
+    async fn instances(&self, _: &[String]) -> Result<Vec<NodeWithInstance>, ServiceError> {
         Ok(Vec::new())
     }
 
@@ -150,42 +152,52 @@ impl OperationServices for Listener {
 }
 
 struct Node {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     tasks: Tasks,
 }
 
 impl Node {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::set_permissions(folder.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
         let tasks = Tasks::new("test");
-        Self { folder, tasks }
+        Self { dir, tasks }
     }
 
-    fn start(&self, supplies: Arc<dyn Supplies>, python: Option<PathBuf>) -> PluginEnvironments {
+    fn start(&self, package_source: Arc<dyn PackageSource>, python: Option<PathBuf>) -> PluginEnvironments {
         let options = EnvironmentsOptions {
-            root: self.folder.path().join("environments"),
-            account: Account::for_children("nobody").unwrap(),
+            root: self.dir.path().join("environments"),
+            sandboxes: Arc::new(Sandboxes::detect(SandboxOptions {
+                // Cargo puts test binaries in a subdirectory of the directory that contains the other binaries.
+                launcher: std::env::current_exe().unwrap().parent().unwrap().with_file_name("ctx"),
+                accounts: Arc::new(TenantAccounts::separate(
+                    Account::for_children("nobody").unwrap(),
+                    Default::default(),
+                )),
+                hidden_dir: None,
+                limits: None,
+                fixed_paths: None,
+            })),
             python,
             interpreters: Vec::new(),
-            me: "node1".into(),
+            node_name: "node1".into(),
         };
-        PluginEnvironments::start(options, supplies, &self.tasks).unwrap()
+        PluginEnvironments::start(options, package_source, &self.tasks).unwrap()
     }
 }
 
-fn need(package: &str) -> PluginNeed {
-    PluginNeed {
+fn plugin_spec(package: &str) -> PluginSpec {
+    PluginSpec {
         tenant: "default_tenant".into(),
         deployment: "1".into(),
         blueprint: "bp".into(),
         name: "p".into(),
         package_name: Some(package.into()),
-        ..PluginNeed::default()
+        ..PluginSpec::default()
     }
 }
 
-fn prints(python: &Path, program: &str) -> String {
+fn run_python(python: &Path, program: &str) -> String {
     let output = Command::new(python).args(["-c", program]).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
@@ -194,8 +206,8 @@ fn prints(python: &Path, program: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn plugins_are_installed_once_and_share_a_library() {
     let node = Node::new();
-    let mut shelf = Shelf::default();
-    shelf.upload(
+    let mut package_source = MockPackageSource::default();
+    package_source.upload(
         "whole",
         "py3",
         vec![
@@ -203,18 +215,20 @@ async fn plugins_are_installed_once_and_share_a_library() {
             wheel("cloudify_common", "", LIBRARY),
         ],
     );
-    shelf.upload("bare", "py3", vec![wheel("bare", "", &[("bare.py", "x = 2")])]);
-    shelf.upload(
+    // This plugin serves as the base environment below, so all accounts must be able to read it.
+    package_source.plugins[0].visibility = "global".into();
+    package_source.upload("bare", "py3", vec![wheel("bare", "", &[("bare.py", "x = 2")])]);
+    package_source.upload(
         "old",
         "py25",
         vec![("old-1.0-cp25-cp25m-linux_i386.whl".into(), Vec::new())],
     );
-    shelf.upload(
+    package_source.upload(
         "broken",
         "py3",
         vec![("broken-1.0-py3-none-any.whl".into(), b"no zip".to_vec())],
     );
-    // Its build needs nothing but itself.
+    // This build backend has no dependencies.
     let backend = "import zipfile
 def build_wheel(folder, *_):
     name = 'own-1.0-py3-none-any.whl'
@@ -233,91 +247,102 @@ def build_wheel(folder, *_):
         ("pyproject.toml", project),
     ];
     let source = source.map(|(name, text)| (name.to_owned(), text.as_bytes().to_vec()));
-    shelf
+    package_source
         .files
         .insert("blueprints/default_tenant/bp/plugins/own".into(), source.to_vec());
-    let shelf = Arc::new(shelf);
+    let package_source = Arc::new(package_source);
 
-    let environments = node.start(Arc::clone(&shelf) as Arc<dyn Supplies>, None);
-    let listener = Listener::default();
-    let whole = need("whole");
-    let asked = (0..10).map(|_| environments.provide(&whole, &listener));
-    let provided = futures::future::join_all(asked).await;
+    let environments = node.start(Arc::clone(&package_source) as Arc<dyn PackageSource>, None);
+    let recorder = EventRecorder::default();
+    let with_library = plugin_spec("whole");
+    let requests = (0..10).map(|_| environments.provide(&with_library, &recorder));
+    let provided = futures::future::join_all(requests).await;
     let first = provided[0].as_ref().unwrap();
     assert!(provided.iter().all(|other| other.as_ref().unwrap() == first));
     assert_eq!(
-        *shelf.told.lock().unwrap(),
+        *package_source.reported_states.lock().unwrap(),
         ["installing", "installed"],
-        "one installation for all ten"
+        "ten concurrent requests share one installation"
     );
     assert_eq!(first.plugin["package_version"], "1.0");
     assert_eq!(
-        prints(&first.python, "import whole, cloudify.dispatch; print(whole.x)"),
+        run_python(&first.python, "import whole, cloudify.dispatch; print(whole.x)"),
         "1"
     );
-    let said = listener.0.lock().unwrap().join("\n");
-    assert!(said.contains("Installed plugin whole on node1: Python 3."), "{said}");
+    let events = recorder.0.lock().unwrap().join("\n");
+    assert!(
+        events.contains("Installed plugin whole on node1: Python 3."),
+        "{events}"
+    );
 
-    // What one plugin has brought may as well be the library of others.
-    let environments = node.start(Arc::clone(&shelf) as Arc<dyn Supplies>, Some(first.python.clone()));
-    let bare = environments.provide(&need("bare"), &listener).await.unwrap();
+    // The environment of a plugin that bundles the library can be the base environment for others.
+    let environments = node.start(
+        Arc::clone(&package_source) as Arc<dyn PackageSource>,
+        Some(first.python.clone()),
+    );
+    let bare = environments.provide(&plugin_spec("bare"), &recorder).await.unwrap();
     assert_eq!(
-        prints(&bare.python, "import bare, cloudify.dispatch; print(bare.x)"),
+        run_python(&bare.python, "import bare, cloudify.dispatch; print(bare.x)"),
         "2"
     );
-    let same = environments.provide(&whole, &listener).await.unwrap();
+    let same = environments.provide(&with_library, &recorder).await.unwrap();
     assert_eq!(
         same.python, first.python,
-        "a manager that starts again finds what is there"
+        "a restarted manager reuses the existing environment"
     );
-    let script = environments.provide(&PluginNeed::default(), &listener).await.unwrap();
+    let script = environments.provide(&PluginSpec::default(), &recorder).await.unwrap();
     assert_eq!(script.python, first.python);
 
-    let own = PluginNeed {
+    let own = PluginSpec {
         source: Some("own".into()),
         package_name: None,
-        ..need("")
+        ..plugin_spec("")
     };
-    let built = environments.provide(&own, &listener).await.unwrap();
+    let built = environments.provide(&own, &recorder).await.unwrap();
     assert_eq!(
-        prints(&built.python, "import own, cloudify.dispatch; print(own.x)"),
+        run_python(&built.python, "import own, cloudify.dispatch; print(own.x)"),
         "3"
     );
     let owner = |path: &Path| std::os::unix::fs::MetadataExt::uid(&path.metadata().unwrap());
-    let packages = PathBuf::from(prints(&built.python, "import own; print(own.__file__)"));
+    let packages = PathBuf::from(run_python(&built.python, "import own; print(own.__file__)"));
     assert_eq!(
         owner(&packages),
-        owner(node.folder.path()),
+        owner(node.dir.path()),
         "the account that built it can't change it"
     );
-    let gone = PluginNeed {
+    let deleted = PluginSpec {
         deployment: "2".into(),
         ..own.clone()
     };
-    let of_gone = environments.provide(&gone, &listener).await.unwrap();
-    environments.inner.clear().await;
+    let deleted_environment = environments.provide(&deleted, &recorder).await.unwrap();
+    environments.inner.remove_unused().await;
     assert!(
-        built.python.exists() && !of_gone.python.exists(),
-        "it goes with its deployment"
+        built.python.exists() && !deleted_environment.python.exists(),
+        "the environment is removed with its deployment"
     );
 
-    let refusal = async |need: PluginNeed| environments.provide(&need, &listener).await.unwrap_err();
-    let old = refusal(need("old")).await;
+    let rejection = async |plugin_spec: PluginSpec| environments.provide(&plugin_spec, &recorder).await.unwrap_err();
+    let old = rejection(plugin_spec("old")).await;
     assert!(
         old.message.contains("Python 2.5") && old.kind == ErrorKind::NonRecoverable,
         "{old:?}"
     );
-    let broken = refusal(need("broken")).await;
+    let broken = rejection(plugin_spec("broken")).await;
     assert!(broken.message.contains("broken-1.0-py3-none-any.whl"), "{broken:?}");
-    assert!(refusal(need("nope")).await.message.contains("cfy plugins upload"));
-    let nowhere = PluginNeed {
+    assert!(
+        rejection(plugin_spec("nope"))
+            .await
+            .message
+            .contains("cfy plugins upload")
+    );
+    let missing_source = PluginSpec {
         source: Some("nowhere".into()),
         ..own.clone()
     };
     assert!(
-        refusal(PluginNeed {
+        rejection(PluginSpec {
             deployment: "3".into(),
-            ..nowhere
+            ..missing_source
         })
         .await
         .message

@@ -1,0 +1,381 @@
+//! Builds Python environments. Every program runs in a sandbox, and this process reads and writes only where that
+//! sandbox cannot.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use conclave_archive::{Limits, unpack};
+use conclave_operations::{ErrorKind, OperationError, Sandboxes};
+use conclave_runtime::account::Account;
+use conclave_types::Wagon;
+use serde::Deserialize;
+
+use crate::interpreter_selection::{Interpreter, Version, select_interpreter};
+use crate::ownership::{share, take_ownership};
+use crate::package_source::PackageSource;
+use crate::program::{ProgramError, ProgramRunner};
+use crate::store::{Draft, create_dir_with_mode};
+use crate::upload::wagon_root;
+
+/// Timeout for creating an empty virtualenv. This takes 0.1 s, or 4 s if it includes pip.
+const VENV_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for pip. Large wagons take half a minute, and packages that must be compiled or downloaded take longer.
+const PIP_TIMEOUT: Duration = Duration::from_secs(1200);
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The oldest Python that the pip of a base environment can install for.
+const MIN_VERSION_FOR_BASE_PIP: Version = Version(3, 7);
+/// The packages of the base environment. Older plugins use `pkg_resources`, which later releases of setuptools lack.
+const BASE_PACKAGES: [&str; 2] = ["cloudify-common[dispatcher]==7.0.5", "setuptools<81"];
+/// The file name prefix of the wheels that provide `cloudify.dispatch`.
+const LIBRARY_WHEEL_PREFIX: &str = "cloudify_common-";
+
+/// A Python script that checks whether an environment can dispatch operations, and prints the location of its packages.
+const DESCRIBE_SCRIPT: &str = "import json, sys, sysconfig, importlib.util, cloudify.dispatch
+print(json.dumps({'version': sys.version_info[:2], 'packages': sysconfig.get_path('purelib'),
+                  'has_pip': importlib.util.find_spec('pip') is not None}))";
+/// A Python script that appends another environment's packages to the import path.
+const LINK_BASE_SCRIPT: &str = "import os, sys, sysconfig
+with open(os.path.join(sysconfig.get_path('purelib'), 'conclave-base.pth'), 'w') as link:
+    link.write('import site; site.addsitedir(%r)\\n' % sys.argv[1])";
+
+/// An environment with Cloudify's library.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct BaseEnvironment {
+    pub(crate) python: PathBuf,
+    pub(crate) version: Version,
+    packages: PathBuf,
+    has_pip: bool,
+}
+
+/// A finished environment.
+#[derive(Debug, Clone)]
+pub(crate) struct BuiltEnvironment {
+    pub(crate) python: PathBuf,
+    /// A human-readable summary of the interpreter and the build times.
+    pub(crate) summary: String,
+}
+
+fn installation_error(kind: ErrorKind, message: String) -> OperationError {
+    OperationError::new(kind, "PluginInstallationError", message)
+}
+
+pub(crate) fn recoverable(message: impl std::fmt::Display) -> OperationError {
+    installation_error(ErrorKind::Recoverable, message.to_string())
+}
+
+pub(crate) fn non_recoverable(message: impl std::fmt::Display) -> OperationError {
+    installation_error(ErrorKind::NonRecoverable, message.to_string())
+}
+
+/// Classifies a program error. A program that exited with an error will fail again, but a retry may help after a start
+/// failure or timeout.
+fn classify_error(error: ProgramError) -> OperationError {
+    match error {
+        ProgramError::Failed { .. } => non_recoverable(error),
+        other => recoverable(other),
+    }
+}
+
+/// Inspects a base environment by running its interpreter.
+///
+/// # Errors
+/// Fails if the interpreter cannot be run or has no `cloudify.dispatch`.
+pub(crate) async fn describe(python: &Path, runner: &ProgramRunner) -> Result<BaseEnvironment, ProgramError> {
+    #[derive(Deserialize)]
+    struct Description {
+        version: (u32, u32),
+        packages: PathBuf,
+        has_pip: bool,
+    }
+    let output = runner
+        .run(python, ["-c", DESCRIBE_SCRIPT], None, INSPECT_TIMEOUT)
+        .await?;
+    let output: Description = serde_json::from_str(&output).map_err(|error| ProgramError::Start {
+        program: python.to_owned(),
+        source: std::io::Error::other(format!("unexpected output {output:?}: {error}")),
+    })?;
+    Ok(BaseEnvironment {
+        python: python.to_owned(),
+        version: Version(output.version.0, output.version.1),
+        packages: output.packages,
+        has_pip: output.has_pip,
+    })
+}
+
+/// Builds one environment.
+pub(crate) struct EnvironmentBuilder<'a> {
+    draft: &'a Draft,
+    runner: ProgramRunner,
+    interpreter: &'a Interpreter,
+    /// The base environment whose pip is used, if that pip supports the interpreter.
+    pip: Option<&'a BaseEnvironment>,
+    started: Instant,
+    pip_time: Duration,
+}
+
+impl<'a> EnvironmentBuilder<'a> {
+    /// Creates an empty virtualenv. Installing pip into it takes seconds, so that is done only if the pip of `helper`
+    /// cannot be used.
+    pub(crate) async fn create(
+        draft: &'a Draft,
+        sandboxes: &Sandboxes,
+        account: &Account,
+        interpreter: &'a Interpreter,
+        helper: Option<&'a BaseEnvironment>,
+    ) -> Result<Self, OperationError> {
+        let home = draft.work.join("home");
+        create_dir_with_mode(&home, 0o700).map_err(recoverable)?;
+        share(&draft.work, account.ids().map(|(_, group)| group)).map_err(recoverable)?;
+        let writable = vec![draft.dir.clone(), home.clone()];
+        for dir in &writable {
+            account.chown(dir).map_err(recoverable)?;
+        }
+        let runner = ProgramRunner {
+            sandbox: sandboxes.sandbox(account, writable, Vec::new()).map_err(recoverable)?,
+            home_dir: home,
+        };
+        let pip = helper.filter(|base| base.has_pip && interpreter.version >= MIN_VERSION_FOR_BASE_PIP);
+        let mut arguments = vec!["-m", "venv"];
+        arguments.extend(pip.is_some().then_some("--without-pip"));
+        let dir = draft.dir.to_string_lossy();
+        arguments.push(&dir);
+        let started = Instant::now();
+        let created = runner.run(&interpreter.path, arguments, None, VENV_TIMEOUT).await;
+        created.map_err(classify_error)?;
+        Ok(Self {
+            draft,
+            runner,
+            interpreter,
+            pip,
+            started,
+            pip_time: Duration::ZERO,
+        })
+    }
+
+    fn python(&self) -> PathBuf {
+        self.draft.dir.join("bin/python")
+    }
+
+    async fn pip(&mut self, arguments: Vec<String>, directory: Option<&Path>) -> Result<(), ProgramError> {
+        let venv_python = self.python();
+        let mut command_line: Vec<String> = vec!["-m".into(), "pip".into()];
+        let program = match self.pip {
+            Some(helper) => {
+                command_line.extend(["--python".into(), venv_python.to_string_lossy().into_owned()]);
+                helper.python.clone()
+            }
+            None => venv_python,
+        };
+        let common_arguments = [
+            "install",
+            "--no-input",
+            "--disable-pip-version-check",
+            "--progress-bar",
+            "off",
+        ];
+        command_line.extend(common_arguments.map(str::to_owned));
+        command_line.extend(arguments);
+        let started = Instant::now();
+        let outcome = self.runner.run(&program, command_line, directory, PIP_TIMEOUT).await;
+        self.pip_time += started.elapsed();
+        outcome.map(drop)
+    }
+
+    async fn link_base(&self, base: &BaseEnvironment) -> Result<(), OperationError> {
+        let packages = base.packages.to_string_lossy();
+        let arguments = ["-c", LINK_BASE_SCRIPT, &packages];
+        let linked = self.runner.run(&self.python(), arguments, None, INSPECT_TIMEOUT).await;
+        linked.map(drop).map_err(classify_error)
+    }
+
+    /// Installs a wagon using only its own wheels. If the wagon bundles Cloudify's library, that copy takes precedence.
+    pub(crate) async fn install_wagon(
+        &mut self,
+        plugin: &Wagon,
+        package_source: &dyn PackageSource,
+        base: Option<&BaseEnvironment>,
+        extra_arguments: &[String],
+    ) -> Result<(), OperationError> {
+        let package = &plugin.package;
+        let archive = self.draft.work.join("wagon.wgn");
+        let path = format!("plugins/{}/{}", plugin.id, package.archive_name);
+        if !package_source.fetch(&path, &archive).await? {
+            return Err(recoverable(format!(
+                "the file {path} has not been replicated to this node yet"
+            )));
+        }
+        let unpacked = self.draft.work.join("wagon");
+        blocking({
+            let unpacked = unpacked.clone();
+            move || {
+                unpack_file(&archive, &unpacked)?;
+                Ok(take_ownership(&unpacked).and_then(|()| share(&unpacked, None))?)
+            }
+        })
+        .await?;
+        let root = wagon_root(&unpacked).ok_or_else(|| non_recoverable(format!("{path} is not a wagon")))?;
+        let bundles_library = package
+            .wheels
+            .iter()
+            .any(|wheel| wheel.starts_with(LIBRARY_WHEEL_PREFIX));
+        if let Some(base) = base.filter(|_| !bundles_library) {
+            self.link_base(base).await?;
+        }
+        let mut arguments = extra_arguments.to_vec();
+        let wheels = root.join("wheels").to_string_lossy().into_owned();
+        let rest = [
+            "--isolated",
+            "--no-cache-dir",
+            "--no-index",
+            "--pre",
+            "--find-links",
+            &wheels,
+            &package.name,
+        ];
+        arguments.extend(rest.map(str::to_owned));
+        self.pip(arguments, None).await.map_err(classify_error)?;
+        match (describe(&self.python(), &self.runner).await, base) {
+            // The wagon may bundle the library without all the dependencies that dispatching needs.
+            (Err(_), Some(base)) if bundles_library => self.link_base(base).await?,
+            (described, _) => return described.map(drop).map_err(classify_error),
+        }
+        describe(&self.python(), &self.runner)
+            .await
+            .map(drop)
+            .map_err(classify_error)
+    }
+
+    /// Installs a source plugin from a blueprint directory or an archive URL. The plugin's own code controls the build.
+    pub(crate) async fn install_source(
+        &mut self,
+        source: &SourcePlugin,
+        package_source: &dyn PackageSource,
+        base: &BaseEnvironment,
+    ) -> Result<(), OperationError> {
+        self.link_base(base).await?;
+        let mut arguments = source.arguments.clone();
+        let dir = match &source.code {
+            SourceLocation::Url(url) => {
+                arguments.push(url.clone());
+                None
+            }
+            SourceLocation::Directory(path) => {
+                let dir = self.fetch_source(path, package_source).await?;
+                arguments.push(dir.to_string_lossy().into_owned());
+                Some(dir)
+            }
+        };
+        self.pip(arguments, dir.as_deref()).await.map_err(recoverable)?;
+        describe(&self.python(), &self.runner)
+            .await
+            .map(drop)
+            .map_err(classify_error)
+    }
+
+    /// Copies the source code to a directory that the account owns, because the build writes into it.
+    async fn fetch_source(&self, path: &str, package_source: &dyn PackageSource) -> Result<PathBuf, OperationError> {
+        let fetched = self.draft.work.join("fetched");
+        let archive = self.draft.work.join("fetched.zip");
+        if !package_source.fetch(path, &fetched).await? {
+            if !package_source.fetch(&format!("{path}.zip"), &archive).await? {
+                return Err(non_recoverable(format!(
+                    "the blueprint has no directory {path} for its plugin"
+                )));
+            }
+            let into = fetched.clone();
+            blocking(move || unpack_file(&archive, &into)).await?;
+        }
+        if !fetched.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
+            return Err(non_recoverable(format!(
+                "the plugin's source {path} is not a directory"
+            )));
+        }
+        let root = conclave_archive::single_dir(&fetched)
+            .filter(|dir| dir.join("setup.py").exists() || dir.join("pyproject.toml").exists());
+        let root = root.unwrap_or_else(|| fetched.clone());
+        blocking(move || Ok(take_ownership(&fetched).and_then(|()| share(&fetched, None))?)).await?;
+        let copy = self.runner.home_dir.join("source");
+        let arguments = ["-R".as_ref(), root.as_os_str(), copy.as_os_str()];
+        let copied = self
+            .runner
+            .run(Path::new("/bin/cp"), arguments, None, VENV_TIMEOUT)
+            .await;
+        copied.map_err(recoverable)?;
+        Ok(copy)
+    }
+
+    /// Installs Cloudify's library from the package index that this machine uses.
+    pub(crate) async fn install_base(&mut self) -> Result<(), OperationError> {
+        let installed = self.pip(BASE_PACKAGES.map(str::to_owned).to_vec(), None).await;
+        installed.map_err(|error| {
+            recoverable(format!(
+                "failed to install Cloudify's library: {error}. If this machine has no package index, set \
+                 `operations.python` in the node's configuration to the interpreter of an environment that has \
+                 cloudify-common"
+            ))
+        })?;
+        describe(&self.python(), &self.runner)
+            .await
+            .map(drop)
+            .map_err(classify_error)
+    }
+
+    /// Takes ownership of the environment from the build account. Makes it readable by the group `readers`, or by
+    /// everyone if there is no group.
+    pub(crate) async fn finish(self, readers: Option<u32>) -> Result<BuiltEnvironment, OperationError> {
+        let dir = self.draft.dir.clone();
+        blocking(move || Ok(take_ownership(&dir).and_then(|()| share(&dir, readers))?)).await?;
+        let (python, path) = (self.interpreter.version, self.interpreter.path.display());
+        let (total, pip_time) = (self.started.elapsed().as_secs_f64(), self.pip_time.as_secs_f64());
+        Ok(BuiltEnvironment {
+            python: self.python(),
+            summary: format!("Python {python} ({path}), {total:.1} s, of which {pip_time:.1} s in pip"),
+        })
+    }
+}
+
+/// A source plugin of a blueprint.
+#[derive(Debug, Clone)]
+pub(crate) struct SourcePlugin {
+    pub(crate) code: SourceLocation,
+    /// Extra arguments for pip.
+    pub(crate) arguments: Vec<String>,
+}
+
+/// The location of a source plugin's code.
+#[derive(Debug, Clone)]
+pub(crate) enum SourceLocation {
+    /// A directory in the resource tree, or a zip file with that name.
+    Directory(String),
+    /// The URL of an archive.
+    Url(String),
+}
+
+/// Selects the interpreter for an uploaded plugin.
+///
+/// # Errors
+/// See [`select_interpreter`].
+pub(crate) fn interpreter_for(plugin: &Wagon, available: &[Interpreter]) -> Result<Interpreter, OperationError> {
+    select_interpreter(&plugin.package, available)
+        .cloned()
+        .map_err(non_recoverable)
+}
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Extracts an archive, which must be a regular file. It comes from a tenant's blueprint, where it could be a symlink
+/// to any file.
+fn unpack_file(archive: &Path, into: &Path) -> Result<(), BoxError> {
+    if !archive.symlink_metadata()?.is_file() {
+        return Err("the plugin's archive is not a regular file".into());
+    }
+    unpack(archive, into, &Limits::default())?;
+    Ok(())
+}
+
+async fn blocking(work: impl FnOnce() -> Result<(), BoxError> + Send + 'static) -> Result<(), OperationError> {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(outcome) => outcome.map_err(recoverable),
+        Err(error) => Err(recoverable(error)),
+    }
+}
