@@ -1,4 +1,5 @@
-//! Translates policies in Riemann's language, as far as public blueprints use it. Nothing of them is run.
+//! Translates policies written in Riemann's Clojure DSL, limited to the subset that public blueprints use. The Clojure
+//! code is never executed.
 
 use std::cmp::Ordering::{self, Equal, Greater, Less};
 use std::collections::HashMap;
@@ -6,16 +7,17 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
-use crate::rule::{Properties, Rule, pattern};
-use crate::stream::{Stream, Test};
+use crate::rule::{PolicyRule, Properties, compile_pattern};
+use crate::stream::{Predicate, Stream};
 
-const BYTES_MAX: usize = 64 << 10;
-const DEPTH_MAX: usize = 40;
-/// Names that stand for streams multiply them.
-const STREAMS_MAX: usize = 500;
-/// The policy for scaling that public blueprints copy from each other is a program. It is known by its fingerprint, so that none which differs
-/// in more than layout, comments and logging is taken for it.
-const MOVING_AVERAGE: u64 = 0x0993_6207_a4f5_cb69;
+const MAX_SOURCE_BYTES: usize = 64 << 10;
+const MAX_DEPTH: usize = 40;
+/// Maximum number of streams. Names bound by `let` can multiply streams exponentially.
+const MAX_STREAMS: usize = 500;
+/// Fingerprint of the scaling policy that public blueprints copy from each other. That policy is a general program, so
+/// it is recognized instead of translated. A file matches only if it differs in nothing but layout, comments and
+/// logging.
+const MOVING_AVERAGE_FINGERPRINT: u64 = 0x0993_6207_a4f5_cb69;
 
 static TOKEN: LazyLock<Result<Regex, regex::Error>> = LazyLock::new(|| {
     Regex::new(r##"(?s);[^\n]*|#?"(?:[^"\\]|\\.)*"|\{\{[\w ]+\}\}|#?[(\[{]|[)\]}]|[^\s,;"()\[\]{}]+|""##)
@@ -24,26 +26,26 @@ static TOKEN: LazyLock<Result<Regex, regex::Error>> = LazyLock::new(|| {
 #[derive(Debug)]
 struct Form<'t> {
     line: usize,
-    /// An opening bracket, where it has items.
-    word: &'t str,
+    /// The token, which is the opening bracket if the form has items.
+    token: &'t str,
     items: Vec<Form<'t>>,
 }
 
 impl Form<'_> {
-    /// What it calls, or is.
+    /// Returns the name of the function that the form calls, or the token itself for an atom.
     fn head(&self) -> &str {
-        self.items.first().map_or(self.word, |first| first.word)
+        self.items.first().map_or(self.token, |first| first.token)
     }
 
     fn arguments(&self) -> &[Self] {
         self.items.get(1..).unwrap_or_default()
     }
 
-    fn unknown(&self) -> String {
+    fn unsupported_error(&self) -> String {
         format!("line {}: `{}` is not supported", self.line, self.head())
     }
 
-    /// FNV-1a.
+    /// Hashes the form with FNV-1a, ignoring `info` logging calls.
     fn fingerprint(&self, hash: u64) -> u64 {
         let add = |hash: u64, text: &str| {
             text.bytes().chain([0]).fold(hash, |hash, byte| {
@@ -52,36 +54,36 @@ impl Form<'_> {
         };
         let items = self.items.iter().filter(|item| item.head() != "info");
         add(
-            items.fold(add(hash, self.word), |hash, item| item.fingerprint(hash)),
+            items.fold(add(hash, self.token), |hash, item| item.fingerprint(hash)),
             ")",
         )
     }
 }
 
 fn parse(text: &str) -> Result<Form<'_>, String> {
-    if text.len() > BYTES_MAX {
-        return Err(format!("it has more than {BYTES_MAX} bytes"));
+    if text.len() > MAX_SOURCE_BYTES {
+        return Err(format!("it has more than {MAX_SOURCE_BYTES} bytes"));
     }
     let (mut outer, mut form) = (
         Vec::new(),
         Form {
             line: 1,
-            word: "",
+            token: "",
             items: Vec::new(),
         },
     );
-    let (mut line, mut counted) = (1, 0);
+    let (mut line, mut counted_to) = (1, 0);
     for token in TOKEN.as_ref().map_err(ToString::to_string)?.find_iter(text) {
-        line += text[std::mem::replace(&mut counted, token.start())..token.start()]
+        line += text[std::mem::replace(&mut counted_to, token.start())..token.start()]
             .matches('\n')
             .count();
         let next = Form {
             line,
-            word: token.as_str(),
+            token: token.as_str(),
             items: Vec::new(),
         };
-        match next.word.trim_start_matches('#') {
-            "(" | "[" | "{" if outer.len() == DEPTH_MAX => return Err(format!("line {line}: it is nested too deeply")),
+        match next.token.trim_start_matches('#') {
+            "(" | "[" | "{" if outer.len() == MAX_DEPTH => return Err(format!("line {line}: it is nested too deeply")),
             "(" | "[" | "{" => outer.push(std::mem::replace(&mut form, next)),
             ")" | "]" | "}" => {
                 let closed = std::mem::replace(
@@ -104,36 +106,37 @@ fn parse(text: &str) -> Result<Form<'_>, String> {
     }
 }
 
-pub(crate) fn translate(text: &str, properties: Properties<'_>) -> Result<Rule, String> {
-    let whole = parse(text)?;
-    if whole.fingerprint(0xcbf2_9ce4_8422_2325) == MOVING_AVERAGE {
-        return Rule::built_in("moving_average", properties);
+pub(crate) fn translate(text: &str, properties: Properties<'_>) -> Result<PolicyRule, String> {
+    let root = parse(text)?;
+    if root.fingerprint(0xcbf2_9ce4_8422_2325) == MOVING_AVERAGE_FINGERPRINT {
+        return PolicyRule::built_in("moving_average", properties);
     }
     Translator {
         properties,
-        named: HashMap::new(),
+        bindings: HashMap::new(),
         count: 0,
     }
-    .all(&whole.items)
-    .map(Rule::Stream)
+    .translate_all(&root.items)
+    .map(PolicyRule::Stream)
 }
 
 struct Translator<'a> {
     properties: Properties<'a>,
-    /// By `let`, with their sizes.
-    named: HashMap<String, (Stream, usize)>,
+    /// The streams bound by `let`, with their sizes.
+    bindings: HashMap<String, (Stream, usize)>,
     count: usize,
 }
 
 impl Translator<'_> {
-    /// A word or a text, with properties in the place of `{{name}}`. They are values, never code.
+    /// Returns the value of a symbol or string, with each `{{name}}` replaced by that property. Properties are treated
+    /// as values, never as code.
     fn value(&self, form: &Form<'_>) -> Result<String, String> {
         let quoted = form
-            .word
+            .token
             .trim_start_matches('#')
             .strip_prefix('"')
             .and_then(|text| text.strip_suffix('"'));
-        let (mut rest, mut filled) = (quoted.unwrap_or(form.word), String::new());
+        let (mut rest, mut filled) = (quoted.unwrap_or(form.token), String::new());
         while let Some((before, (name, after))) = rest
             .split_once("{{")
             .and_then(|(before, rest)| Some((before, rest.split_once("}}")?)))
@@ -148,98 +151,103 @@ impl Translator<'_> {
         if form.items.is_empty() {
             Ok(filled + rest)
         } else {
-            Err(form.unknown())
+            Err(form.unsupported_error())
         }
     }
 
-    fn all<'f>(&mut self, forms: impl IntoIterator<Item = &'f Form<'f>>) -> Result<Stream, String> {
+    fn translate_all<'f>(&mut self, forms: impl IntoIterator<Item = &'f Form<'f>>) -> Result<Stream, String> {
         forms
             .into_iter()
-            .map(|form| self.stream(form))
+            .map(|form| self.translate_stream(form))
             .collect::<Result<_, _>>()
             .map(Stream::All)
     }
 
-    fn stream(&mut self, form: &Form<'_>) -> Result<Stream, String> {
-        let named = self.named.get(form.word).cloned();
-        self.count += named.as_ref().map_or(1, |(_, size)| *size);
-        if self.count > STREAMS_MAX {
-            return Err(format!("line {}: it has more than {STREAMS_MAX} streams", form.line));
+    fn translate_stream(&mut self, form: &Form<'_>) -> Result<Stream, String> {
+        let bound = self.bindings.get(form.token).cloned();
+        self.count += bound.as_ref().map_or(1, |(_, size)| *size);
+        if self.count > MAX_STREAMS {
+            return Err(format!("line {}: it has more than {MAX_STREAMS} streams", form.line));
         }
         Ok(match (form.head(), form.arguments()) {
             ("process-policy-triggers" | "check-restraints-and-process", _) if form.items.is_empty() => Stream::Fire,
-            // They decide nothing.
+            // These streams do not affect whether the policy fires.
             ("index" | "info" | "prn" | "publish-log" | "publish-policy-event", _) => Stream::All(Vec::new()),
-            ("sdo", streams) => self.all(streams)?,
-            ("where", [test, streams @ ..]) => {
+            ("sdo", streams) => self.translate_all(streams)?,
+            ("where", [predicate, streams @ ..]) => {
                 let (otherwise, then): (Vec<_>, Vec<_>) = streams.iter().partition(|stream| stream.head() == "else");
                 Stream::Where(
-                    self.test(test)?,
+                    self.translate_predicate(predicate)?,
                     Box::new([
-                        self.all(then)?,
-                        self.all(otherwise.into_iter().flat_map(Form::arguments))?,
+                        self.translate_all(then)?,
+                        self.translate_all(otherwise.into_iter().flat_map(Form::arguments))?,
                     ]),
                 )
             }
-            ("with", [key, state, streams @ ..]) if key.word == ":state" => {
-                Stream::WithState(self.value(state)?, self.all(streams)?.into())
+            ("with", [key, state, streams @ ..]) if key.token == ":state" => {
+                Stream::WithState(self.value(state)?, self.translate_all(streams)?.into())
             }
             ("changed-state", [options, streams @ ..]) if options.head() == ":init" && options.items.len() == 2 => {
                 Stream::Changed(
                     self.count,
                     Some(self.value(&options.items[1])?),
-                    self.all(streams)?.into(),
+                    self.translate_all(streams)?.into(),
                 )
             }
-            ("changed-state", streams) => Stream::Changed(self.count, None, self.all(streams)?.into()),
+            ("changed-state", streams) => Stream::Changed(self.count, None, self.translate_all(streams)?.into()),
             ("let", [bindings, body]) if bindings.items.len() % 2 == 0 => {
-                let outer = self.named.clone();
+                let outer = self.bindings.clone();
                 for pair in bindings.items.chunks(2) {
-                    let (before, stream) = (self.count, self.stream(&pair[1])?);
-                    self.named
-                        .insert(pair[0].word.to_owned(), (stream, self.count - before));
+                    let (before, stream) = (self.count, self.translate_stream(&pair[1])?);
+                    self.bindings
+                        .insert(pair[0].token.to_owned(), (stream, self.count - before));
                 }
-                let body = self.stream(body)?;
-                self.named = outer;
+                let body = self.translate_stream(body)?;
+                self.bindings = outer;
                 body
             }
-            _ => named.ok_or_else(|| form.unknown())?.0,
+            _ => bound.ok_or_else(|| form.unsupported_error())?.0,
         })
     }
 
-    fn test(&self, form: &Form<'_>) -> Result<Test, String> {
-        let each = |forms: &[Form<'_>]| forms.iter().map(|form| self.test(form)).collect::<Result<_, _>>();
+    fn translate_predicate(&self, form: &Form<'_>) -> Result<Predicate, String> {
+        let translate_each = |forms: &[Form<'_>]| {
+            forms
+                .iter()
+                .map(|form| self.translate_predicate(form))
+                .collect::<Result<_, _>>()
+        };
         let number = |form: &Form<'_>| {
             self.value(form)?
                 .parse()
                 .map_err(|_| format!("line {}: a number is expected", form.line))
         };
-        let text = |form: &Form<'_>| match form.word.starts_with('#') {
-            true => pattern(&self.value(form)?),
-            false => pattern(&format!("^{}$", regex::escape(&self.value(form)?))),
+        let text = |form: &Form<'_>| match form.token.starts_with('#') {
+            true => compile_pattern(&self.value(form)?),
+            false => compile_pattern(&format!("^{}$", regex::escape(&self.value(form)?))),
         };
-        let head = self.value(form.items.first().ok_or_else(|| form.unknown())?)?;
+        let head = self.value(form.items.first().ok_or_else(|| form.unsupported_error())?)?;
         Ok(match (head.as_str(), form.arguments()) {
-            ("service", [name]) => Test::Service(text(name)?),
-            ("state", [name]) if name.word != "\"expired\"" => Test::State(text(name)?),
-            ("metric", [value]) => Test::Metric(&[Equal], number(value)?),
-            // Silence is the matter of `host_failure`: no point that comes here has expired.
-            ("not", [test]) if test.head() == "expired?" => Test::All(Vec::new()),
-            ("not", [test]) => Test::Not(self.test(test)?.into()),
-            ("and", tests) => Test::All(each(tests)?),
-            ("or", tests) => Test::Any(each(tests)?),
-            (sign, [left, right]) if left.word == "metric" || right.word == "metric" => {
-                let ways: &[Ordering] = match (sign, left.word == "metric") {
+            ("service", [name]) => Predicate::Service(text(name)?),
+            ("state", [name]) if name.token != "\"expired\"" => Predicate::State(text(name)?),
+            ("metric", [value]) => Predicate::Metric(&[Equal], number(value)?),
+            // Only `host_failure` handles missing points, so a point that reaches a stream is never expired.
+            ("not", [predicate]) if predicate.head() == "expired?" => Predicate::All(Vec::new()),
+            ("not", [predicate]) => Predicate::Not(self.translate_predicate(predicate)?.into()),
+            ("and", predicates) => Predicate::All(translate_each(predicates)?),
+            ("or", predicates) => Predicate::Any(translate_each(predicates)?),
+            (operator, [left, right]) if left.token == "metric" || right.token == "metric" => {
+                let orderings: &[Ordering] = match (operator, left.token == "metric") {
                     ("<", true) | (">", false) => &[Less],
                     ("<=", true) | (">=", false) => &[Less, Equal],
                     (">", true) | ("<", false) => &[Greater],
                     (">=", true) | ("<=", false) => &[Greater, Equal],
                     ("=" | "==", _) => &[Equal],
-                    _ => return Err(form.unknown()),
+                    _ => return Err(form.unsupported_error()),
                 };
-                Test::Metric(ways, number(if left.word == "metric" { right } else { left })?)
+                Predicate::Metric(orderings, number(if left.token == "metric" { right } else { left })?)
             }
-            _ => return Err(form.unknown()),
+            _ => return Err(form.unsupported_error()),
         })
     }
 }

@@ -1,4 +1,4 @@
-//! The policies of one deployment at work. Times are seconds of any clock that never goes back.
+//! Evaluates the policies of one deployment. Times are in seconds on any monotonic clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,69 +6,71 @@ use std::sync::Arc;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::rule::{Memory, Rule};
+use crate::rule::{PolicyRule, RuleState};
 use crate::{Point, Policy};
 
-/// What goes on being so is said again after so many seconds: the record may have had reasons to wait.
-const REPEAT: f64 = 5.0;
+/// Seconds after which a policy fires again if its condition persists. The database may have rejected the earlier
+/// firing for a temporary reason.
+const REFIRE_INTERVAL_SECS: f64 = 5.0;
 
-/// A node instance, as far as policies care.
+/// The properties of a node instance that policies use.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Instance {
-    /// Its node.
+    /// The ID of the instance's node.
     pub node: String,
-    /// The instance that it runs on; itself when there is none.
+    /// The instance that hosts this one, or this instance itself if it has no host.
     pub host: String,
-    /// Whether that is its state.
+    /// Whether the instance is in the `started` state.
     pub is_started: bool,
-    /// Whether its host has one: it is expected to report then, also if it never has.
+    /// Whether the host has an agent. If so, the instance is expected to report metrics, even if it never has.
     pub has_agent: bool,
 }
 
-/// That a policy fires.
+/// One firing of a policy.
 #[derive(Debug, Clone)]
 pub struct Firing {
-    /// Which.
     pub policy: Arc<Policy>,
-    /// For which instance.
+    /// The node instance that caused the firing.
     pub instance: String,
-    /// And its host.
+    /// The host of that instance.
     pub host: String,
-    /// What its interval is counted for, over all policies: the host, so that all that fails with it is healed once, or the whole deployment.
+    /// The rate-limit key for the policy's interval, shared by all policies. It is the host, so that everything that
+    /// fails with a host is healed once, or empty for the whole deployment.
     pub subject: String,
-    /// What triggers see.
+    /// The event that is passed to the triggers.
     pub event: Value,
-    /// For how many seconds nothing was heard, when that is why.
+    /// The timeout in seconds that expired, if the policy fired because no points arrived.
     pub silence: Option<f64>,
 }
 
-/// See the module.
+/// Evaluates the policies of one deployment and holds their state.
 #[derive(Debug, Clone)]
 pub struct Engine {
     instances: BTreeMap<String, Instance>,
-    watches: Vec<Watch>,
+    policies: Vec<PolicyState>,
 }
 
 #[derive(Debug, Clone)]
-struct Watch {
+struct PolicyState {
     policy: Arc<Policy>,
     hosts: usize,
-    /// The instances that it looks at, and no others: what is sent cannot make it grow.
-    members: BTreeMap<String, Member>,
-    of_group: Memory,
+    /// The instances that the policy monitors. Only these have entries, so incoming points cannot grow the map.
+    members: BTreeMap<String, MemberState>,
+    group_state: RuleState,
 }
 
 #[derive(Debug, Clone, Default)]
-struct Member {
-    memory: Memory,
-    /// Since when it is expected to report.
-    expected: Option<f64>,
-    /// For each pattern that it was heard of: when, within how many seconds the next is due, and by which service.
-    heard: BTreeMap<usize, (f64, f64, String)>,
-    fired: Option<f64>,
+struct MemberState {
+    rule_state: RuleState,
+    /// The time since which the instance is expected to report.
+    expected_since: Option<f64>,
+    /// For each pattern that a point has matched: the time of the last point, the seconds within which the next one is
+    /// due, and the service name.
+    last_seen: BTreeMap<usize, (f64, f64, String)>,
+    fired_at: Option<f64>,
 }
 
-impl Member {
+impl MemberState {
     fn fire(
         &mut self,
         now: f64,
@@ -77,16 +79,16 @@ impl Member {
         point: &Point<'_>,
         silence: Option<f64>,
     ) -> Option<Firing> {
-        if self.fired.is_some_and(|at| now - at < REPEAT) {
+        if self.fired_at.is_some_and(|at| now - at < REFIRE_INTERVAL_SECS) {
             return None;
         }
-        self.fired = Some(now);
+        self.fired_at = Some(now);
         let mut event = json!(point);
         event["node_name"] = json!(instance.node);
         event["host"] = json!(instance.host);
         event["failing_node"] = json!(point.node_id);
-        event["diagnose"] = json!(policy.rule.diagnose());
-        let subject = if policy.is_on_group && silence.is_none() {
+        event["diagnose"] = json!(policy.rule.diagnosis());
+        let subject = if policy.operates_on_group && silence.is_none() {
             String::new()
         } else {
             instance.host.clone()
@@ -103,25 +105,26 @@ impl Member {
 }
 
 impl Engine {
-    /// One that knows of no instance yet.
+    /// Creates an engine that has no instances yet.
     #[must_use]
     pub fn new(policies: Vec<Policy>) -> Self {
-        let watch = |policy| Watch {
+        let state = |policy| PolicyState {
             policy: Arc::new(policy),
             hosts: 0,
             members: BTreeMap::new(),
-            of_group: Memory::default(),
+            group_state: RuleState::default(),
         };
         Self {
             instances: BTreeMap::new(),
-            watches: policies.into_iter().map(watch).collect(),
+            policies: policies.into_iter().map(state).collect(),
         }
     }
 
-    /// The deployment has these instances now. One that is new here, or has started again, has a whole timeout to be heard in.
+    /// Replaces the deployment's instances. An instance that is new or has restarted gets a full timeout for its first
+    /// report.
     pub fn set_instances(&mut self, now: f64, instances: BTreeMap<String, Instance>) {
-        for watch in &mut self.watches {
-            let (policy, mut before) = (&watch.policy, std::mem::take(&mut watch.members));
+        for state in &mut self.policies {
+            let (policy, mut previous) = (&state.policy, std::mem::take(&mut state.members));
             let mut hosts = BTreeSet::new();
             for (id, instance) in instances
                 .iter()
@@ -129,73 +132,78 @@ impl Engine {
             {
                 hosts.insert(&instance.host);
                 if instance.is_started || !policy.needs_started {
-                    let mut member = before.remove(id).unwrap_or_default();
-                    member.expected =
-                        (instance.is_started && instance.has_agent).then(|| member.expected.unwrap_or(now));
-                    watch.members.insert(id.clone(), member);
+                    let mut member = previous.remove(id).unwrap_or_default();
+                    member.expected_since =
+                        (instance.is_started && instance.has_agent).then(|| member.expected_since.unwrap_or(now));
+                    state.members.insert(id.clone(), member);
                 }
             }
-            watch.hosts = hosts.len();
+            state.hosts = hosts.len();
         }
         self.instances = instances;
     }
 
-    /// Takes a point. One that `is_stale` is a sign of life, and its value is passed over.
-    pub fn take(&mut self, now: f64, point: &Point<'_>, is_stale: bool) -> Vec<Firing> {
+    /// Processes a point and returns the resulting firings. A stale point counts as a sign of life, but its value is
+    /// ignored.
+    pub fn process_point(&mut self, now: f64, point: &Point<'_>, is_stale: bool) -> Vec<Firing> {
         let Some(instance) = self.instances.get(&*point.node_id) else {
             return Vec::new();
         };
         let mut firings = Vec::new();
-        for Watch {
+        for PolicyState {
             policy,
             hosts,
             members,
-            of_group,
-        } in &mut self.watches
+            group_state,
+        } in &mut self.policies
         {
             let Some(member) = members.get_mut(&*point.node_id) else {
                 continue;
             };
-            if let Rule::Silence(patterns, timeout) = &policy.rule {
-                for (place, _) in patterns
+            if let PolicyRule::Silence(patterns, timeout) = &policy.rule {
+                for (index, _) in patterns
                     .iter()
                     .enumerate()
                     .filter(|(_, pattern)| pattern.is_match(&point.service))
                 {
-                    member.heard.insert(
-                        place,
+                    member.last_seen.insert(
+                        index,
                         (now, point.ttl.unwrap_or(*timeout).max(1.0), point.service.to_string()),
                     );
                 }
             }
-            let memory = if policy.is_on_group {
-                of_group
+            let rule_state = if policy.operates_on_group {
+                group_state
             } else {
-                &mut member.memory
+                &mut member.rule_state
             };
-            if !is_stale && let Some(point) = policy.rule.take(memory, now, point, (&instance.host, *hosts)) {
+            if !is_stale
+                && let Some(point) = policy
+                    .rule
+                    .process_point(rule_state, now, point, (&instance.host, *hosts))
+            {
                 firings.extend(member.fire(now, policy, instance, &point, None));
             }
         }
         firings
     }
 
-    /// Looks for silence.
+    /// Returns firings for the instances whose points are overdue.
     pub fn tick(&mut self, now: f64) -> Vec<Firing> {
         let mut firings = Vec::new();
-        for Watch { policy, members, .. } in &mut self.watches {
-            let Rule::Silence(_, timeout) = policy.rule else {
+        for PolicyState { policy, members, .. } in &mut self.policies {
+            let PolicyRule::Silence(_, timeout) = policy.rule else {
                 continue;
             };
             for (id, member) in members {
-                let never = member
-                    .expected
-                    .filter(|_| member.heard.is_empty())
+                let never_reported = member
+                    .expected_since
+                    .filter(|_| member.last_seen.is_empty())
                     .map(|since| (since, timeout, String::new()));
                 let overdue = member
-                    .heard
+                    .last_seen
                     .values()
-                    .chain(&never)
+                    .chain(&never_reported)
                     .find(|(at, within, _)| now - at >= *within)
                     .cloned();
                 if let Some(((_, within, service), instance)) = overdue.zip(self.instances.get(id)) {

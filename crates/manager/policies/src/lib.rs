@@ -1,7 +1,8 @@
-//! Policies: what a deployment's metrics mean, and which workflows they start (docs/policies.md). Pure.
+//! Evaluates policies, which start workflows based on a deployment's metrics (docs/policies.md). This crate does no
+//! I/O.
 //!
-//! [`read`] makes policies of what a plan says; an [`Engine`] is shown points and the passing of time, and says when one fires. Whether a
-//! workflow begins then is the record's decision.
+//! [`parse_policies`] builds the policies from a plan. An [`Engine`] receives points and clock ticks, and reports when
+//! a policy fires. The database then decides whether a workflow starts.
 
 mod clojure;
 mod engine;
@@ -12,4 +13,4 @@ mod stream;
 
 pub use engine::{Engine, Firing, Instance};
 pub use point::Point;
-pub use policy::{Policy, PolicyError, Trigger, read, sources};
+pub use policy::{Policy, PolicyError, Trigger, parse_policies, sources};

@@ -1,33 +1,33 @@
-//! One measurement, as the original's messages have it.
+//! A metric data point in Cloudify's message format.
 
 use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-/// Its texts are borrowed from its message.
+/// One measurement. Its strings are borrowed from the message.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Point<'a> {
-    /// The node instance.
+    /// The node instance ID.
     #[serde(borrow)]
     pub node_id: Cow<'a, str>,
-    /// Of the collector, such as `cpu`.
+    /// The collector name, such as `cpu`.
     #[serde(borrow)]
     pub name: Cow<'a, str>,
-    /// Of the metric, such as `total_user`.
+    /// The metric name, such as `total_user`.
     #[serde(borrow)]
     pub path: Cow<'a, str>,
-    /// What policies choose by: `<deployment>.<node>.<instance>.<name>.<path>`.
+    /// The name that policies match on: `<deployment>.<node>.<instance>.<name>.<path>`.
     #[serde(borrow)]
     pub service: Cow<'a, str>,
-    /// The value. A point without one is a sign of life.
+    /// The value. A point without a value is only a sign of life.
     pub metric: Option<f64>,
-    /// Seconds of Unix time, by its sender's clock.
+    /// Unix time in seconds, according to the sender's clock.
     pub time: Option<f64>,
-    /// For policies of the blueprint's own.
+    /// The state, used by custom policies.
     pub state: Option<String>,
-    /// Seconds within which the next is to come.
+    /// Seconds within which the next point is due.
     pub ttl: Option<f64>,
-    /// For triggers.
+    /// Free text that is passed to triggers.
     pub description: Option<String>,
 }

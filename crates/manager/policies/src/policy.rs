@@ -1,79 +1,77 @@
-//! From the groups of a plan to policies.
+//! Builds policies from the groups of a plan.
 
 use std::collections::{BTreeSet, HashMap};
 
 use serde_json::{Map, Value};
 
 use crate::clojure;
-use crate::rule::{Properties, Rule};
+use crate::rule::{PolicyRule, Properties};
 
-/// Where the original has its own types and triggers, and what ours are called.
-const BUILT_IN: [&str; 3] = ["cloudify/policies/", "cloudify/triggers/", "conclave:"];
+/// Source prefixes of built-in policy types and triggers: Cloudify's paths and Conclave's own prefix.
+const BUILT_IN_PREFIXES: [&str; 3] = ["cloudify/policies/", "cloudify/triggers/", "conclave:"];
 
 /// A policy of a group.
 #[derive(Debug, Clone)]
 pub struct Policy {
-    /// Its group's name.
     pub group: String,
-    /// Its own.
     pub name: String,
     /// Whether it fires only for instances that have started.
     pub needs_started: bool,
-    /// Seconds between two firings for the same subject.
+    /// Minimum number of seconds between two firings for the same subject.
     pub interval: f64,
-    /// What it does, in the order of their names.
+    /// The triggers, sorted by name.
     pub triggers: Vec<Trigger>,
     pub(crate) nodes: BTreeSet<String>,
-    pub(crate) is_on_group: bool,
-    pub(crate) rule: Rule,
+    pub(crate) operates_on_group: bool,
+    pub(crate) rule: PolicyRule,
 }
 
 /// A workflow that a policy starts.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Trigger {
-    /// Its name in the policy.
+    /// The trigger's name in the policy.
     pub name: String,
-    /// The workflow's.
     pub workflow: String,
-    /// Whether it begins beside another execution.
+    /// Whether the workflow starts even if another execution is running.
     pub force: bool,
-    /// Whether it may be given parameters that it does not declare.
+    /// Whether the workflow accepts parameters that it does not declare.
     pub allow_custom_parameters: bool,
     parameters: Value,
 }
 
-/// A policy cannot act.
+/// A policy is invalid or unsupported.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("groups.{group}.policies.{policy}: {why}")]
+#[error("groups.{group}.policies.{policy}: {reason}")]
 pub struct PolicyError {
     group: String,
     policy: String,
-    why: String,
+    reason: String,
 }
 
-/// Puts a value in the place of each call of `function`.
-fn replaced(value: &Value, function: &str, by: &impl Fn(&Value) -> Option<Value>) -> Value {
+/// Returns `value` with each call of the intrinsic `function` replaced by the result of `resolve`.
+fn substitute(value: &Value, function: &str, resolve: &impl Fn(&Value) -> Option<Value>) -> Value {
     match value {
         Value::Object(fields) => {
-            let called = fields.get(function).filter(|_| fields.len() == 1).and_then(by);
+            let called = fields.get(function).filter(|_| fields.len() == 1).and_then(resolve);
             called.unwrap_or_else(|| {
                 fields
                     .iter()
-                    .map(|(name, value)| (name.clone(), replaced(value, function, by)))
+                    .map(|(name, value)| (name.clone(), substitute(value, function, resolve)))
                     .collect()
             })
         }
-        Value::Array(items) => items.iter().map(|item| replaced(item, function, by)).collect(),
+        Value::Array(items) => items.iter().map(|item| substitute(item, function, resolve)).collect(),
         other => other.clone(),
     }
 }
 
 impl Trigger {
-    /// The workflow's parameters for an event: `{get_property: [SELF, field]}` is its field.
+    /// Returns the workflow parameters for an event. `{get_property: [SELF, field]}` resolves to that field of the
+    /// event.
     #[must_use]
     pub fn parameters(&self, event: &Value) -> Map<String, Value> {
         let field = |path: &Value| Some(event[path[1].as_str().filter(|_| path[0] == "SELF")?].clone());
-        replaced(&self.parameters, "get_property", &field)
+        substitute(&self.parameters, "get_property", &field)
             .as_object()
             .cloned()
             .unwrap_or_default()
@@ -84,88 +82,92 @@ fn entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
     value.as_object().into_iter().flatten()
 }
 
-fn source<'p>(types: &'p Value, user: &Value) -> &'p str {
-    types[user["type"].as_str().unwrap_or_default()]["source"]
+fn type_source<'p>(types: &'p Value, declaration: &Value) -> &'p str {
+    types[declaration["type"].as_str().unwrap_or_default()]["source"]
         .as_str()
         .unwrap_or_default()
 }
 
-fn built_in(source: &str) -> Option<&str> {
-    BUILT_IN
+fn built_in_name(type_source: &str) -> Option<&str> {
+    BUILT_IN_PREFIXES
         .iter()
-        .find_map(|place| source.rsplit_once(place))
+        .find_map(|prefix| type_source.rsplit_once(prefix))
         .map(|(_, name)| name.trim_end_matches(".clj"))
 }
 
-/// The files of a blueprint that [`read`] needs.
+/// Returns the blueprint files that [`parse_policies`] needs.
 #[must_use]
 pub fn sources(plan: &Value) -> BTreeSet<&str> {
     let policies = entries(&plan["groups"]).flat_map(|(_, group)| entries(&group["policies"]));
     policies
-        .map(|(_, policy)| source(&plan["policy_types"], policy))
-        .filter(|source| built_in(source).is_none())
+        .map(|(_, policy)| type_source(&plan["policy_types"], policy))
+        .filter(|source| built_in_name(source).is_none())
         .collect()
 }
 
-/// The policies of a plan's `groups`, `policy_types` and `policy_triggers`. Without `inputs`, those that need some are left out.
+/// Parses the policies from a plan's `groups`, `policy_types` and `policy_triggers`. If `inputs` is `None`, policies
+/// that use inputs are skipped.
 #[must_use]
-pub fn read(plan: &Value, inputs: Option<&Value>, files: &HashMap<&str, String>) -> Vec<Result<Policy, PolicyError>> {
+pub fn parse_policies(
+    plan: &Value,
+    inputs: Option<&Value>,
+    files: &HashMap<&str, String>,
+) -> Vec<Result<Policy, PolicyError>> {
     let mut policies = Vec::new();
     for (group, declared) in entries(&plan["groups"]) {
-        for (name, given) in entries(&declared["policies"]) {
+        for (name, declaration) in entries(&declared["policies"]) {
             let input = |name: &Value| Some(inputs.unwrap_or(&Value::Null)[name.as_str()?].clone());
-            let properties = replaced(&given["properties"], "get_input", &input);
-            if inputs.is_some() || properties == given["properties"] {
-                let failed = |why| PolicyError {
+            let properties = substitute(&declaration["properties"], "get_input", &input);
+            if inputs.is_some() || properties == declaration["properties"] {
+                let to_error = |reason| PolicyError {
                     group: group.clone(),
                     policy: name.clone(),
-                    why,
+                    reason,
                 };
-                policies.push(policy(plan, group, name, Properties(&properties), files).map_err(failed));
+                policies.push(parse_policy(plan, group, name, Properties(&properties), files).map_err(to_error));
             }
         }
     }
     policies
 }
 
-fn policy(
+fn parse_policy(
     plan: &Value,
     group: &str,
     name: &str,
     properties: Properties<'_>,
     files: &HashMap<&str, String>,
 ) -> Result<Policy, String> {
-    let given = &plan["groups"][group]["policies"][name];
-    let source = source(&plan["policy_types"], given);
-    let rule = match (built_in(source), files.get(source)) {
-        (Some(name), _) => Rule::built_in(name, properties)?,
-        (None, Some(text)) => {
-            clojure::translate(text, properties).map_err(|why| format!("{source}: {why}. {}", Rule::ADVICE))?
-        }
+    let declaration = &plan["groups"][group]["policies"][name];
+    let source = type_source(&plan["policy_types"], declaration);
+    let rule = match (built_in_name(source), files.get(source)) {
+        (Some(name), _) => PolicyRule::built_in(name, properties)?,
+        (None, Some(text)) => clojure::translate(text, properties)
+            .map_err(|reason| format!("{source}: {reason}. {}", PolicyRule::ADVICE))?,
         (None, None) => {
             return Err(format!(
                 "the source of its type, {source}, is not a text file in the blueprint. {}",
-                Rule::ADVICE
+                PolicyRule::ADVICE
             ));
         }
     };
     let interval = match &rule {
-        Rule::Average(_) => properties.number("cooldown_time", Some(60.0))?,
-        Rule::Stream(_) => properties.number("interval_between_workflows", Some(0.0))?,
+        PolicyRule::MovingAverage(_) => properties.number("cooldown_time", Some(60.0))?,
+        PolicyRule::Stream(_) => properties.number("interval_between_workflows", Some(0.0))?,
         _ => properties.number("interval_between_workflows", Some(300.0))?,
     };
-    // Groups may hold groups.
-    let (mut nodes, mut left) = (BTreeSet::new(), vec![group]);
-    while let Some(next) = left.pop() {
+    // Groups can be nested.
+    let (mut nodes, mut remaining) = (BTreeSet::new(), vec![group]);
+    while let Some(next) = remaining.pop() {
         let members = plan["groups"][next]["members"]
             .as_array()
             .into_iter()
             .flatten()
             .filter_map(Value::as_str);
-        left.extend(members.filter(|member| nodes.insert((*member).to_owned())));
+        remaining.extend(members.filter(|member| nodes.insert((*member).to_owned())));
     }
-    let mut triggers = entries(&given["triggers"])
-        .map(|(name, given)| trigger(plan, name, given))
+    let mut triggers = entries(&declaration["triggers"])
+        .map(|(name, declaration)| parse_trigger(plan, name, declaration))
         .collect::<Result<Vec<_>, _>>()?;
     triggers.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(Policy {
@@ -175,17 +177,18 @@ fn policy(
         interval,
         triggers,
         nodes,
-        is_on_group: properties.flag("policy_operates_on_group", false)? || matches!(rule, Rule::Average(_)),
+        operates_on_group: properties.flag("policy_operates_on_group", false)?
+            || matches!(rule, PolicyRule::MovingAverage(_)),
         rule,
     })
 }
 
-fn trigger(plan: &Value, name: &str, given: &Value) -> Result<Trigger, String> {
+fn parse_trigger(plan: &Value, name: &str, declaration: &Value) -> Result<Trigger, String> {
     let (source, parameters) = (
-        source(&plan["policy_triggers"], given),
-        Properties(&given["parameters"]),
+        type_source(&plan["policy_triggers"], declaration),
+        Properties(&declaration["parameters"]),
     );
-    if built_in(source) != Some("execute_workflow") {
+    if built_in_name(source) != Some("execute_workflow") {
         return Err(format!(
             "trigger {name}: {source} is not supported. Set its type's source to conclave:execute_workflow, and do \
              its work in a workflow or with execute_operation"

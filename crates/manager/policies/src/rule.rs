@@ -1,4 +1,4 @@
-//! The kinds of policies, and what each makes of one more point.
+//! The policy types, and how each of them processes a point.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,10 +8,10 @@ use serde_json::Value;
 use crate::Point;
 use crate::stream::Stream;
 
-/// Seconds of silence that mean a failure, unless a policy or a point says otherwise.
-pub(crate) const TIMEOUT: f64 = 60.0;
+/// Default number of seconds without points that counts as a failure. A policy or a point can override it.
+pub(crate) const DEFAULT_TIMEOUT_SECS: f64 = 60.0;
 
-/// Those of a policy, which may be texts where numbers and booleans are meant.
+/// The properties of a policy. Numbers and booleans may be given as strings.
 #[derive(Clone, Copy)]
 pub(crate) struct Properties<'a>(pub(crate) &'a Value);
 
@@ -39,19 +39,20 @@ impl Properties<'_> {
     }
 }
 
-pub(crate) fn pattern(text: &str) -> Result<Regex, String> {
+pub(crate) fn compile_pattern(text: &str) -> Result<Regex, String> {
     Regex::new(text).map_err(|error| format!("service: {error}"))
 }
 
 #[derive(Debug, Clone)]
-pub(crate) enum Rule {
-    /// Each pattern has to be heard of within so many seconds.
+pub(crate) enum PolicyRule {
+    /// Fires if any pattern has no matching point within this many seconds.
     Silence(Vec<Regex>, f64),
-    /// Beyond the bound for so many seconds.
+    /// Fires if the bound has been breached for this many seconds.
     Threshold(Bound, f64),
-    /// A mean in which the latest point has this weight is beyond the bound.
+    /// Fires if the exponentially weighted moving average breaches the bound. The number is the weight of the latest
+    /// point.
     Ewma(Bound, f64),
-    Average(Average),
+    MovingAverage(MovingAverage),
     Stream(Stream),
 }
 
@@ -62,31 +63,31 @@ pub(crate) struct Bound {
     is_upper: bool,
 }
 
-/// The mean over hosts of each one's mean in a window.
+/// A moving average: the mean, across hosts, of each host's mean within a time window.
 #[derive(Debug, Clone)]
-pub(crate) struct Average {
+pub(crate) struct MovingAverage {
     bound: Bound,
-    seconds: f64,
-    /// The number of hosts at which it fires no more.
+    window_secs: f64,
+    /// The number of hosts at which the policy stops firing.
     limit: f64,
 }
 
-/// What a rule remembers of one instance, or of a group.
+/// The state that a rule keeps for one instance or for a group.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Memory {
-    /// Of the breach, or of the first point in the window.
+pub(crate) struct RuleState {
+    /// The start of the breach, or the time of the first point in the window.
     since: Option<f64>,
     latest: f64,
     mean: Option<f64>,
-    /// For each host and second: that second, the sum and the count.
+    /// One bucket per host and second, holding that second, the sum and the count.
     window: BTreeMap<String, VecDeque<[f64; 3]>>,
     states: BTreeMap<usize, Option<String>>,
 }
 
 impl Bound {
-    fn read(properties: Properties<'_>) -> Result<Self, String> {
+    fn from_properties(properties: Properties<'_>) -> Result<Self, String> {
         Ok(Self {
-            service: pattern(&format!("^(?:{})$", properties.text("service").unwrap_or_default()))?,
+            service: compile_pattern(&format!("^(?:{})$", properties.text("service").unwrap_or_default()))?,
             threshold: properties.number("threshold", None)?,
             is_upper: properties.flag("upper_bound", true)?,
         })
@@ -105,37 +106,40 @@ impl Bound {
     }
 }
 
-impl Rule {
+impl PolicyRule {
     pub(crate) const ADVICE: &str = "Set the type's source to conclave:host_failure, conclave:threshold, conclave:ewma_stabilized or \
          conclave:moving_average, or use only where, with, changed-state, sdo and let";
 
     pub(crate) fn built_in(name: &str, properties: Properties<'_>) -> Result<Self, String> {
         Ok(match name {
             "host_failure" => {
-                let given = &properties.0["service"];
-                let services = given
+                let service = &properties.0["service"];
+                let services = service
                     .as_array()
                     .into_iter()
                     .flatten()
-                    .chain([given])
+                    .chain([service])
                     .filter_map(Value::as_str);
-                let services = services.map(pattern).collect::<Result<Vec<_>, _>>()?;
+                let services = services.map(compile_pattern).collect::<Result<Vec<_>, _>>()?;
                 if services.is_empty() {
                     return Err("service: a list of regular expressions is expected".into());
                 }
-                Self::Silence(services, properties.number("timeout", Some(TIMEOUT))?.max(1.0))
+                Self::Silence(
+                    services,
+                    properties.number("timeout", Some(DEFAULT_TIMEOUT_SECS))?.max(1.0),
+                )
             }
             "threshold" => Self::Threshold(
-                Bound::read(properties)?,
+                Bound::from_properties(properties)?,
                 properties.number("stability_time", Some(0.0))?,
             ),
             "ewma_stabilized" => Self::Ewma(
-                Bound::read(properties)?,
+                Bound::from_properties(properties)?,
                 properties.number("ewma_timeless_r", Some(0.5))?,
             ),
-            "moving_average" => Self::Average(Average {
+            "moving_average" => Self::MovingAverage(MovingAverage {
                 bound: Bound {
-                    service: pattern(&properties.text("service_selector").unwrap_or_default())?,
+                    service: compile_pattern(&properties.text("service_selector").unwrap_or_default())?,
                     threshold: properties.number("scale_threshold", None)?,
                     is_upper: match properties.text("scale_direction").as_deref() {
                         None | Some("<") => true,
@@ -143,7 +147,7 @@ impl Rule {
                         Some(_) => return Err("scale_direction: expected < (scale out) or > (scale in)".into()),
                     },
                 },
-                seconds: properties
+                window_secs: properties
                     .number("moving_window_size", Some(10.0))?
                     .clamp(1.0, 86_400.0),
                 limit: properties.number("scale_limit", None)?,
@@ -152,51 +156,53 @@ impl Rule {
         })
     }
 
-    pub(crate) fn diagnose(&self) -> Option<&'static str> {
+    pub(crate) fn diagnosis(&self) -> Option<&'static str> {
         match self {
             Self::Silence(..) => Some("heart-beat-failure"),
             Self::Threshold(..) => Some("threshold-breached"),
             Self::Ewma(..) => Some("ewma-threshold-breached"),
-            Self::Average(_) => Some("average-breached"),
+            Self::MovingAverage(_) => Some("average-breached"),
             Self::Stream(_) => None,
         }
     }
 
-    /// The point as triggers see it, when it fires. `hosts` is how many the policy's instances are on.
-    pub(crate) fn take<'p>(
+    /// Processes a point. If the rule fires, returns the point to pass to the triggers. `hosts` is the number of hosts
+    /// that the policy's instances run on.
+    pub(crate) fn process_point<'p>(
         &self,
-        memory: &mut Memory,
+        state: &mut RuleState,
         now: f64,
         point: &Point<'p>,
         (host, hosts): (&str, usize),
     ) -> Option<Point<'p>> {
         let metric = match self {
             Self::Silence(..) => return None,
-            Self::Stream(stream) => return stream.take(&mut memory.states, point),
+            Self::Stream(stream) => return stream.process_point(&mut state.states, point),
             Self::Threshold(bound, stability) => {
                 let value = bound.value(point)?;
-                // Nothing is known of the time in a gap.
-                let since = memory
+                // A gap between points restarts the breach, because the values during the gap are unknown.
+                let since = state
                     .since
-                    .filter(|_| now - memory.latest <= point.ttl.unwrap_or(TIMEOUT).max(*stability));
-                (memory.since, memory.latest) = (bound.is_breached(value).then(|| since.unwrap_or(now)), now);
-                (now - memory.since? >= *stability).then_some(value)?
+                    .filter(|_| now - state.latest <= point.ttl.unwrap_or(DEFAULT_TIMEOUT_SECS).max(*stability));
+                (state.since, state.latest) = (bound.is_breached(value).then(|| since.unwrap_or(now)), now);
+                (now - state.since? >= *stability).then_some(value)?
             }
             Self::Ewma(bound, weight) => {
                 let value = bound.value(point)?;
-                // From 0, as in the original; but there a lower bound was breached by that start alone.
-                let before = memory.mean.unwrap_or(if bound.is_upper { 0.0 } else { value });
-                memory.mean = Some((1.0 - weight) * before + weight * value);
-                memory.mean.filter(|mean| bound.is_breached(*mean))?
+                // The mean starts at 0, as in Cloudify. For a lower bound it starts at the first value instead, because
+                // in Cloudify the initial 0 alone breached the bound.
+                let previous = state.mean.unwrap_or(if bound.is_upper { 0.0 } else { value });
+                state.mean = Some((1.0 - weight) * previous + weight * value);
+                state.mean.filter(|mean| bound.is_breached(*mean))?
             }
-            Self::Average(average) => {
-                let mean = average.add(memory, now, host, average.bound.value(point)?)?;
-                let has_room = if average.bound.is_upper {
+            Self::MovingAverage(average) => {
+                let mean = average.add(state, now, host, average.bound.value(point)?)?;
+                let can_scale = if average.bound.is_upper {
                     (hosts as f64) < average.limit
                 } else {
                     hosts as f64 > average.limit
                 };
-                (has_room && mean != average.bound.threshold && average.bound.is_breached(mean)).then_some(mean)?
+                (can_scale && mean != average.bound.threshold && average.bound.is_breached(mean)).then_some(mean)?
             }
         };
         Some(Point {
@@ -207,32 +213,32 @@ impl Rule {
     }
 }
 
-impl Average {
-    /// The mean: once a second, and once the window has been filled.
-    fn add(&self, memory: &mut Memory, now: f64, host: &str, value: f64) -> Option<f64> {
-        let (seconds, second) = (memory.window.entry(host.to_owned()).or_default(), now.floor());
-        match seconds.back_mut() {
+impl MovingAverage {
+    /// Adds a value. Returns the mean at most once per second, and only after the window has filled.
+    fn add(&self, state: &mut RuleState, now: f64, host: &str, value: f64) -> Option<f64> {
+        let (buckets, second) = (state.window.entry(host.to_owned()).or_default(), now.floor());
+        match buckets.back_mut() {
             Some([at, sum, count]) if *at == second => (*sum, *count) = (*sum + value, *count + 1.0),
-            _ => seconds.push_back([second, value, 1.0]),
+            _ => buckets.push_back([second, value, 1.0]),
         }
-        if now - *memory.since.get_or_insert(now) < self.seconds
-            || std::mem::replace(&mut memory.latest, second) == second
+        if now - *state.since.get_or_insert(now) < self.window_secs
+            || std::mem::replace(&mut state.latest, second) == second
         {
             return None;
         }
-        memory.window.retain(|_, seconds| {
-            seconds.retain(|[at, ..]| second - at <= self.seconds);
-            !seconds.is_empty()
+        state.window.retain(|_, buckets| {
+            buckets.retain(|[at, ..]| second - at <= self.window_secs);
+            !buckets.is_empty()
         });
         let total =
-            |seconds: &VecDeque<[f64; 3]>, which: usize| seconds.iter().map(|figures| figures[which]).sum::<f64>();
+            |buckets: &VecDeque<[f64; 3]>, index: usize| buckets.iter().map(|bucket| bucket[index]).sum::<f64>();
         Some(
-            memory
+            state
                 .window
                 .values()
-                .map(|seconds| total(seconds, 1) / total(seconds, 2))
+                .map(|buckets| total(buckets, 1) / total(buckets, 2))
                 .sum::<f64>()
-                / memory.window.len() as f64,
+                / state.window.len() as f64,
         )
     }
 }

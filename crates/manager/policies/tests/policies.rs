@@ -1,25 +1,25 @@
-//! What each kind of policy makes of points, by examples and in simulated clusters.
+//! Tests how each policy type processes points, with examples and in simulated clusters.
 
-#![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use std::collections::{BTreeMap, HashMap};
 
-use conclave_policies::{Engine, Instance, Point, Policy, PolicyError, read};
+use conclave_policies::{Engine, Instance, Point, Policy, PolicyError, parse_policies};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-/// Of a built-in type, or of this text in Riemann's language.
+/// Builds a policy from the name of a built-in type or from Riemann source code.
 fn policy(source: &str, properties: &Value) -> Result<Policy, PolicyError> {
     let parameters =
         json!({"workflow": "heal", "workflow_parameters": {"of": [{"get_property": ["SELF", "node_id"]}]}});
-    let given =
+    let declaration =
         json!({"type": "t", "properties": properties, "triggers": {"go": {"type": "w", "parameters": parameters}}});
     let plan = json!({
-        "groups": {"outer": {"members": ["inner"], "policies": {"p": given}}, "inner": {"members": ["vm"]}},
+        "groups": {"outer": {"members": ["inner"], "policies": {"p": declaration}}, "inner": {"members": ["vm"]}},
         "policy_types": {"t": {"source": if source.starts_with("conclave:") { source } else { "own.clj" }}},
         "policy_triggers": {"w": {"source": "file:///opt/manager/resources/cloudify/triggers/execute_workflow.clj"}},
     });
-    read(
+    parse_policies(
         &plan,
         Some(&json!({"limit": 10})),
         &HashMap::from([("own.clj", source.to_owned())]),
@@ -58,13 +58,13 @@ fn point(instance: &str, metric: f64) -> Point<'_> {
     }
 }
 
-/// The seconds in which it fires; the instances send one value a second, in turn.
-fn fired(source: &str, properties: &Value, senders: &[&str], values: &[i32]) -> Vec<u32> {
+/// Returns the seconds at which the policy fires. One value is sent per second, and the senders alternate.
+fn firing_times(source: &str, properties: &Value, senders: &[&str], values: &[i32]) -> Vec<u32> {
     let mut engine = engine(source, properties, 0.0);
     let sent = (0..).zip(values.iter().zip(senders.iter().cycle()));
     sent.filter(|(at, (value, sender))| {
         !engine
-            .take((*at).into(), &point(sender, (**value).into()), false)
+            .process_point((*at).into(), &point(sender, (**value).into()), false)
             .is_empty()
     })
     .map(|(at, _)| at)
@@ -72,9 +72,9 @@ fn fired(source: &str, properties: &Value, senders: &[&str], values: &[i32]) -> 
 }
 
 #[test]
-fn thresholds_are_inclusive_and_wait_until_a_breach_is_stable() {
+fn threshold_is_inclusive_and_waits_for_stability_time() {
     let with = |name: &str, value: Value| json!({"service": ".*cpu", "threshold": {"get_input": "limit"}, "stability_time": 5, name: value});
-    let threshold = |properties, values: &[i32]| fired("conclave:threshold", &properties, &["a"], values);
+    let threshold = |properties, values: &[i32]| firing_times("conclave:threshold", &properties, &["a"], values);
     assert_eq!(threshold(with("stability_time", json!(0)), &[9, 10]), [1]);
     assert_eq!(
         threshold(
@@ -88,26 +88,26 @@ fn thresholds_are_inclusive_and_wait_until_a_breach_is_stable() {
         threshold(with("service", json!("cpu")), &[10; 11]).is_empty(),
         "the whole name has to match"
     );
-    let in_turn = |is_on_group| {
-        fired(
+    let alternating = |operates_on_group| {
+        firing_times(
             "conclave:threshold",
-            &with("policy_operates_on_group", json!(is_on_group)),
+            &with("policy_operates_on_group", json!(operates_on_group)),
             &["a", "b"],
             &[20, 0].repeat(5),
         )
     };
-    assert_eq!((in_turn(false), in_turn(true)), (vec![6], vec![]));
+    assert_eq!((alternating(false), alternating(true)), (vec![6], vec![]));
     assert!(
         engine("conclave:threshold", &with("stability_time", json!(0)), 0.0)
-            .take(0.0, &point("a", 99.0), true)
+            .process_point(0.0, &point("a", 99.0), true)
             .is_empty()
     );
 }
 
 #[test]
-fn means_smooth_what_is_sent() {
+fn ewma_and_moving_average_smooth_values() {
     let ewma = |is_upper, values: &[i32]| {
-        fired(
+        firing_times(
             "conclave:ewma_stabilized",
             &json!({"service": ".*", "threshold": 10, "upper_bound": is_upper}),
             &["a"],
@@ -133,9 +133,9 @@ fn public_scaling_policy_becomes_moving_average() {
 }
 
 fn assert_scales_by_moving_average(source: &str) {
-    let average = |sign, limit| {
-        let properties = json!({"service_selector": "cpu", "scale_threshold": 10, "moving_window_size": 3, "scale_direction": sign, "scale_limit": limit});
-        fired(source, &properties, &["a", "b"], &[18, 0, 18, 0, 18, 8, 18])
+    let average = |direction, limit| {
+        let properties = json!({"service_selector": "cpu", "scale_threshold": 10, "moving_window_size": 3, "scale_direction": direction, "scale_limit": limit});
+        firing_times(source, &properties, &["a", "b"], &[18, 0, 18, 0, 18, 8, 18])
             .first()
             .copied()
     };
@@ -146,7 +146,7 @@ fn assert_scales_by_moving_average(source: &str) {
 }
 
 #[test]
-fn who_never_reports_is_noticed_if_he_could() {
+fn host_failure_fires_for_started_agent_that_never_reports() {
     for (is_started, has_agent, count) in [(true, true, 2), (false, true, 0), (true, false, 0)] {
         let mut engine = engine("conclave:host_failure", &json!({"service": ["cpu"]}), 0.0);
         engine.set_instances(1.0, instances(is_started, has_agent));
@@ -164,18 +164,18 @@ fn who_never_reports_is_noticed_if_he_could() {
 }
 
 #[test]
-fn streams_are_translated_and_the_rest_is_refused_with_its_line() {
+fn translates_streams_and_rejects_unsupported_forms_with_line_number() {
     let edges = r#"; Once for each rise.
         (let [rise (changed-state {:init "low"} (where (state "high") process-policy-triggers))]
           (where (and (service #"{{ what }}") (not (expired? event)))
             (where ({{sign}} {{limit}} metric) (with :state "high" rise) (else (with :state "low" rise index)))))"#;
     let properties = json!({"what": "cpu", "sign": "<", "limit": 3});
     assert_eq!(
-        fired(edges, &properties, &["a"], &[3, 4, 4, 4, 4, 4, 4, 4, 0, 9]),
+        firing_times(edges, &properties, &["a"], &[3, 4, 4, 4, 4, 4, 4, 4, 0, 9]),
         [1, 9]
     );
     let doubling = format!("(let [a index {}] a)", "a (sdo a a) ".repeat(60));
-    for (source, said) in [
+    for (source, expected) in [
         (
             "(where (metric 1)\n (fn [e] e))",
             "own.clj: line 2: `fn` is not supported. Set the type's source to",
@@ -191,29 +191,30 @@ fn streams_are_translated_and_the_rest_is_refused_with_its_line() {
         ("conclave:threshold", "groups.outer.policies.p: threshold: a number"),
     ] {
         let error = policy(source, &properties).unwrap_err().to_string();
-        assert!(error.contains(said), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
 }
 
 proptest! {
     #[test]
-    fn any_text_is_translated_or_refused(text in r##"([()\[\]{}"#;\\é] ?|where |let |with |:state |:init |changed-state |metric |< |1 |\{\{a\}\}|else ){0,30}"##) {
+    fn arbitrary_source_is_translated_or_rejected(text in r##"([()\[\]{}"#;\\é] ?|where |let |with |:state |:init |changed-state |metric |< |1 |\{\{a\}\}|else ){0,30}"##) {
         match policy(&text, &json!({"a": 1})) {
-            Ok(_) => prop_assert!(fired(&text, &json!({"a": 1}), &["a"], &[0, 1]).is_empty(), "it names no trigger"),
+            Ok(_) => prop_assert!(firing_times(&text, &json!({"a": 1}), &["a"], &[0, 1]).is_empty(), "a source without triggers must not fire"),
             Err(error) => prop_assert!(error.to_string().contains("own.clj"), "{error}"),
         }
     }
 
-    /// Two managers watch, and lose points. Either may die at any time; the one that takes its place begins with nothing.
+    /// Two managers watch the deployment, and both lose points. Either may fail at any time, and its replacement starts
+    /// with no state.
     #[test]
-    fn a_dead_host_is_noticed_in_time_whichever_watcher_dies(
+    fn dead_host_is_detected_in_time_if_either_watcher_fails(
         death in 1_u32..300,
         (victim, failover) in (0_usize..2, 0_u32..400),
         gaps in prop::collection::vec([1_u32..60, 1_u32..60], 400),
     ) {
         let watcher = |now: u32| engine("conclave:host_failure", &json!({"service": ["cpu", "unheard"]}), now.into());
         let (mut watchers, mut next, mut last) = ([watcher(0), watcher(0)], [0, 0], [0, 0]);
-        let mut noticed = None;
+        let mut detected_at = None;
         for (now, gaps) in (0..).zip(gaps) {
             if now == failover {
                 watchers[victim] = watcher(now);
@@ -221,18 +222,18 @@ proptest! {
             for (number, watcher) in watchers.iter_mut().enumerate() {
                 if now == next[number] {
                     next[number] += gaps[number];
-                    watcher.take(now.into(), &point("b", 0.0), false);
+                    watcher.process_point(now.into(), &point("b", 0.0), false);
                     if now < death {
-                        watcher.take(now.into(), &point("a", 0.0), false);
+                        watcher.process_point(now.into(), &point("a", 0.0), false);
                         last[number] = now;
                     }
                 }
                 for firing in watcher.tick(now.into()) {
                     prop_assert!(firing.instance == "a" && now >= death && now >= last[number] + 60);
-                    noticed.get_or_insert(now);
+                    detected_at.get_or_insert(now);
                 }
             }
         }
-        prop_assert!(noticed.is_some_and(|at| at <= last[1 - victim] + 60));
+        prop_assert!(detected_at.is_some_and(|at| at <= last[1 - victim] + 60));
     }
 }
