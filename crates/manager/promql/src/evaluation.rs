@@ -1,33 +1,35 @@
-//! Walks an expression, and reads the samples of its selectors.
+//! Evaluates an expression tree and reads the samples of its selectors.
 
 use std::time::Duration;
 
 use promql_parser::parser::{Expr, Offset, VectorSelector};
 
-use crate::error::{PromqlError, Result, invalid, unserved};
+use crate::error::{PromqlError, Result, invalid, unsupported};
 use crate::query::Steps;
-use crate::selection::{Kept, Sample, Selection, Series};
-use crate::vector::{Line, Vector};
+use crate::selection::{DownsampleMethod, Sample, Selection, Series};
+use crate::vector::{StepSeries, Vector};
 
-/// So long a sample is its series' value: three scrapes. Nothing marks the end of a series, and a dead leader must not lead for minutes.
+/// Lookback window: a sample remains the value of its series for three scrapes. It is short because there are no
+/// staleness markers, and a dead leader must not appear to lead for minutes.
 const LOOKBACK: i64 = 30_000;
-const DEPTH_MAX: usize = 64;
-/// Samples in all windows together: about a second of work.
-const LOOKED_AT_MAX: usize = 100_000_000;
-/// Series times steps, of all selectors together: one side of each operator is held while the other is evaluated.
-const WINDOWS_MAX: usize = 4_000_000;
-/// A century: times stay far from the end of their numbers.
-const DURATION_MAX: Duration = Duration::from_secs(100 * 366 * 86_400);
+const MAX_DEPTH: usize = 64;
+/// Maximum number of samples scanned across all windows, which takes about one second.
+const MAX_SCANNED_SAMPLES: usize = 100_000_000;
+/// Maximum of series times steps across all selectors. It limits memory, because one side of each operator is kept
+/// while the other is evaluated.
+const MAX_WINDOWS: usize = 4_000_000;
+/// Maximum range or offset: 100 years, which keeps time arithmetic far from overflow.
+const MAX_DURATION: Duration = Duration::from_secs(100 * 366 * 86_400);
 
-/// The samples of one series for one step: one at least.
+/// The samples of one series for one step. There is at least one sample.
 pub(crate) struct Window<'a> {
     pub(crate) samples: &'a [Sample],
-    /// They are later than this,
+    /// Start of the window (exclusive).
     pub(crate) after: i64,
-    /// and not later than this.
+    /// End of the window (inclusive).
     pub(crate) until: i64,
     pub(crate) step: usize,
-    /// Of the step: an offset moves the window away from it.
+    /// The time of the step. With an offset, it differs from the end of the window.
     pub(crate) time: i64,
 }
 
@@ -36,10 +38,10 @@ pub(crate) struct Evaluation<'read, 'series> {
     read: &'read mut dyn FnMut(&Selection) -> &'series [Series],
     depth: usize,
     windows: usize,
-    looked_at: usize,
+    scanned_samples: usize,
 }
 
-pub(crate) fn unwrapped(mut expression: &Expr) -> &Expr {
+pub(crate) fn strip_parens(mut expression: &Expr) -> &Expr {
     while let Expr::Paren(inner) = expression {
         expression = &inner.expr;
     }
@@ -48,7 +50,7 @@ pub(crate) fn unwrapped(mut expression: &Expr) -> &Expr {
 
 fn milliseconds(duration: Duration) -> Result<i64> {
     match duration {
-        _ if duration > DURATION_MAX => invalid("a range or offset must not exceed 100 years"),
+        _ if duration > MAX_DURATION => invalid("a range or offset must not exceed 100 years"),
         _ => Ok(duration.as_millis() as i64),
     }
 }
@@ -61,15 +63,15 @@ fn offset(selector: &VectorSelector) -> Result<i64> {
     }
 }
 
-/// The selector of a range vector, and the length of its window.
-fn ranged(expression: &Expr) -> Result<(&VectorSelector, i64)> {
-    match unwrapped(expression) {
+/// Returns the selector of a range vector and the length of its window.
+fn range_selector(expression: &Expr) -> Result<(&VectorSelector, i64)> {
+    match strip_parens(expression) {
         Expr::MatrixSelector(matrix) => Ok((&matrix.vs, milliseconds(matrix.range)?)),
-        _ => unserved("a subquery"),
+        _ => unsupported("a subquery"),
     }
 }
 
-fn within(samples: &[Sample], after: i64, until: i64) -> &[Sample] {
+fn samples_between(samples: &[Sample], after: i64, until: i64) -> &[Sample] {
     let end = samples.partition_point(|(time, _)| *time <= until);
     &samples[samples[..end].partition_point(|(time, _)| *time <= after)..end]
 }
@@ -81,74 +83,76 @@ impl<'read, 'series> Evaluation<'read, 'series> {
             read,
             depth: 0,
             windows: 0,
-            looked_at: 0,
+            scanned_samples: 0,
         }
     }
 
-    /// Of an instant vector or a scalar.
+    /// Evaluates an instant vector or scalar expression.
     pub(crate) fn vector(&mut self, expression: &Expr) -> Result<Vector> {
-        if self.depth == DEPTH_MAX {
+        if self.depth == MAX_DEPTH {
             return invalid(format!(
-                "a query must not nest more than {DEPTH_MAX} operators and functions"
+                "a query must not nest more than {MAX_DEPTH} operators and functions"
             ));
         }
         self.depth += 1;
-        let vector = match unwrapped(expression) {
+        let vector = match strip_parens(expression) {
             Expr::NumberLiteral(number) => Vector::unlabelled(vec![Some(number.val); self.steps.count]),
-            Expr::VectorSelector(selector) => self.latest(selector),
+            Expr::VectorSelector(selector) => self.latest_values(selector),
             Expr::Unary(minus) => self.vector(&minus.expr)?.map(|value, _| Some(-value)),
-            Expr::Binary(binary) => self.operate(binary),
+            Expr::Binary(binary) => self.evaluate_binary(binary),
             Expr::Aggregate(aggregation) => self.aggregate(aggregation),
             Expr::Call(call) => self.call(call),
-            other => unserved(format!("`{other}` as a value")),
+            other => unsupported(format!("`{other}` as a value")),
         };
         self.depth -= 1;
         vector
     }
 
-    /// At each step, the value of the one series that there is; else NaN.
+    /// Evaluates an expression as a scalar. At each step the result is the value of the only series present, or NaN if
+    /// there is not exactly one.
     pub(crate) fn scalar(&mut self, expression: &Expr) -> Result<Vec<f64>> {
         let vector = self.vector(expression)?;
         let only = |step: usize| {
-            let mut present = vector.lines().iter().filter_map(|line| line.values[step]);
+            let mut present = vector.series().iter().filter_map(|line| line.values[step]);
             present.next().filter(|_| present.next().is_none()).unwrap_or(f64::NAN)
         };
         Ok((0..self.steps.count).map(only).collect())
     }
 
-    /// Of a range vector at an instant.
+    /// Returns the samples of a range vector in an instant query.
     pub(crate) fn samples(&mut self, expression: &Expr) -> Result<Vec<Series>> {
-        let (selector, length) = ranged(expression)?;
+        let (selector, length) = range_selector(expression)?;
         let selection = self.selection(selector, length)?;
         let selected = (self.read)(&selection)
             .iter()
             .filter(|series| selection.matches(&series.labels));
-        let cut = selected.map(|series| Series {
+        let trimmed = selected.map(|series| Series {
             labels: series.labels.clone(),
-            samples: within(&series.samples, selection.after, selection.until).to_vec(),
+            samples: samples_between(&series.samples, selection.after, selection.until).to_vec(),
         });
-        Ok(cut.filter(|series| !series.samples.is_empty()).collect())
+        Ok(trimmed.filter(|series| !series.samples.is_empty()).collect())
     }
 
-    /// A value for each window of a range vector. Without `kept`, `reduce` needs every sample.
+    /// Computes a value for each window of a range vector. If `method` is `None`, `reduce` needs every sample, so
+    /// nothing is downsampled.
     pub(crate) fn over_windows(
         &mut self,
         expression: &Expr,
-        kept: Option<Kept>,
+        method: Option<DownsampleMethod>,
         reduce: impl Fn(&Window<'_>) -> Option<f64>,
     ) -> Result<Vector> {
-        let (selector, length) = ranged(expression)?;
+        let (selector, length) = range_selector(expression)?;
         let mut selection = self.selection(selector, length)?;
-        if let Some(kept) = kept {
-            selection.thin(kept, Some(length));
+        if let Some(method) = method {
+            selection.downsample(method, Some(length));
         }
         self.windows(&selection, offset(selector)?, length, reduce)
     }
 
-    fn latest(&mut self, selector: &VectorSelector) -> Result<Vector> {
+    fn latest_values(&mut self, selector: &VectorSelector) -> Result<Vector> {
         let mut selection = self.selection(selector, LOOKBACK)?;
-        selection.thin(Kept::Last, None);
-        let length = LOOKBACK.max(selection.thinning.map_or(0, |thinning| thinning.interval));
+        selection.downsample(DownsampleMethod::Last, None);
+        let length = LOOKBACK.max(selection.downsampling.map_or(0, |downsampling| downsampling.interval));
         selection.after -= length - LOOKBACK;
         self.windows(&selection, offset(selector)?, length, |window| {
             Some(window.samples.last()?.1)
@@ -173,16 +177,16 @@ impl<'read, 'series> Evaluation<'read, 'series> {
             .filter(|series| selection.matches(&series.labels))
         {
             self.windows += self.steps.count;
-            if self.windows > WINDOWS_MAX {
-                return Err(PromqlError::TooLarge(WINDOWS_MAX, "selector values in total"));
+            if self.windows > MAX_WINDOWS {
+                return Err(PromqlError::TooLarge(MAX_WINDOWS, "selector values in total"));
             }
             let mut values = Vec::with_capacity(self.steps.count);
             for (step, time) in self.steps.times().enumerate() {
                 let (after, until) = (time - offset - length, time - offset);
-                let samples = within(&series.samples, after, until);
-                self.looked_at += samples.len();
-                if self.looked_at > LOOKED_AT_MAX {
-                    return Err(PromqlError::TooLarge(LOOKED_AT_MAX, "samples in its windows"));
+                let samples = samples_between(&series.samples, after, until);
+                self.scanned_samples += samples.len();
+                if self.scanned_samples > MAX_SCANNED_SAMPLES {
+                    return Err(PromqlError::TooLarge(MAX_SCANNED_SAMPLES, "samples in its windows"));
                 }
                 let window = Window {
                     samples,
@@ -193,7 +197,7 @@ impl<'read, 'series> Evaluation<'read, 'series> {
                 };
                 values.push(if samples.is_empty() { None } else { reduce(&window) });
             }
-            vector.add(Line {
+            vector.add(StepSeries {
                 labels: series.labels.clone(),
                 values,
             })?;

@@ -1,24 +1,24 @@
-//! The functions of instant vectors and scalars.
+//! Functions that take instant vectors and scalars.
 
 use promql_parser::parser::value::ValueType;
 use promql_parser::parser::{Call, Expr};
 use regex::Regex;
 
-use crate::error::{Result, invalid, unserved};
-use crate::evaluation::{Evaluation, unwrapped};
+use crate::error::{Result, invalid, unsupported};
+use crate::evaluation::{Evaluation, strip_parens};
 use crate::selection::{Labels, Selection};
-use crate::statistics::{histogram_quantile, order};
-use crate::vector::{Line, Vector, set, unnamed};
+use crate::statistics::{compare_values, histogram_quantile};
+use crate::vector::{StepSeries, Vector, set_label, without_metric_name};
 
-/// The label with the upper bound of a bucket.
-const BOUND: &str = "le";
-/// `label_replace` can make a label longer with each call.
-const LABEL_BYTES_MAX: usize = 1024;
+/// The label that holds the upper bound of a histogram bucket.
+const BUCKET_LABEL: &str = "le";
+/// Maximum length of a label value, because each `label_replace` call can make it longer.
+const MAX_LABEL_BYTES: usize = 1024;
 
-/// Changes each value by itself, with up to two scalars.
+/// A function that transforms each value independently, with up to two scalar arguments.
 type Function = fn(f64, &[f64]) -> Option<f64>;
 
-fn of_each(name: &str) -> Option<Function> {
+fn elementwise_function(name: &str) -> Option<Function> {
     Some(match name {
         "abs" => |value, _| Some(value.abs()),
         "ceil" => |value, _| Some(value.ceil()),
@@ -30,9 +30,9 @@ fn of_each(name: &str) -> Option<Function> {
         "log10" => |value, _| Some(value.log10()),
         "sgn" => |value, _| Some(if value == 0.0 { value } else { value.signum() }),
         "round" => |value, nearest| {
-            // Dividing by ten is exact where multiplying by a tenth is not.
-            let parts = nearest.first().map_or(1.0, |nearest| nearest.recip());
-            Some((value * parts + 0.5).floor() / parts)
+            // Dividing by ten is exact, whereas multiplying by a tenth is not.
+            let inverse = nearest.first().map_or(1.0, |nearest| nearest.recip());
+            Some((value * inverse + 0.5).floor() / inverse)
         },
         "clamp" => |value, bounds| clamped(value, *bounds.first()?, *bounds.last()?),
         "clamp_min" => |value, bounds| clamped(value, *bounds.first()?, f64::INFINITY),
@@ -48,45 +48,46 @@ fn clamped(value: f64, min: f64, max: f64) -> Option<f64> {
     (min <= max).then(|| value.clamp(min, max))
 }
 
-fn text(expression: &Expr) -> Result<&str> {
-    match unwrapped(expression) {
-        Expr::StringLiteral(text) => Ok(&text.val),
+fn string_literal(expression: &Expr) -> Result<&str> {
+    match strip_parens(expression) {
+        Expr::StringLiteral(literal) => Ok(&literal.val),
         other => invalid(format!("`{other}`: a string is expected")),
     }
 }
 
 fn label_replace(vector: Vector, [target, replacement, source, pattern]: [&str; 4]) -> Result<Vector> {
-    let pattern = Regex::new(&format!("^(?s:{pattern})$")).or_else(|why| invalid(format!("label_replace: {why}")))?;
+    let pattern =
+        Regex::new(&format!("^(?s:{pattern})$")).or_else(|error| invalid(format!("label_replace: {error}")))?;
     if target.is_empty() {
         return invalid("label_replace: the destination label must have a name");
     }
-    let mut lines = vector.into_lines();
+    let mut lines = vector.into_series();
     for line in &mut lines {
-        let Some(found) = pattern.captures(line.labels.get(source).map_or("", String::as_str)) else {
+        let Some(captures) = pattern.captures(line.labels.get(source).map_or("", String::as_str)) else {
             continue;
         };
         let mut value = String::new();
-        found.expand(replacement, &mut value);
-        if value.len() > LABEL_BYTES_MAX {
+        captures.expand(replacement, &mut value);
+        if value.len() > MAX_LABEL_BYTES {
             return invalid(format!(
-                "label_replace: a label must not exceed {LABEL_BYTES_MAX} bytes"
+                "label_replace: a label must not exceed {MAX_LABEL_BYTES} bytes"
             ));
         }
-        set(&mut line.labels, target, &value);
+        set_label(&mut line.labels, target, &value);
     }
-    Vector::of(lines)
+    Vector::from_series(lines)
 }
 
-/// By the values at the last step: only an instant shows the order.
+/// Sorts the series by their values at the last step. The order is visible only in instant queries.
 pub(crate) fn sorted(vector: Vector, descending: bool) -> Result<Vector> {
-    let mut lines = vector.into_lines();
-    let last = |line: &Line| line.values.last().copied().flatten().unwrap_or(f64::NAN);
-    lines.sort_by(|one, other| order(last(one), last(other), descending));
-    Vector::of(lines)
+    let mut lines = vector.into_series();
+    let last = |line: &StepSeries| line.values.last().copied().flatten().unwrap_or(f64::NAN);
+    lines.sort_by(|one, other| compare_values(last(one), last(other), descending));
+    Vector::from_series(lines)
 }
 
 impl Evaluation<'_, '_> {
-    /// The parser has checked the number and the kinds of the arguments.
+    /// Evaluates a function call. The parser has already checked the number and types of the arguments.
     pub(crate) fn call(&mut self, call: &Call) -> Result<Vector> {
         let (name, arguments) = (call.func.name, call.args.args.as_slice());
         if arguments
@@ -95,16 +96,21 @@ impl Evaluation<'_, '_> {
         {
             return self.call_over_windows(call);
         }
-        match (name, arguments, of_each(name)) {
+        match (name, arguments, elementwise_function(name)) {
             ("time", [], _) => Vector::unlabelled(self.steps.times().map(|time| Some(time as f64 / 1000.0)).collect()),
             ("vector", [scalar], _) => self.vector(scalar),
             ("scalar", [vector], _) => Vector::unlabelled(self.scalar(vector)?.into_iter().map(Some).collect()),
             ("sort" | "sort_desc", [vector], _) => sorted(self.vector(vector)?, name == "sort_desc"),
             ("absent", [vector], _) => self.absent(vector),
-            ("histogram_quantile", [share, buckets], _) => self.histogram_quantile(share, buckets),
+            ("histogram_quantile", [quantile, buckets], _) => self.histogram_quantile(quantile, buckets),
             ("label_replace", [vector, target, replacement, source, pattern], _) => {
-                let texts = [text(target)?, text(replacement)?, text(source)?, text(pattern)?];
-                label_replace(self.vector(vector)?, texts)
+                let strings = [
+                    string_literal(target)?,
+                    string_literal(replacement)?,
+                    string_literal(source)?,
+                    string_literal(pattern)?,
+                ];
+                label_replace(self.vector(vector)?, strings)
             }
             (_, [vector, scalars @ ..], Some(function)) => {
                 let mut at_steps = vec![Vec::new(); self.steps.count];
@@ -116,46 +122,46 @@ impl Evaluation<'_, '_> {
                 }
                 self.vector(vector)?.map(|value, step| function(value, &at_steps[step]))
             }
-            _ => unserved(format!("the function {name}")),
+            _ => unsupported(format!("the function {name}")),
         }
     }
 
     fn absent(&mut self, expression: &Expr) -> Result<Vector> {
         let vector = self.vector(expression)?;
-        let labels = match unwrapped(expression) {
-            Expr::VectorSelector(selector) => Selection::new(selector, 0, 0)?.fixed(),
+        let labels = match strip_parens(expression) {
+            Expr::VectorSelector(selector) => Selection::new(selector, 0, 0)?.fixed_labels(),
             _ => Labels::new(),
         };
-        let is_absent = |step: usize| vector.lines().iter().all(|line| line.values[step].is_none());
+        let is_absent = |step: usize| vector.series().iter().all(|line| line.values[step].is_none());
         let values = (0..self.steps.count)
             .map(|step| is_absent(step).then_some(1.0))
             .collect();
-        Vector::of([Line { labels, values }])
+        Vector::from_series([StepSeries { labels, values }])
     }
 
-    fn histogram_quantile(&mut self, share: &Expr, buckets: &Expr) -> Result<Vector> {
-        let (shares, buckets) = (self.scalar(share)?, self.vector(buckets)?);
+    fn histogram_quantile(&mut self, quantile: &Expr, buckets: &Expr) -> Result<Vector> {
+        let (quantiles, buckets) = (self.scalar(quantile)?, self.vector(buckets)?);
         let histograms = buckets.groups(|labels| {
             let mut labels = labels.clone();
-            labels.remove(BOUND);
+            labels.remove(BUCKET_LABEL);
             labels
         });
-        Vector::of(histograms.into_iter().map(|(labels, lines)| {
+        Vector::from_series(histograms.into_iter().map(|(labels, lines)| {
             let bounded = lines
                 .iter()
-                .filter_map(|line| Some((line.labels.get(BOUND)?.parse().ok()?, &line.values)));
+                .filter_map(|line| Some((line.labels.get(BUCKET_LABEL)?.parse().ok()?, &line.values)));
             let mut bounded: Vec<(f64, _)> = bounded.collect();
             bounded.sort_by(|one, other| one.0.total_cmp(&other.0));
-            let values = shares.iter().enumerate().map(|(step, share)| {
+            let values = quantiles.iter().enumerate().map(|(step, quantile)| {
                 let mut buckets = Vec::from_iter(
                     bounded
                         .iter()
                         .filter_map(|(bound, counts)| Some((*bound, counts[step]?))),
                 );
-                (!buckets.is_empty()).then(|| histogram_quantile(&mut buckets, *share))
+                (!buckets.is_empty()).then(|| histogram_quantile(&mut buckets, *quantile))
             });
-            Line {
-                labels: unnamed(labels),
+            StepSeries {
+                labels: without_metric_name(labels),
                 values: values.collect(),
             }
         }))

@@ -1,22 +1,23 @@
-//! PromQL: which samples a query needs, and what it makes of them (docs/metrics.md#promql). Pure.
+//! A PromQL engine. It determines which samples a query needs and evaluates the query over them
+//! (docs/metrics.md#promql). This crate does no I/O.
 //!
-//! All times are milliseconds since 1970. Each part of an expression is evaluated once, for all steps.
+//! All times are milliseconds since 1970. Each subexpression is evaluated once, for all steps together.
 //!
-//! Must not know: where samples are stored, HTTP.
+//! This crate must not depend on sample storage or on HTTP.
 
 mod aggregations;
-mod answer;
 mod error;
 mod evaluation;
 mod functions;
 mod operators;
 mod query;
+mod result;
 mod selection;
 mod statistics;
 mod vector;
 mod windows;
 
-pub use answer::Answer;
 pub use error::PromqlError;
 pub use query::{Query, Steps};
-pub use selection::{Kept, Labels, NAME, Sample, Selection, Series, Thinning};
+pub use result::PromqlResult;
+pub use selection::{DownsampleMethod, Downsampling, Labels, NAME_LABEL, Sample, Selection, Series};

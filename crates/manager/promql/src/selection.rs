@@ -1,74 +1,70 @@
-//! What a selector reads.
+//! Describes the series and samples that a selector reads.
 
 use std::collections::BTreeMap;
 
 use promql_parser::label::{MatchOp, Matcher};
 use promql_parser::parser::{Expr, VectorSelector};
 
-use crate::error::{Result, invalid, unserved};
+use crate::error::{Result, invalid, unsupported};
 
-/// The label that a series has its name in.
-pub const NAME: &str = "__name__";
-/// Between two scrapes.
-const SCRAPE: i64 = 10_000;
-/// A series is thinned to so many samples, once it has twice as many.
-const THINNED_TO: i64 = 2000;
-/// A thinned window keeps so many.
-const IN_WINDOW_MIN: i64 = 4;
+/// The label that holds the metric name.
+pub const NAME_LABEL: &str = "__name__";
+/// Interval between scrapes.
+const SCRAPE_INTERVAL: i64 = 10_000;
+/// Target number of samples per downsampled series. Downsampling starts once a series has twice as many.
+const DOWNSAMPLE_TARGET: i64 = 2000;
+/// Minimum number of samples in a downsampled window.
+const MIN_SAMPLES_PER_WINDOW: i64 = 4;
 
-/// No value is empty: that is the same as no label.
+/// A label set. Values are never empty, because an empty value is the same as an absent label.
 pub type Labels = BTreeMap<String, String>;
-/// A time and a value.
+/// A timestamp and a value.
 pub type Sample = (i64, f64);
 
-/// As it is stored.
+/// A stored time series.
 #[derive(Debug, Clone)]
 pub struct Series {
-    /// With its [`NAME`].
+    /// The labels, including [`NAME_LABEL`].
     pub labels: Labels,
-    /// In the order of their times.
+    /// The samples, sorted by time.
     pub samples: Vec<Sample>,
 }
 
-/// What stands for all samples of an interval.
+/// How downsampling reduces the samples of an interval to one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kept {
-    /// The latest.
+pub enum DownsampleMethod {
     Last,
-    /// The least.
     Min,
-    /// The greatest.
     Max,
-    /// Their mean.
     Mean,
 }
 
-/// One sample for each interval, at its end. The last interval ends with the selection.
+/// Reduces a series to one sample per interval, placed at the end of the interval. The last interval ends where the
+/// selection ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Thinning {
-    /// Milliseconds, above 0.
+pub struct Downsampling {
+    /// Length of an interval in milliseconds, greater than 0.
     pub interval: i64,
-    /// What that sample is.
-    pub kept: Kept,
+    pub method: DownsampleMethod,
 }
 
 /// The samples that a selector needs.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Selection {
     matchers: Vec<Matcher>,
-    /// They are later than this,
+    /// Start of the time range (exclusive).
     pub after: i64,
-    /// and not later than this.
+    /// End of the time range (inclusive).
     pub until: i64,
-    /// Without one, all of them.
-    pub thinning: Option<Thinning>,
+    /// The downsampling to apply. If `None`, all samples are needed.
+    pub downsampling: Option<Downsampling>,
 }
 
 impl Selection {
-    /// From the text of a selector alone.
+    /// Parses a string that contains only a selector.
     ///
     /// # Errors
-    /// When it is something else.
+    /// Fails if the string is anything else.
     pub fn parse(text: &str, after: i64, until: i64) -> Result<Self> {
         match crate::query::parse(text)? {
             Expr::VectorSelector(selector) if selector.offset.is_none() => Self::new(&selector, after, until),
@@ -78,41 +74,43 @@ impl Selection {
 
     pub(crate) fn new(selector: &VectorSelector, after: i64, until: i64) -> Result<Self> {
         if selector.at.is_some() {
-            return unserved("the modifier @");
+            return unsupported("the modifier @");
         }
         if !selector.matchers.or_matchers.is_empty() {
-            return unserved("`or` between matchers");
+            return unsupported("`or` between matchers");
         }
         let name = selector
             .name
             .iter()
-            .map(|name| Matcher::new(MatchOp::Equal, NAME, name));
+            .map(|name| Matcher::new(MatchOp::Equal, NAME_LABEL, name));
         Ok(Self {
             matchers: name.chain(selector.matchers.matchers.iter().cloned()).collect(),
             after,
             until,
-            thinning: None,
+            downsampling: None,
         })
     }
 
-    /// A month of a series is more than anybody waits for, and more than a panel can show.
-    pub(crate) fn thin(&mut self, kept: Kept, window: Option<i64>) {
-        let longest = window.map_or(i64::MAX, |window| window / IN_WINDOW_MIN);
-        // Whole scrapes, so that each interval stands for as many.
-        let interval = ((self.until - self.after) / THINNED_TO).min(longest) / SCRAPE * SCRAPE;
-        self.thinning = (interval > SCRAPE).then_some(Thinning { interval, kept });
+    /// Enables downsampling for a long time range. A month of raw samples is too slow to read and is more than a panel
+    /// can display.
+    pub(crate) fn downsample(&mut self, method: DownsampleMethod, window: Option<i64>) {
+        let max_interval = window.map_or(i64::MAX, |window| window / MIN_SAMPLES_PER_WINDOW);
+        // The interval is a multiple of the scrape interval, so that each interval covers the same number of samples.
+        let interval =
+            ((self.until - self.after) / DOWNSAMPLE_TARGET).min(max_interval) / SCRAPE_INTERVAL * SCRAPE_INTERVAL;
+        self.downsampling = (interval > SCRAPE_INTERVAL).then_some(Downsampling { interval, method });
     }
 
-    /// Whether a series is one of those selected.
+    /// Returns whether a series with these labels is selected.
     #[must_use]
     pub fn matches(&self, labels: &Labels) -> bool {
-        let holds = |matcher: &Matcher| matcher.is_match(labels.get(&matcher.name).map_or("", String::as_str));
-        self.matchers.iter().all(holds)
+        let is_match = |matcher: &Matcher| matcher.is_match(labels.get(&matcher.name).map_or("", String::as_str));
+        self.matchers.iter().all(is_match)
     }
 
-    /// Labels that each selected series has, with a regular expression for the whole value: what an index can look up.
-    /// More series may have them than are selected.
-    pub fn required(&self) -> impl Iterator<Item = (&str, String)> {
+    /// Returns the labels that every selected series must have, each with a regular expression for the entire value.
+    /// These suit an index lookup, but may match more series than the selection does.
+    pub fn required_labels(&self) -> impl Iterator<Item = (&str, String)> {
         let required = self.matchers.iter().filter(|matcher| !matcher.is_match(""));
         required.filter_map(|matcher| match &matcher.op {
             MatchOp::Equal => Some((matcher.name.as_str(), format!("^{}$", regex::escape(&matcher.value)))),
@@ -121,11 +119,11 @@ impl Selection {
         })
     }
 
-    /// The labels to which it gives one value, but for the name.
-    pub(crate) fn fixed(&self) -> Labels {
+    /// Returns the labels that the selector fixes to a single value, except for the metric name.
+    pub(crate) fn fixed_labels(&self) -> Labels {
         let is_fixed = |matcher: &&Matcher| {
-            let is_alone = self.matchers.iter().filter(|other| other.name == matcher.name).count() == 1;
-            is_alone && matcher.op == MatchOp::Equal && matcher.name != NAME && !matcher.value.is_empty()
+            let is_only_matcher = self.matchers.iter().filter(|other| other.name == matcher.name).count() == 1;
+            is_only_matcher && matcher.op == MatchOp::Equal && matcher.name != NAME_LABEL && !matcher.value.is_empty()
         };
         let fixed = self.matchers.iter().filter(is_fixed);
         fixed

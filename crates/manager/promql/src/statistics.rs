@@ -1,11 +1,12 @@
-//! One number for many: across series in aggregations, and across time in the functions `…_over_time`.
+//! Statistics that reduce many values to one: across series in aggregations, and across time in the `…_over_time`
+//! functions.
 
 use std::cmp::Ordering;
 
-/// Takes one value at least, which it may reorder, and the parameter of those that have one.
+/// A function of one or more values, which it may reorder, and of a parameter that only some statistics use.
 pub(crate) type Statistic = fn(&mut [f64], f64) -> f64;
 
-pub(crate) fn named(name: &str) -> Option<Statistic> {
+pub(crate) fn by_name(name: &str) -> Option<Statistic> {
     Some(match name {
         "sum" => |values, _| values.iter().sum(),
         "avg" => |values, _| mean(values),
@@ -29,53 +30,54 @@ fn variance(values: &[f64]) -> f64 {
     values.iter().map(|value| (value - mean).powi(2)).sum::<f64>() / values.len() as f64
 }
 
-/// What a quantile is when its `share` is not between 0 and 1.
-pub(crate) fn beyond(share: f64) -> Option<f64> {
-    (!(0.0..=1.0).contains(&share)).then_some(share * f64::INFINITY)
+/// Returns the result for a quantile whose `phi` is not between 0 and 1, or `None` if `phi` is in range.
+pub(crate) fn out_of_range_quantile(phi: f64) -> Option<f64> {
+    (!(0.0..=1.0).contains(&phi)).then_some(phi * f64::INFINITY)
 }
 
-fn quantile(values: &mut [f64], share: f64) -> f64 {
-    beyond(share).unwrap_or_else(|| {
-        values.sort_unstable_by(|one, other| order(*one, *other, true).reverse());
-        let rank = share * (values.len() - 1) as f64;
+fn quantile(values: &mut [f64], phi: f64) -> f64 {
+    out_of_range_quantile(phi).unwrap_or_else(|| {
+        values.sort_unstable_by(|one, other| compare_values(*one, *other, true).reverse());
+        let rank = phi * (values.len() - 1) as f64;
         values[rank.floor() as usize] * (1.0 - rank.fract()) + values[rank.ceil() as usize] * rank.fract()
     })
 }
 
-/// NaN is last either way.
-pub(crate) fn order(one: f64, other: f64, descending: bool) -> Ordering {
-    let by_size = if descending {
+/// Compares two values. NaN sorts last in both directions.
+pub(crate) fn compare_values(one: f64, other: f64, descending: bool) -> Ordering {
+    let by_value = if descending {
         other.total_cmp(&one)
     } else {
         one.total_cmp(&other)
     };
-    one.is_nan().cmp(&other.is_nan()).then(by_size)
+    one.is_nan().cmp(&other.is_nan()).then(by_value)
 }
 
-/// From the upper bounds of a histogram's buckets, in order, and how much was counted up to each. Within a bucket, values are taken to be spread evenly.
-pub(crate) fn histogram_quantile(buckets: &mut [(f64, f64)], share: f64) -> f64 {
-    if let Some(value) = beyond(share) {
+/// Estimates a quantile from a histogram's buckets, given as upper bounds in ascending order with cumulative counts.
+/// Values are assumed to be evenly distributed within a bucket.
+pub(crate) fn histogram_quantile(buckets: &mut [(f64, f64)], phi: f64) -> f64 {
+    if let Some(value) = out_of_range_quantile(phi) {
         return value;
     }
-    // Rates of buckets are rounded, and may fall where they cannot.
-    let mut most = f64::NEG_INFINITY;
+    // Bucket rates are subject to rounding, so the cumulative counts may decrease. This loop makes them monotonic.
+    let mut max_count = f64::NEG_INFINITY;
     for (_, count) in buckets.iter_mut() {
-        most = most.max(*count);
-        *count = most;
+        max_count = max_count.max(*count);
+        *count = max_count;
     }
-    let [.., (highest, _), (f64::INFINITY, all)] = *buckets else {
+    let [.., (highest, _), (f64::INFINITY, total)] = *buckets else {
         return f64::NAN;
     };
-    let (rank, mut below) = (share * all, None);
+    let (rank, mut below) = (phi * total, None);
     for &(bound, count) in buckets.iter() {
         match below {
-            _ if all == 0.0 => break,
+            _ if total == 0.0 => break,
             _ if bound == f64::INFINITY => return highest,
             _ if count < rank => below = Some((bound, count)),
             None if bound <= 0.0 => return bound,
             _ => {
-                let (start, before) = below.unwrap_or((0.0, 0.0));
-                return start + (bound - start) * ((rank - before) / (count - before));
+                let (start, count_below) = below.unwrap_or((0.0, 0.0));
+                return start + (bound - start) * ((rank - count_below) / (count - count_below));
             }
         }
     }

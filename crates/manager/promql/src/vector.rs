@@ -1,122 +1,123 @@
-//! What an expression is at all steps.
+//! The value of an expression at all steps.
 
 use std::collections::{BTreeMap, HashMap};
 
 use promql_parser::parser::LabelModifier;
 
 use crate::error::{PromqlError, Result};
-use crate::selection::{Labels, NAME};
+use crate::selection::{Labels, NAME_LABEL};
 
-/// Of one vector, 16 bytes each.
-const VALUES_MAX: usize = 2_000_000;
+/// Maximum number of values in one vector. Each takes 16 bytes.
+const MAX_VALUES: usize = 2_000_000;
 
-/// One for each step; none where a series is absent.
+/// One value per step, or `None` where the series is absent.
 pub(crate) type Values = Vec<Option<f64>>;
 
-/// A series at the steps. A scalar is one line without labels.
+/// A series evaluated at each step. A scalar is a single series without labels.
 #[derive(Debug, Clone)]
-pub(crate) struct Line {
+pub(crate) struct StepSeries {
     pub(crate) labels: Labels,
     pub(crate) values: Values,
 }
 
-/// Lines with labels of their own and a value at some step, in the order of their coming.
+/// A set of series in insertion order. Each has unique labels and a value for at least one step.
 #[derive(Debug, Default)]
 pub(crate) struct Vector {
-    lines: Vec<Line>,
-    places: HashMap<Labels, usize>,
+    series: Vec<StepSeries>,
+    index_by_labels: HashMap<Labels, usize>,
 }
 
 impl Vector {
-    pub(crate) fn of(lines: impl IntoIterator<Item = Line>) -> Result<Self> {
+    pub(crate) fn from_series(series: impl IntoIterator<Item = StepSeries>) -> Result<Self> {
         let mut vector = Self::default();
-        lines.into_iter().try_for_each(|line| vector.add(line))?;
+        series.into_iter().try_for_each(|line| vector.add(line))?;
         Ok(vector)
     }
 
     pub(crate) fn unlabelled(values: Values) -> Result<Self> {
-        Self::of([Line {
+        Self::from_series([StepSeries {
             labels: Labels::new(),
             values,
         }])
     }
 
-    /// Lines with the same labels become one, if they take turns.
-    pub(crate) fn add(&mut self, line: Line) -> Result<()> {
+    /// Adds a series. Series with the same labels are merged if they never have a value at the same step.
+    pub(crate) fn add(&mut self, line: StepSeries) -> Result<()> {
         if line.values.iter().all(Option::is_none) {
             return Ok(());
         }
-        if let Some(&place) = self.places.get(&line.labels) {
-            return fill(&mut self.lines[place].values, &line.values, &line.labels);
+        if let Some(&index) = self.index_by_labels.get(&line.labels) {
+            return merge_values(&mut self.series[index].values, &line.values, &line.labels);
         }
-        if (self.lines.len() + 1) * line.values.len() > VALUES_MAX {
-            return Err(PromqlError::TooLarge(VALUES_MAX, "values"));
+        if (self.series.len() + 1) * line.values.len() > MAX_VALUES {
+            return Err(PromqlError::TooLarge(MAX_VALUES, "values"));
         }
-        self.places.insert(line.labels.clone(), self.lines.len());
-        self.lines.push(line);
+        self.index_by_labels.insert(line.labels.clone(), self.series.len());
+        self.series.push(line);
         Ok(())
     }
 
-    pub(crate) fn lines(&self) -> &[Line] {
-        &self.lines
+    pub(crate) fn series(&self) -> &[StepSeries] {
+        &self.series
     }
 
-    pub(crate) fn into_lines(self) -> Vec<Line> {
-        self.lines
+    pub(crate) fn into_series(self) -> Vec<StepSeries> {
+        self.series
     }
 
-    /// Changes each value, knowing its step. What comes of it is not the metric that it was, and loses the name.
-    pub(crate) fn map(self, change: impl Fn(f64, usize) -> Option<f64>) -> Result<Self> {
-        Self::of(self.lines.into_iter().map(|line| Line {
-            labels: unnamed(line.labels),
-            values: mapped(&line.values, &change),
+    /// Applies a function to each value and its step index. The metric name is dropped, because the result is no longer
+    /// the same metric.
+    pub(crate) fn map(self, transform: impl Fn(f64, usize) -> Option<f64>) -> Result<Self> {
+        Self::from_series(self.series.into_iter().map(|line| StepSeries {
+            labels: without_metric_name(line.labels),
+            values: map_values(&line.values, &transform),
         }))
     }
 
-    pub(crate) fn groups(&self, key: impl Fn(&Labels) -> Labels) -> BTreeMap<Labels, Vec<&Line>> {
+    pub(crate) fn groups(&self, key: impl Fn(&Labels) -> Labels) -> BTreeMap<Labels, Vec<&StepSeries>> {
         let mut groups = BTreeMap::<_, Vec<_>>::new();
-        for line in &self.lines {
+        for line in &self.series {
             groups.entry(key(&line.labels)).or_default().push(line);
         }
         groups
     }
 }
 
-/// Puts `more` into the gaps of `values`.
+/// Fills the gaps in `values` with the values in `other`.
 ///
 /// # Errors
-/// Where there is no gap for one: two series go by `labels`.
-pub(crate) fn fill(values: &mut Values, more: &Values, labels: &Labels) -> Result<()> {
-    for (value, more) in values.iter_mut().zip(more) {
-        if more.is_some() && std::mem::replace(value, *more).is_some() {
+/// Fails if both have a value at the same step, which means that two series share `labels`.
+pub(crate) fn merge_values(values: &mut Values, other: &Values, labels: &Labels) -> Result<()> {
+    for (value, other) in values.iter_mut().zip(other) {
+        if other.is_some() && std::mem::replace(value, *other).is_some() {
             return Err(PromqlError::Ambiguous(format!("{labels:?}")));
         }
     }
     Ok(())
 }
 
-pub(crate) fn mapped(values: &Values, change: impl Fn(f64, usize) -> Option<f64>) -> Values {
+pub(crate) fn map_values(values: &Values, transform: impl Fn(f64, usize) -> Option<f64>) -> Values {
     let steps = values.iter().enumerate();
-    steps.map(|(step, value)| change((*value)?, step)).collect()
+    steps.map(|(step, value)| transform((*value)?, step)).collect()
 }
 
-pub(crate) fn unnamed(mut labels: Labels) -> Labels {
-    labels.remove(NAME);
+pub(crate) fn without_metric_name(mut labels: Labels) -> Labels {
+    labels.remove(NAME_LABEL);
     labels
 }
 
-/// The labels that `by` and `on` keep, or that `without` and `ignoring` leave.
-pub(crate) fn narrowed(labels: &Labels, modifier: &LabelModifier) -> Labels {
+/// Returns the labels that `by` and `on` keep, or that `without` and `ignoring` leave.
+pub(crate) fn grouping_labels(labels: &Labels, modifier: &LabelModifier) -> Labels {
     let mut labels = labels.clone();
     labels.retain(|name, _| match modifier {
-        LabelModifier::Include(named) => named.labels.contains(name),
-        LabelModifier::Exclude(named) => name != NAME && !named.labels.contains(name),
+        LabelModifier::Include(listed) => listed.labels.contains(name),
+        LabelModifier::Exclude(listed) => name != NAME_LABEL && !listed.labels.contains(name),
     });
     labels
 }
 
-/// An empty value is no label.
-pub(crate) fn set(labels: &mut Labels, name: &str, value: &str) {
+/// Sets a label, or removes it if the value is empty.
+pub(crate) fn set_label(labels: &mut Labels, name: &str, value: &str) {
     match value {
         "" => labels.remove(name),
         _ => labels.insert(name.to_owned(), value.to_owned()),

@@ -1,34 +1,34 @@
-//! The functions of range vectors: `rate` and its kin, and those called `…_over_time`.
+//! Functions that take range vectors, such as `rate` and the `…_over_time` functions.
 
 use promql_parser::parser::Call;
 use promql_parser::parser::value::ValueType;
 
-use crate::error::{Result, unserved};
+use crate::error::{Result, unsupported};
 use crate::evaluation::{Evaluation, Window};
-use crate::selection::{Kept, Sample};
+use crate::selection::{DownsampleMethod, Sample};
 use crate::statistics;
 use crate::vector::Vector;
 
-/// Takes the scalar argument of those that have one.
+/// A function of a window and of a scalar argument that only some functions use.
 type Function = Box<dyn Fn(&Window<'_>, f64) -> Option<f64>>;
 
-fn named(name: &str) -> Option<Function> {
+fn by_name(name: &str) -> Option<Function> {
     let plain: fn(&Window<'_>, f64) -> Option<f64> = match name {
-        "rate" => |window, _| Some(window.growth(true)? / seconds(window.until - window.after)),
-        "increase" => |window, _| window.growth(true),
-        "delta" => |window, _| window.growth(false),
+        "rate" => |window, _| Some(window.extrapolated_delta(true)? / seconds(window.until - window.after)),
+        "increase" => |window, _| window.extrapolated_delta(true),
+        "delta" => |window, _| window.extrapolated_delta(false),
         "irate" => |window, _| {
             let [before, last] = *window.samples.last_chunk()?;
-            Some(counted(before.1, last.1) / seconds(last.0 - before.0))
+            Some(counter_increase(before.1, last.1) / seconds(last.0 - before.0))
         },
         "idelta" => |window, _| window.samples.last_chunk().map(|[before, last]| last.1 - before.1),
         "changes" => |window, _| Some(window.pairs().filter(|(before, next)| next != before).count() as f64),
         "resets" => |window, _| Some(window.pairs().filter(|(before, next)| next < before).count() as f64),
-        "deriv" => |window, _| Some(window.trend()?.0),
-        "predict_linear" => |window, ahead| window.trend().map(|(slope, now)| now + slope * ahead),
+        "deriv" => |window, _| Some(window.linear_regression()?.0),
+        "predict_linear" => |window, ahead| window.linear_regression().map(|(slope, now)| now + slope * ahead),
         "last_over_time" => |window, _| Some(window.samples.last()?.1),
         _ => {
-            let statistic = statistics::named(name.strip_suffix("_over_time")?)?;
+            let statistic = statistics::by_name(name.strip_suffix("_over_time")?)?;
             return Some(Box::new(move |window, parameter| {
                 let mut values: Vec<f64> = window.samples.iter().map(|(_, value)| *value).collect();
                 Some(statistic(&mut values, parameter))
@@ -38,15 +38,16 @@ fn named(name: &str) -> Option<Function> {
     Some(Box::new(plain))
 }
 
-/// What may stand for many samples without changing what a function means. A peak must not be thinned away.
-fn kept_for(name: &str) -> Option<Kept> {
+/// Returns the downsampling method that preserves the meaning of a function, if there is one. Downsampling must not
+/// remove peaks.
+fn downsample_method(name: &str) -> Option<DownsampleMethod> {
     match name {
         "rate" | "increase" | "delta" | "deriv" | "predict_linear" | "last_over_time" | "present_over_time" => {
-            Some(Kept::Last)
+            Some(DownsampleMethod::Last)
         }
-        "min_over_time" => Some(Kept::Min),
-        "max_over_time" => Some(Kept::Max),
-        "avg_over_time" => Some(Kept::Mean),
+        "min_over_time" => Some(DownsampleMethod::Min),
+        "max_over_time" => Some(DownsampleMethod::Max),
+        "avg_over_time" => Some(DownsampleMethod::Mean),
         _ => None,
     }
 }
@@ -55,8 +56,8 @@ fn seconds(milliseconds: i64) -> f64 {
     milliseconds as f64 / 1000.0
 }
 
-/// A counter that falls has begun anew.
-fn counted(before: f64, next: f64) -> f64 {
+/// Returns the increase between two counter values. A decrease means that the counter was reset.
+fn counter_increase(before: f64, next: f64) -> f64 {
     if next < before { next } else { next - before }
 }
 
@@ -65,32 +66,33 @@ impl Window<'_> {
         self.samples.windows(2).map(|pair| (pair[0].1, pair[1].1))
     }
 
-    /// Over the whole window: what the samples show goes on to its edges, unless the series begins or ends before them.
-    fn growth(&self, is_counter: bool) -> Option<f64> {
+    /// Returns the change over the entire window. The sampled change is extrapolated to the window's edges, unless the
+    /// series starts or ends inside the window.
+    fn extrapolated_delta(&self, is_counter: bool) -> Option<f64> {
         let [first, .., last] = *self.samples else { return None };
-        let growth = match is_counter {
-            true => self.pairs().map(|(before, next)| counted(before, next)).sum(),
+        let delta = match is_counter {
+            true => self.pairs().map(|(before, next)| counter_increase(before, next)).sum(),
             false => last.1 - first.1,
         };
-        let seen = seconds(last.0 - first.0);
-        let usual = seen / (self.samples.len() - 1) as f64;
-        let beyond = |gap: i64| {
-            if seconds(gap) < 1.1 * usual {
+        let sampled_secs = seconds(last.0 - first.0);
+        let average_interval = sampled_secs / (self.samples.len() - 1) as f64;
+        let extrapolate = |gap: i64| {
+            if seconds(gap) < 1.1 * average_interval {
                 seconds(gap)
             } else {
-                usual / 2.0
+                average_interval / 2.0
             }
         };
-        let mut before = beyond(first.0 - self.after);
-        if is_counter && growth > 0.0 && first.1 >= 0.0 {
-            // It never was below zero.
-            before = before.min(seen * first.1 / growth);
+        let mut before = extrapolate(first.0 - self.after);
+        if is_counter && delta > 0.0 && first.1 >= 0.0 {
+            // A counter cannot be extrapolated below zero.
+            before = before.min(sampled_secs * first.1 / delta);
         }
-        Some(growth * (before + seen + beyond(self.until - last.0)) / seen)
+        Some(delta * (before + sampled_secs + extrapolate(self.until - last.0)) / sampled_secs)
     }
 
-    /// The straight line of least squares: its slope a second, and its value at the time of the step.
-    fn trend(&self) -> Option<(f64, f64)> {
+    /// Fits a least-squares line. Returns its slope per second and its value at the time of the step.
+    fn linear_regression(&self) -> Option<(f64, f64)> {
         let count = Some(self.samples.len() as f64).filter(|count| *count > 1.0)?;
         let time = |sample: &Sample| seconds(sample.0 - self.time);
         let mean = |of: &dyn Fn(&Sample) -> f64| self.samples.iter().map(of).sum::<f64>() / count;
@@ -102,18 +104,18 @@ impl Window<'_> {
 }
 
 impl Evaluation<'_, '_> {
-    /// A call that has a range vector among its arguments.
+    /// Evaluates a call that has a range vector argument.
     pub(crate) fn call_over_windows(&mut self, call: &Call) -> Result<Vector> {
         let (name, arguments) = (call.func.name, &call.args.args);
-        let of_kind = |kind| arguments.iter().find(|argument| argument.value_type() == kind);
-        let (Some(function), Some(range)) = (named(name), of_kind(ValueType::Matrix)) else {
-            return unserved(format!("the function {name}"));
+        let argument_of_type = |kind| arguments.iter().find(|argument| argument.value_type() == kind);
+        let (Some(function), Some(range)) = (by_name(name), argument_of_type(ValueType::Matrix)) else {
+            return unsupported(format!("the function {name}"));
         };
-        let parameters = match of_kind(ValueType::Scalar) {
+        let parameters = match argument_of_type(ValueType::Scalar) {
             Some(parameter) => self.scalar(parameter)?,
             None => vec![f64::NAN; self.steps.count],
         };
-        let vector = self.over_windows(range, kept_for(name), |window| {
+        let vector = self.over_windows(range, downsample_method(name), |window| {
             function(window, parameters[window.step])
         })?;
         match name {

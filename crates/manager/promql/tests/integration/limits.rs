@@ -1,6 +1,6 @@
-//! What is refused, and what is read of a long time.
+//! Tests for unsupported features, query limits and the downsampling of long time ranges.
 
-use conclave_promql::{Kept, NAME, Query, Series, Steps, Thinning};
+use conclave_promql::{DownsampleMethod, Downsampling, NAME_LABEL, Query, Series, Steps};
 use proptest::prelude::*;
 
 const HOUR: i64 = 3_600_000;
@@ -11,7 +11,7 @@ fn hours(count: i64) -> Steps {
 
 fn series(count: usize, samples: i64) -> Vec<Series> {
     let one = |number: usize| Series {
-        labels: [(NAME.into(), "a".into()), ("b".into(), number.to_string())].into(),
+        labels: [(NAME_LABEL.into(), "a".into()), ("b".into(), number.to_string())].into(),
         samples: (0..samples)
             .map(|sample| (1000 * HOUR + sample * 10_000, sample as f64))
             .collect(),
@@ -20,8 +20,8 @@ fn series(count: usize, samples: i64) -> Vec<Series> {
 }
 
 #[test]
-fn what_is_not_served_is_refused_by_name() {
-    for (text, named) in [
+fn unsupported_features_are_rejected_by_name() {
+    for (text, expected) in [
         ("rate(a[5m:1m])", "a subquery is not supported"),
         ("a @ 5", "the modifier @ is not supported"),
         ("count_values('b', a)", "count_values is not supported"),
@@ -41,13 +41,13 @@ fn what_is_not_served_is_refused_by_name() {
         ("a[1m]", "apply a function"),
         ("sum(", "in `sum(`"),
     ] {
-        let refusal = Query::parse(text, hours(1)).unwrap_err().to_string();
-        assert!(refusal.contains(named), "{text}: {refusal}");
+        let error = Query::parse(text, hours(1)).unwrap_err().to_string();
+        assert!(error.contains(expected), "{text}: {error}");
     }
 }
 
 #[test]
-fn the_deepest_texts_fit_the_stack_of_a_thread() {
+fn deeply_nested_queries_do_not_overflow_the_stack() {
     for (before, after) in [
         ("(", ")"),
         ("-", ""),
@@ -59,9 +59,9 @@ fn the_deepest_texts_fit_the_stack_of_a_thread() {
     ] {
         let times = 2040 / (before.len() + after.len());
         let text = format!("abs({}a{})", before.repeat(times), after.repeat(times));
-        let refusal = Query::parse(&text, hours(1)).err().map(|refusal| refusal.to_string());
+        let error = Query::parse(&text, hours(1)).err().map(|error| error.to_string());
         assert!(
-            refusal.is_none_or(|refusal| refusal.contains("must not nest more than")),
+            error.is_none_or(|error| error.contains("must not nest more than")),
             "{before}"
         );
     }
@@ -74,17 +74,17 @@ fn the_deepest_texts_fit_the_stack_of_a_thread() {
 }
 
 #[test]
-fn too_much_is_refused() {
-    let refusal = |text, read| {
+fn queries_over_limits_are_rejected() {
+    let error = |text, data| {
         Query::parse(text, hours(100))
             .unwrap()
-            .evaluate(&[read])
+            .evaluate(&[data])
             .unwrap_err()
             .to_string()
     };
-    assert!(refusal("last_over_time(a[1y])", series(2001, 1)).contains("2000000 values"));
-    assert!(refusal("last_over_time(a[1y])", series(9, 36_000)).contains("samples in its windows"));
-    assert!(refusal("a or (a or (a or (a or a)))", series(900, 1)).contains("selector values in total"));
+    assert!(error("last_over_time(a[1y])", series(2001, 1)).contains("2000000 values"));
+    assert!(error("last_over_time(a[1y])", series(9, 36_000)).contains("samples in its windows"));
+    assert!(error("a or (a or (a or (a or a)))", series(900, 1)).contains("selector values in total"));
     let many = Vec::from_iter((0..21).map(|number| format!("a{number}"))).join("+");
     assert!(
         Query::parse(&many, hours(1))
@@ -101,20 +101,20 @@ fn too_much_is_refused() {
 }
 
 #[test]
-fn a_long_time_is_thinned_as_far_as_each_function_allows() {
-    let thinning = |text, count| Query::parse(text, hours(count)).unwrap().selections()[0].thinning;
+fn long_ranges_are_downsampled_as_each_function_allows() {
+    let downsampling = |text, count| Query::parse(text, hours(count)).unwrap().selections()[0].downsampling;
     let by = |seconds: i64, kept| {
-        Some(Thinning {
+        Some(Downsampling {
             interval: seconds * 1000,
-            kept,
+            method: kept,
         })
     };
-    assert_eq!(thinning("a", 11), None);
-    assert_eq!(thinning("a", 24), by(40, Kept::Last));
-    assert_eq!(thinning("rate(a[1h])", 168), by(300, Kept::Last));
-    assert_eq!(thinning("max_over_time(a[5m])", 168), by(70, Kept::Max));
-    assert_eq!(thinning("rate(a[1m])", 168), None);
-    assert_eq!(thinning("count_over_time(a[1h])", 168), None);
+    assert_eq!(downsampling("a", 11), None);
+    assert_eq!(downsampling("a", 24), by(40, DownsampleMethod::Last));
+    assert_eq!(downsampling("rate(a[1h])", 168), by(300, DownsampleMethod::Last));
+    assert_eq!(downsampling("max_over_time(a[5m])", 168), by(70, DownsampleMethod::Max));
+    assert_eq!(downsampling("rate(a[1m])", 168), None);
+    assert_eq!(downsampling("count_over_time(a[1h])", 168), None);
 }
 
 fn expressions() -> impl Strategy<Value = String> {
@@ -124,18 +124,18 @@ fn expressions() -> impl Strategy<Value = String> {
         let operators = r"(\+|/|\^|> bool|==|or|unless|\* on \(\) group_left \(b\)|- ignoring \(b\))";
         prop_oneof![
             (calls, prop::collection::vec(inner.clone(), 1..3)).prop_map(|(name, arguments)| format!("{name}({})", arguments.join(","))),
-            (inner.clone(), operators, inner).prop_map(|(left, sign, right)| format!("({left}) {sign} ({right})")),
+            (inner.clone(), operators, inner).prop_map(|(left, operator, right)| format!("({left}) {operator} ({right})")),
         ]
     })
 }
 
 proptest! {
     #[test]
-    fn any_expression_has_an_answer_or_a_reason(text in expressions()) {
+    fn arbitrary_expression_returns_result_or_error(text in expressions()) {
         let steps = Steps::between(1000 * HOUR, 1000 * HOUR + 90_000, 9000).unwrap();
         match Query::parse(&text, steps).and_then(|query| query.evaluate(&vec![series(3, 9); query.selections().len()])) {
-            Ok(answer) => assert_eq!(serde_json::to_value(answer).unwrap()["resultType"], "matrix"),
-            Err(refusal) => assert!(!refusal.to_string().is_empty()),
+            Ok(result) => assert_eq!(serde_json::to_value(result).unwrap()["resultType"], "matrix"),
+            Err(error) => assert!(!error.to_string().is_empty()),
         }
     }
 }

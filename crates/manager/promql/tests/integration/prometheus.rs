@@ -1,27 +1,28 @@
-//! A real Prometheus has the same samples, and gives the same answers.
+//! Compares query results with those of a real Prometheus server that has the same samples.
 
 use std::fmt::Write;
 use std::process::{Child, Command, Stdio};
 
-use conclave_promql::{NAME, Query, Series, Steps};
+use conclave_promql::{NAME_LABEL, Query, Series, Steps};
 use conclave_testkit::{free_port, wait_until};
 use serde_json::Value;
 
 const START: i64 = 1_700_000_000_000;
 const SCRAPES: i64 = 180;
 
-/// Half an hour of three nodes. The second begins anew, and the third is away for three minutes.
-fn stored() -> Vec<Series> {
+/// Returns half an hour of samples from three nodes. The second node restarts, and the third is down for three minutes.
+fn sample_series() -> Vec<Series> {
     let mut all = Vec::new();
     for (node, instance) in (0_i64..).zip(["a", "b", "c"]) {
         let mut add = |name: &str, label: Option<(&str, &str)>, value: &dyn Fn(i64) -> f64| {
-            let labels = [(NAME, name), ("instance", instance)].into_iter().chain(label);
+            let labels = [(NAME_LABEL, name), ("instance", instance)].into_iter().chain(label);
             let scrapes = (0..SCRAPES).filter(|scrape| node != 2 || !(60..78).contains(scrape));
             all.push(Series {
                 labels: labels
                     .map(|(name, value)| (name.to_owned(), value.to_owned()))
                     .collect(),
-                // Never at a whole second: versions differ on whether a window has its beginning.
+                // Samples never fall on a whole second, because Prometheus versions differ on whether a window includes
+                // its start.
                 samples: scrapes
                     .map(|scrape| (START + scrape * 10_000 + 250 + scrape * 7 % 5 * 125, value(scrape)))
                     .collect(),
@@ -39,13 +40,13 @@ fn stored() -> Vec<Series> {
         add("level", None, &|scrape| {
             ((scrape * (node + 3)) as f64 / 17.0 + node as f64).sin() * 40.0
         });
-        for (code, share) in [("200", 9.0), ("500", 0.5)] {
+        for (code, weight) in [("200", 9.0), ("500", 0.5)] {
             add("requests", Some(("code", code)), &|scrape| {
-                age(scrape).powf(1.1 + node as f64 / 10.0) * share
+                age(scrape).powf(1.1 + node as f64 / 10.0) * weight
             });
         }
-        for (bound, share) in [("0.1", 3.0), ("1", 8.0 - node as f64), ("10", 9.0), ("+Inf", 10.0)] {
-            add("took_bucket", Some(("le", bound)), &|scrape| age(scrape) * share);
+        for (bound, weight) in [("0.1", 3.0), ("1", 8.0 - node as f64), ("10", 9.0), ("+Inf", 10.0)] {
+            add("took_bucket", Some(("le", bound)), &|scrape| age(scrape) * weight);
         }
     }
     all
@@ -54,30 +55,33 @@ fn stored() -> Vec<Series> {
 struct Prometheus {
     child: Child,
     url: String,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Prometheus {
     fn start(all: &[Series]) -> Self {
-        let (folder, mut text) = (tempfile::tempdir().expect("a temporary folder"), String::new());
+        let (dir, mut text) = (
+            tempfile::tempdir().expect("failed to create a temporary directory"),
+            String::new(),
+        );
         for series in all {
-            let labels = series.labels.iter().filter(|(name, _)| *name != NAME);
+            let labels = series.labels.iter().filter(|(name, _)| *name != NAME_LABEL);
             let labels = Vec::from_iter(labels.map(|(name, value)| format!("{name}={value:?}"))).join(",");
             for (time, value) in &series.samples {
                 writeln!(
                     text,
                     "{}{{{labels}}} {value} {}",
-                    series.labels[NAME],
+                    series.labels[NAME_LABEL],
                     *time as f64 / 1000.0
                 )
-                .expect("a text grows");
+                .expect("writing to a String cannot fail");
             }
         }
-        std::fs::write(folder.path().join("samples"), text + "# EOF\n").expect("the samples are written");
-        std::fs::write(folder.path().join("empty.yml"), "").expect("the configuration is written");
+        std::fs::write(dir.path().join("samples"), text + "# EOF\n").expect("the samples are written");
+        std::fs::write(dir.path().join("empty.yml"), "").expect("the configuration is written");
         let loaded = Command::new("promtool")
             .args(["tsdb", "create-blocks-from", "openmetrics", "samples", "data"])
-            .current_dir(&folder)
+            .current_dir(&dir)
             .output();
         let loaded = loaded.expect("the package prometheus is installed");
         assert!(loaded.status.success(), "{loaded:?}");
@@ -90,21 +94,21 @@ impl Prometheus {
                 "--web.listen-address",
                 &address,
             ])
-            .current_dir(&folder)
+            .current_dir(&dir)
             .stderr(Stdio::null())
             .spawn();
         let started = Self {
             child: child.expect("Prometheus starts"),
             url: format!("http://{address}/api/v1"),
-            _folder: folder,
+            _dir: dir,
         };
-        wait_until("Prometheus' start", || {
-            started.ask("query", &["query=1".into()])["status"] == "success"
+        wait_until("Prometheus startup", || {
+            started.request("query", &["query=1".into()])["status"] == "success"
         });
         started
     }
 
-    fn ask(&self, path: &str, form: &[String]) -> Value {
+    fn request(&self, path: &str, form: &[String]) -> Value {
         let mut curl = Command::new("curl");
         curl.args([
             "--silent",
@@ -121,11 +125,11 @@ impl Prometheus {
 
 impl Drop for Prometheus {
     fn drop(&mut self) {
-        let _ended = self.child.kill().and_then(|()| self.child.wait());
+        let _exited = self.child.kill().and_then(|()| self.child.wait());
     }
 }
 
-/// The first place at which two answers differ by more than rounding.
+/// Returns the first difference between two results that is larger than a rounding error.
 fn difference(ours: &Value, theirs: &Value) -> Option<String> {
     let number = |value: &Value| value.as_str()?.parse::<f64>().ok();
     match (ours, theirs, number(ours).zip(number(theirs))) {
@@ -145,16 +149,16 @@ fn difference(ours: &Value, theirs: &Value) -> Option<String> {
 }
 
 #[test]
-fn answers_are_those_of_prometheus() {
-    let all = stored();
+fn results_match_prometheus() {
+    let all = sample_series();
     let prometheus = Prometheus::start(&all);
     let (start, end, at) = (START / 1000 - 60, START / 1000 + 1900, START / 1000 + 1030);
-    let mut faults = Vec::new();
+    let mut mismatches = Vec::new();
     for text in include_str!("../expressions.txt")
         .lines()
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
     {
-        let (text, is_refused) = text
+        let (text, is_rejected) = text
             .strip_prefix("refused: ")
             .map_or((text, false), |text| (text, true));
         for (path, steps, mut form) in [
@@ -166,17 +170,17 @@ fn answers_are_those_of_prometheus() {
             ),
         ] {
             form.push(format!("query={text}"));
-            let mut theirs = prometheus.ask(path, &form);
+            let mut theirs = prometheus.request(path, &form);
             let ours = Query::parse(text, steps)
                 .and_then(|query| query.evaluate(&vec![all.clone(); query.selections().len()]));
             let Ok(ours) = ours else {
-                let is_expected = theirs["status"] == "error" && (is_refused || text.ends_with(']'));
-                faults.extend((!is_expected).then(|| format!("{path} {text}: {ours:?}")));
+                let is_expected = theirs["status"] == "error" && (is_rejected || text.ends_with(']'));
+                mismatches.extend((!is_expected).then(|| format!("{path} {text}: {ours:?}")));
                 continue;
             };
             let mut ours = serde_json::to_value(ours).unwrap();
             for data in [&mut ours, &mut theirs["data"]] {
-                // No other order is promised.
+                // The order of series is only defined for the sort functions.
                 if data["resultType"] == "vector" && !text.starts_with("sort") {
                     data["result"]
                         .as_array_mut()
@@ -185,11 +189,12 @@ fn answers_are_those_of_prometheus() {
                 }
             }
             assert!(
-                !is_refused && (path == "query" || ours["result"][0].is_object() || text.contains("nothing")),
-                "{text} shows nothing"
+                !is_rejected && (path == "query" || ours["result"][0].is_object() || text.contains("nothing")),
+                "{text} returns no data"
             );
-            faults.extend(difference(&ours, &theirs["data"]).map(|difference| format!("{path} {text}: {difference}")));
+            mismatches
+                .extend(difference(&ours, &theirs["data"]).map(|difference| format!("{path} {text}: {difference}")));
         }
     }
-    assert!(faults.is_empty(), "{}", faults.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }

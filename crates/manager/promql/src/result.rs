@@ -1,4 +1,4 @@
-//! A result as Prometheus' API shows it.
+//! Query results in the format of the Prometheus HTTP API.
 
 use serde::{Serialize, Serializer};
 
@@ -6,35 +6,35 @@ use crate::query::Steps;
 use crate::selection::{Labels, Sample, Series};
 use crate::vector::Vector;
 
-/// Serializes as the `data` of an answer.
+/// A query result. It serializes as the `data` field of a response.
 #[derive(Debug, Serialize)]
-pub struct Answer(Data);
+pub struct PromqlResult(Data);
 
 #[derive(Debug, Serialize)]
 #[serde(tag = "resultType", content = "result", rename_all = "lowercase")]
 enum Data {
-    Scalar(Shown),
-    Vector(Vec<Instant>),
-    Matrix(Vec<Range>),
+    Scalar(JsonSample),
+    Vector(Vec<InstantSeries>),
+    Matrix(Vec<RangeSeries>),
 }
 
 #[derive(Debug, Serialize)]
-struct Instant {
+struct InstantSeries {
     metric: Labels,
-    value: Shown,
+    value: JsonSample,
 }
 
 #[derive(Debug, Serialize)]
-struct Range {
+struct RangeSeries {
     metric: Labels,
-    values: Vec<Shown>,
+    values: Vec<JsonSample>,
 }
 
-/// Seconds, and the value as a text: JSON has no NaN.
+/// A sample that serializes as a time in seconds and a string value. The value is a string because JSON has no NaN.
 #[derive(Debug)]
-struct Shown(Sample);
+struct JsonSample(Sample);
 
-impl Serialize for Shown {
+impl Serialize for JsonSample {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let (time, value) = self.0;
         let text = match value {
@@ -49,9 +49,9 @@ impl Serialize for Shown {
     }
 }
 
-impl Answer {
-    pub(crate) fn of(vector: Vector, is_scalar: bool, steps: Steps) -> Self {
-        let series = vector.into_lines().into_iter().map(|line| Series {
+impl PromqlResult {
+    pub(crate) fn from_vector(vector: Vector, is_scalar: bool, steps: Steps) -> Self {
+        let series = vector.into_series().into_iter().map(|line| Series {
             labels: line.labels,
             samples: steps
                 .times()
@@ -60,11 +60,11 @@ impl Answer {
                 .collect(),
         });
         if !steps.is_instant() {
-            return Self::of_samples(series.collect());
+            return Self::from_samples(series.collect());
         }
         let mut instants = series.filter_map(|series| {
-            Some(Instant {
-                value: Shown(*series.samples.first()?),
+            Some(InstantSeries {
+                value: JsonSample(*series.samples.first()?),
                 metric: series.labels,
             })
         });
@@ -72,17 +72,17 @@ impl Answer {
             true => Data::Scalar(
                 instants
                     .next()
-                    .map_or(Shown((steps.start, f64::NAN)), |only| only.value),
+                    .map_or(JsonSample((steps.start, f64::NAN)), |only| only.value),
             ),
             false => Data::Vector(instants.collect()),
         })
     }
 
-    pub(crate) fn of_samples(mut series: Vec<Series>) -> Self {
+    pub(crate) fn from_samples(mut series: Vec<Series>) -> Self {
         series.sort_by(|one, other| one.labels.cmp(&other.labels));
-        let ranges = series.into_iter().map(|series| Range {
+        let ranges = series.into_iter().map(|series| RangeSeries {
             metric: series.labels,
-            values: series.samples.into_iter().map(Shown).collect(),
+            values: series.samples.into_iter().map(JsonSample).collect(),
         });
         Self(Data::Matrix(ranges.collect()))
     }
