@@ -1,4 +1,4 @@
-//! Keeps who has changed what, as the requests come.
+//! Writes an audit log record for each request that changes something.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,41 +11,43 @@ use conclave_store::{AuditRecord, Store};
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
-use crate::guard::Caller;
-use crate::table::Access;
+use crate::caller::Caller;
+use crate::route_table::Access;
 
-/// What executions do all the time has records of its own.
-const OF_EXECUTIONS: [&str; 3] = ["event_create", "functions_evaluate", "operations"];
-/// Fields by which answers name what was made.
-const NAMES: [&str; 4] = ["id", "name", "username", "key"];
+/// Permissions of routes that executions call constantly. These calls are recorded elsewhere and are not audited.
+const UNAUDITED_PERMISSIONS: [&str; 3] = ["event_create", "functions_evaluate", "operations"];
+/// Response fields that can identify a created resource.
+const ID_FIELDS: [&str; 4] = ["id", "name", "username", "key"];
 
-/// A node that was just taken out has no database any more, and still has to say that it is out.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout for writing a record. A node that was just removed from the cluster has no database any more, but must still
+/// send its response.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A record that lacks the answer.
-pub(crate) struct Pending(AuditRecord);
+/// An audit record that is waiting for the response status.
+pub(crate) struct PendingAuditRecord(AuditRecord);
 
-impl Pending {
-    /// What is to be kept of a request to the route of this path; nothing when it only reads.
-    pub(crate) fn of(parts: &Parts, path: &str, access: Access, caller: &Caller) -> Option<Self> {
+impl PendingAuditRecord {
+    /// Builds the record for a request to the route with this path. Returns `None` for requests that are not audited,
+    /// such as reads.
+    pub(crate) fn for_request(parts: &Parts, path: &str, access: Access, caller: &Caller) -> Option<Self> {
         let permission = match access {
             Access::Permission(name) | Access::Handler(name, _) => name,
             Access::Open | Access::Login => "",
         };
-        // Searches and queries are asked by POST.
-        let reads = parts.method.is_safe()
+        // Searches and queries use POST but only read.
+        let is_read = parts.method.is_safe()
             || path.starts_with("/searches/")
             || path.contains("/query")
-            || OF_EXECUTIONS.contains(&permission);
+            || UNAUDITED_PERMISSIONS.contains(&permission);
         let execution = caller.principal.execution.as_ref().map(|(id, _)| *id);
-        if reads || execution.is_some() && permission == "node_instance_update" {
+        if is_read || execution.is_some() && permission == "node_instance_update" {
             return None;
         }
         let mut identifier = json!({});
-        if let Some(id) = named(path, parts.uri.path()) {
+        if let Some(id) = last_path_parameter(path, parts.uri.path()) {
             identifier["id"] = id.into();
         }
-        if let Some(tenant) = caller.tenant_named() {
+        if let Some(tenant) = caller.optional_tenant() {
             identifier["tenant_name"] = tenant.into();
         }
         Some(Self(AuditRecord {
@@ -60,16 +62,17 @@ impl Pending {
         }))
     }
 
-    /// Keeps the record with the answer, which passes untouched. What is done is done: where it can't be kept, the log has it.
-    pub(crate) async fn keep(mut self, store: &Store, response: Response) -> Response {
+    /// Completes the record from the response, stores it, and returns the response unchanged. The change has already
+    /// been made, so a record that cannot be stored is written to the manager log instead.
+    pub(crate) async fn write(mut self, store: &Store, response: Response) -> Response {
         self.0.status = response.status().as_u16();
         let (parts, mut body) = response.into_parts();
-        // What was just made is named by the answer alone. A body whose size is known is in memory already.
+        // Only the response identifies a newly created resource. A body with a known size is already in memory.
         if self.0.identifier.get("id").is_none() && parts.status.is_success() && body.size_hint().exact().is_some() {
             match to_bytes(body, usize::MAX).await {
                 Ok(bytes) => {
-                    let made: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-                    if let Some(name) = NAMES.iter().find_map(|field| made[field].as_str()) {
+                    let created: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+                    if let Some(name) = ID_FIELDS.iter().find_map(|field| created[field].as_str()) {
                         self.0.identifier["id"] = name.into();
                     }
                     body = Body::from(bytes);
@@ -77,7 +80,7 @@ impl Pending {
                 Err(error) => body = Body::from_stream(futures::stream::once(async { Err::<Vec<u8>, _>(error) })),
             }
         }
-        let why = match tokio::time::timeout(PATIENCE, store.audit_add(&self.0)).await {
+        let why = match tokio::time::timeout(WRITE_TIMEOUT, store.audit_add(&self.0)).await {
             Ok(Ok(())) => None,
             Ok(Err(error)) => Some(error.to_string()),
             Err(_) => Some("timed out waiting for the database".to_owned()),
@@ -91,7 +94,7 @@ impl Pending {
 
 fn operation(method: &Method, path: &str) -> &'static str {
     match *method {
-        // Members come and go; the tenant or group stays.
+        // Adding or removing a member updates the tenant or group; it does not create or delete it.
         _ if ["/tenants/users", "/tenants/user-groups", "/user-groups/users"].contains(&path) => "update",
         Method::DELETE => "delete",
         Method::PUT if path.ends_with('}') => "create",
@@ -100,10 +103,10 @@ fn operation(method: &Method, path: &str) -> &'static str {
     }
 }
 
-/// What stands in a request's path where the route's has braces.
-fn named(path: &str, asked: &str) -> Option<String> {
-    // The request's may begin with a version.
-    let mut parts = path.rsplit('/').zip(asked.rsplit('/'));
+/// Returns the value of the route's last path parameter in the request path.
+fn last_path_parameter(path: &str, request_path: &str) -> Option<String> {
+    // Compare from the end, because the request path may start with a version prefix.
+    let mut parts = path.rsplit('/').zip(request_path.rsplit('/'));
     let (_, id) = parts.find(|(part, _)| part.starts_with('{'))?;
     Some(percent_decode_str(id).decode_utf8_lossy().into_owned())
 }
@@ -113,12 +116,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_changed_is_named() {
+    fn resource_id_and_operation_are_derived_from_the_route() {
         assert_eq!(
-            named("/deployments/{id}/set-site", "/api/v3.1/deployments/b%20d/set-site").as_deref(),
+            last_path_parameter("/deployments/{id}/set-site", "/api/v3.1/deployments/b%20d/set-site").as_deref(),
             Some("b d")
         );
-        assert_eq!(named("/executions", "/api/v3.1/executions"), None);
+        assert_eq!(last_path_parameter("/executions", "/api/v3.1/executions"), None);
         for (method, path, expected) in [
             (Method::PUT, "/deployments/{id}", "create"),
             (Method::POST, "/executions", "create"),

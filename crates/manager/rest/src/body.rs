@@ -1,14 +1,14 @@
-//! JSON bodies of requests.
+//! Parses JSON request bodies.
 
 use axum::Json;
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{FromRequest, Request};
-use conclave_intake::{Fields, boolean, refuse_unknown};
+use conclave_services::{Fields, parse_json_bool, reject_unknown};
 use serde_json::{Map, Value};
 
 use crate::error::ApiError;
 
-/// A JSON object.
+/// A request body that is a JSON object.
 pub(crate) struct Body(Fields);
 
 impl std::ops::Deref for Body {
@@ -26,32 +26,37 @@ impl<S: Send + Sync> FromRequest<S> for Body {
         let body: Result<Json<Value>, JsonRejection> = Json::from_request(request, state).await;
         match body {
             Ok(Json(Value::Object(fields))) => Ok(fields.into()),
-            Ok(_) => Err(ApiError::bad("the body of the request is expected to be a JSON object")),
-            Err(rejection) => Err(ApiError::unreadable(rejection.status(), rejection.body_text())),
+            Ok(_) => Err(ApiError::bad_request(
+                "the body of the request is expected to be a JSON object",
+            )),
+            Err(rejection) => Err(ApiError::from_rejection(rejection.status(), rejection.body_text())),
         }
     }
 }
 
-/// Fields within a body are read as a body is.
+/// Wraps a nested object so that it can be read like a body.
 impl From<Map<String, Value>> for Body {
     fn from(fields: Map<String, Value>) -> Self {
         Self(fields.into())
     }
 }
 
-/// Refuses a body with fields that its route does not honour: whoever sends one counts on it. `null` counts as absent.
-pub(crate) fn only(body: &Value, known: &[&str]) -> Result<(), ApiError> {
+/// Rejects a body with fields that the route does not support, because the client relies on them taking effect. `null`
+/// counts as absent.
+pub(crate) fn reject_unknown_fields(body: &Value, known: &[&str]) -> Result<(), ApiError> {
     let fields = body.as_object();
-    let fields = fields.ok_or_else(|| ApiError::bad("the request body is not a JSON object"))?;
-    let given = fields.iter().filter(|(_, value)| !value.is_null());
-    Ok(refuse_unknown(given.map(|(name, _)| name.as_str()), known)?)
+    let fields = fields.ok_or_else(|| ApiError::bad_request("the request body is not a JSON object"))?;
+    let present = fields.iter().filter(|(_, value)| !value.is_null());
+    Ok(reject_unknown(present.map(|(name, _)| name.as_str()), known)?)
 }
 
-/// A boolean, which arrives as such and as a text; false when it is absent.
-pub(crate) fn truth(body: &Value, key: &str) -> Result<bool, ApiError> {
+/// Parses a boolean field, which may be a JSON boolean or a string. Returns false if the field is absent.
+pub(crate) fn parse_bool(body: &Value, key: &str) -> Result<bool, ApiError> {
     match &body[key] {
         Value::Null => Ok(false),
-        value => boolean(value).ok_or_else(|| ApiError::bad(format!("{key}: {value} is not a boolean"))),
+        value => {
+            parse_json_bool(value).ok_or_else(|| ApiError::bad_request(format!("{key}: {value} is not a boolean")))
+        }
     }
 }
 
@@ -62,12 +67,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_honoured_is_named() {
-        assert!(only(&json!({"a": 1, "b": null}), &["a"]).is_ok());
-        let refused = only(&json!({"a": 1, "b": 2}), &["a"]).unwrap_err();
-        assert!(format!("{refused:?}").contains("does not support b here"));
-        assert!(only(&json!([]), &[]).is_err());
-        assert!(truth(&json!({"a": "TRUE"}), "a").unwrap());
-        assert!(truth(&json!({"a": 3}), "a").is_err());
+    fn unsupported_field_is_rejected_by_name() {
+        assert!(reject_unknown_fields(&json!({"a": 1, "b": null}), &["a"]).is_ok());
+        let rejected = reject_unknown_fields(&json!({"a": 1, "b": 2}), &["a"]).unwrap_err();
+        assert!(format!("{rejected:?}").contains("does not support b here"));
+        assert!(reject_unknown_fields(&json!([]), &[]).is_err());
+        assert!(parse_bool(&json!({"a": "TRUE"}), "a").unwrap());
+        assert!(parse_bool(&json!({"a": 3}), "a").is_err());
     }
 }

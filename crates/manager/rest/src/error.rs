@@ -1,48 +1,50 @@
-//! Errors as clients know them (docs/reference/rest-api.md#errors): the one place that maps them.
+//! Maps all errors to the responses that clients expect (docs/reference/rest-api.md#errors).
 
 use axum::Json;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use conclave_agent_manager::AgentManagerError;
 use conclave_archive::ArchiveError;
 use conclave_auth::AuthError;
-use conclave_blueprint::{Class, Fault};
+use conclave_blueprint::{BlueprintError, ErrorClass};
 use conclave_executor::{DataError, RecordError, StartError, UpdateError};
 use conclave_filesync::{FileSyncError, ReceiveError};
-use conclave_fleet::FleetError;
-use conclave_intake::IntakeError;
 use conclave_plugins::UploadError;
 use conclave_runtime::TaskFailed;
 use conclave_schedules::RuleError;
 use conclave_secrets::SecretError;
+use conclave_services::ResourceServiceError;
 use conclave_snapshots::SnapshotError;
 use conclave_store::StoreError;
 use serde_json::json;
 
-use crate::again::Interrupted;
+use crate::retry::DatabaseUnavailable;
 use crate::state::ClusterError;
 
-/// An error answer.
+/// An error response.
 #[derive(Debug)]
 pub(crate) struct ApiError {
     status: StatusCode,
     code: &'static str,
     message: String,
-    /// What clients read besides the message.
+    /// Additional fields for the response body.
     details: Vec<(&'static str, serde_json::Value)>,
-    /// Only the database went away.
-    is_interrupted: bool,
+    /// Whether the only cause is that the database became unavailable.
+    is_database_unavailable: bool,
 }
 
-/// axum's extractors refuse in plain text, which clients can't read.
-pub(crate) async fn as_json(response: Response) -> Response {
-    let (status, kind) = (response.status(), response.headers().get(header::CONTENT_TYPE));
-    if !status.is_client_error() || kind.is_none_or(|kind| !kind.as_bytes().starts_with(b"text/plain")) {
+/// Converts the plain-text rejections of axum's extractors to JSON, because clients cannot parse plain text.
+pub(crate) async fn convert_to_json(response: Response) -> Response {
+    let (status, content_type) = (response.status(), response.headers().get(header::CONTENT_TYPE));
+    if !status.is_client_error()
+        || content_type.is_none_or(|content_type| !content_type.as_bytes().starts_with(b"text/plain"))
+    {
         return response;
     }
     let text = axum::body::to_bytes(response.into_body(), 64 << 10)
         .await
         .unwrap_or_default();
-    ApiError::unreadable(status, String::from_utf8_lossy(&text).into_owned()).into_response()
+    ApiError::from_rejection(status, String::from_utf8_lossy(&text).into_owned()).into_response()
 }
 
 impl ApiError {
@@ -52,37 +54,37 @@ impl ApiError {
             code,
             message: message.into(),
             details: Vec::new(),
-            is_interrupted: false,
+            is_database_unavailable: false,
         }
     }
 
-    /// Adds a field to the answer.
-    pub(crate) fn with(mut self, name: &'static str, value: impl Into<serde_json::Value>) -> Self {
+    /// Adds a field to the response body.
+    pub(crate) fn with_field(mut self, name: &'static str, value: impl Into<serde_json::Value>) -> Self {
         self.details.push((name, value.into()));
         self
     }
 
-    /// Repeats the message where the clients of InfluxDB and Prometheus look for it.
-    pub(crate) fn also_as_error(self) -> Self {
+    /// Copies the message to the `error` field, where InfluxDB and Prometheus clients expect it.
+    pub(crate) fn with_error_field(self) -> Self {
         let message = self.message.clone();
-        self.with("error", message)
+        self.with_field("error", message)
     }
 
-    pub(crate) fn bad(message: impl Into<String>) -> Self {
+    pub(crate) fn bad_request(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "bad_parameters_error", message)
     }
 
-    /// A bad request that clients know by another code.
-    pub(crate) fn bad_as(code: &'static str, message: impl Into<String>) -> Self {
+    /// Returns a 400 error with a specific error code.
+    pub(crate) fn bad_request_as(code: &'static str, message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, code, message)
     }
 
-    /// What axum says of a path or a body that it can't read.
-    pub(crate) fn unreadable(status: StatusCode, message: String) -> Self {
+    /// Converts axum's rejection of a path or body that it cannot parse.
+    pub(crate) fn from_rejection(status: StatusCode, message: String) -> Self {
         match status {
             StatusCode::UNSUPPORTED_MEDIA_TYPE => Self::new(status, "unsupported_content_type_error", message),
             StatusCode::PAYLOAD_TOO_LARGE => Self::new(status, "bad_parameters_error", message),
-            _ => Self::bad(message),
+            _ => Self::bad_request(message),
         }
     }
 
@@ -90,7 +92,7 @@ impl ApiError {
         Self::new(StatusCode::NOT_FOUND, "not_found_error", message)
     }
 
-    /// Something missing that clients know by another code.
+    /// Returns a 404 error with a specific error code.
     pub(crate) fn not_found_as(code: &'static str, message: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, code, message)
     }
@@ -99,7 +101,7 @@ impl ApiError {
         Self::new(StatusCode::FORBIDDEN, "forbidden_error", message)
     }
 
-    pub(crate) fn illegal(message: impl Into<String>) -> Self {
+    pub(crate) fn illegal_action(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "illegal_action_error", message)
     }
 
@@ -107,7 +109,7 @@ impl ApiError {
         Self::new(StatusCode::CONFLICT, "conflict_error", message)
     }
 
-    /// Another code for a conflict that means something special here.
+    /// Converts a 409 error to a 400 error with this code. Other errors are unchanged.
     pub(crate) fn conflict_as(self, code: &'static str) -> Self {
         if self.status == StatusCode::CONFLICT {
             Self {
@@ -124,13 +126,13 @@ impl ApiError {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "service_unavailable", message)
     }
 
-    /// Whether something is not there.
+    /// Returns whether this is a 404 error.
     pub(crate) fn is_not_found(&self) -> bool {
         self.status == StatusCode::NOT_FOUND
     }
 
-    /// Whether the same may succeed a little later.
-    pub(crate) fn is_passing(&self) -> bool {
+    /// Returns whether the error is transient, so that a retry may succeed.
+    pub(crate) fn is_transient(&self) -> bool {
         self.status == StatusCode::SERVICE_UNAVAILABLE
     }
 
@@ -141,7 +143,7 @@ impl ApiError {
     }
 }
 
-/// The message alone.
+/// Displays only the message.
 impl std::fmt::Display for ApiError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.message)
@@ -158,8 +160,8 @@ impl IntoResponse for ApiError {
         if self.status == StatusCode::SERVICE_UNAVAILABLE {
             response.headers_mut().insert(header::RETRY_AFTER, 1.into());
         }
-        if self.is_interrupted {
-            response.extensions_mut().insert(Interrupted);
+        if self.is_database_unavailable {
+            response.extensions_mut().insert(DatabaseUnavailable);
         }
         response
     }
@@ -179,15 +181,15 @@ impl From<StoreError> for ApiError {
             StoreError::Conflict(text) => Self::conflict(text),
             StoreError::InUse(text) => Self::new(StatusCode::BAD_REQUEST, "dependent_exists_error", text),
             StoreError::Imported(text) => Self::new(StatusCode::METHOD_NOT_ALLOWED, "blueprint_in_use", text),
-            StoreError::Illegal(text) => Self::illegal(text),
-            StoreError::BadQuery(text) => Self::bad(text),
+            StoreError::Illegal(text) => Self::illegal_action(text),
+            StoreError::BadQuery(text) => Self::bad_request(text),
             StoreError::Unavailable(_) => Self {
-                is_interrupted: true,
+                is_database_unavailable: true,
                 ..Self::unavailable(message)
             },
             StoreError::UnknownOutcome => Self::unavailable(message),
             StoreError::Fenced(_) => Self::conflict(message),
-            // What the database says is for whoever reads the log.
+            // The database's error text only goes to the manager log.
             StoreError::Internal(_) => Self {
                 message: "the database rejected the manager's query; see the manager's log for details".into(),
                 ..Self::internal(message)
@@ -202,21 +204,23 @@ impl From<AuthError> for ApiError {
         match error {
             AuthError::Unauthorized(_) => Self::new(StatusCode::UNAUTHORIZED, "unauthorized_error", message),
             AuthError::Forbidden(_) => Self::new(StatusCode::FORBIDDEN, "forbidden_error", message),
-            AuthError::Undecided => Self::unavailable(message),
+            AuthError::LdapUnavailable => Self::unavailable(message),
             AuthError::Store(error) => error.into(),
         }
     }
 }
 
-impl From<FleetError> for ApiError {
-    fn from(error: FleetError) -> Self {
+impl From<AgentManagerError> for ApiError {
+    fn from(error: AgentManagerError) -> Self {
         let message = error.to_string();
         match error {
-            FleetError::Refused(_) => Self::bad(message),
-            FleetError::Unknown => Self::new(StatusCode::UNAUTHORIZED, "unauthorized_error", message),
-            FleetError::Unreachable(_) | FleetError::Failed(_) | FleetError::Service(_) => Self::unavailable(message),
-            FleetError::Store(error) => error.into(),
-            FleetError::Secret(error) => error.into(),
+            AgentManagerError::NonRecoverable(_) => Self::bad_request(message),
+            AgentManagerError::InvalidCredentials => Self::new(StatusCode::UNAUTHORIZED, "unauthorized_error", message),
+            AgentManagerError::Unreachable(_) | AgentManagerError::Failed(_) | AgentManagerError::Service(_) => {
+                Self::unavailable(message)
+            }
+            AgentManagerError::Store(error) => error.into(),
+            AgentManagerError::Secret(error) => error.into(),
         }
     }
 }
@@ -228,22 +232,22 @@ impl From<SecretError> for ApiError {
             SecretError::Store(error) => error.into(),
             SecretError::Unavailable(_) => Self::unavailable(message),
             SecretError::Provider { .. } => Self::new(StatusCode::BAD_REQUEST, "failed_dependency", message),
-            SecretError::Unreadable(_) | SecretError::Seal(_) => Self::internal(message),
+            SecretError::Unreadable(_) | SecretError::Encryption(_) => Self::internal(message),
         }
     }
 }
 
 impl From<SnapshotError> for ApiError {
     fn from(error: SnapshotError) -> Self {
-        let refused = |message: String| Self::bad_as("snapshot_action_error", message);
+        let rejected = |message: String| Self::bad_request_as("snapshot_action_error", message);
         match error {
-            SnapshotError::Store(StoreError::Illegal(message)) => refused(message),
+            SnapshotError::Store(StoreError::Illegal(message)) => rejected(message),
             SnapshotError::Store(error) => error.into(),
             SnapshotError::Files(error) => error.into(),
             SnapshotError::Secret(error) => error.into(),
             SnapshotError::System { .. } => Self::internal(error.to_string()),
-            SnapshotError::Archive(_) | SnapshotError::Moving(_) | SnapshotError::Cancelled => {
-                refused(error.to_string())
+            SnapshotError::Archive(_) | SnapshotError::ConcurrentDeletion(_) | SnapshotError::Cancelled => {
+                rejected(error.to_string())
             }
         }
     }
@@ -254,55 +258,59 @@ impl From<ClusterError> for ApiError {
         let message = error.to_string();
         match error {
             ClusterError::UnknownNode(_) => Self::not_found(message),
-            ClusterError::Refused(_) => Self::illegal(message),
+            ClusterError::Rejected(_) => Self::illegal_action(message),
             ClusterError::Unavailable(_) => Self::unavailable(message),
         }
     }
 }
 
-impl From<IntakeError> for ApiError {
-    fn from(error: IntakeError) -> Self {
+impl From<ResourceServiceError> for ApiError {
+    fn from(error: ResourceServiceError) -> Self {
         let message = error.to_string();
         match error {
-            IntakeError::Malformed(_) => Self::bad(message),
-            IntakeError::Rule { rule, why } => Self::bad_as("invalid_filter_rule", message)
-                .with("err_filter_rule", rule)
-                .with("err_reason", why),
-            IntakeError::Blueprint { faults, .. } => Self {
+            ResourceServiceError::Malformed(_) => Self::bad_request(message),
+            ResourceServiceError::Rule { rule, reason: why } => Self::bad_request_as("invalid_filter_rule", message)
+                .with_field("err_filter_rule", rule)
+                .with_field("err_reason", why),
+            ResourceServiceError::Blueprint {
+                diagnostics: faults, ..
+            } => Self {
                 details: faults.map(|faults| ("faults", faults)).into_iter().collect(),
-                ..Self::bad_as("invalid_blueprint_error", message)
+                ..Self::bad_request_as("invalid_blueprint_error", message)
             },
-            IntakeError::PluginVersions { .. } => Self::bad_as("plugins_update_failed", message),
-            IntakeError::Plugin(UploadError::System { .. } | UploadError::Archive(ArchiveError::System { .. }))
-            | IntakeError::DiskFull(_) => Self::unavailable(message),
-            IntakeError::Plugin(_) => Self::bad_as("invalid_plugin_error", message),
-            IntakeError::MissingPlugin { .. } => Self::bad_as("deployment_plugin_not_found", message),
-            IntakeError::MissingParent(_) => Self::not_found_as("deployment_parent_not_found_error", message),
-            IntakeError::Plan(fault) => fault.into(),
-            IntakeError::Data(error) => error.into(),
-            IntakeError::Store(error) => error.into(),
-            IntakeError::Files(error) => error.into(),
-            IntakeError::Defect(_) => Self::internal(message),
+            ResourceServiceError::PluginVersions { .. } => Self::bad_request_as("plugins_update_failed", message),
+            ResourceServiceError::Plugin(
+                UploadError::Io { .. } | UploadError::Archive(ArchiveError::System { .. }),
+            )
+            | ResourceServiceError::DiskFull(_) => Self::unavailable(message),
+            ResourceServiceError::Plugin(_) => Self::bad_request_as("invalid_plugin_error", message),
+            ResourceServiceError::MissingPlugin { .. } => Self::bad_request_as("deployment_plugin_not_found", message),
+            ResourceServiceError::MissingParent(_) => Self::not_found_as("deployment_parent_not_found_error", message),
+            ResourceServiceError::Plan(fault) => fault.into(),
+            ResourceServiceError::Data(error) => error.into(),
+            ResourceServiceError::Store(error) => error.into(),
+            ResourceServiceError::Files(error) => error.into(),
+            ResourceServiceError::Internal(_) => Self::internal(message),
         }
     }
 }
 
 impl From<RuleError> for ApiError {
     fn from(error: RuleError) -> Self {
-        Self::bad(error.to_string())
+        Self::bad_request(error.to_string())
     }
 }
 
 impl From<StartError> for ApiError {
     fn from(error: StartError) -> Self {
         let message = error.to_string();
-        let bad = |code| Self::new(StatusCode::BAD_REQUEST, code, message.clone());
+        let bad_request = |code| Self::new(StatusCode::BAD_REQUEST, code, message.clone());
         match error {
-            StartError::UnknownWorkflow { .. } => bad("nonexistent_workflow_error"),
-            StartError::Unavailable { .. } => bad("unavailable_workflow_error"),
-            StartError::Parameters(_) => bad("illegal_execution_parameters_error"),
-            StartError::Running(_) => bad("existing_running_execution_error"),
-            StartError::Illegal(_) => bad("illegal_action_error"),
+            StartError::UnknownWorkflow { .. } => bad_request("nonexistent_workflow_error"),
+            StartError::Unavailable { .. } => bad_request("unavailable_workflow_error"),
+            StartError::Parameters(_) => bad_request("illegal_execution_parameters_error"),
+            StartError::Running(_) => bad_request("existing_running_execution_error"),
+            StartError::Illegal(_) => bad_request("illegal_action_error"),
             StartError::NotResumable(text) => Self::conflict(text),
             StartError::Store(error) => error.into(),
         }
@@ -313,9 +321,9 @@ impl From<UpdateError> for ApiError {
     fn from(error: UpdateError) -> Self {
         let message = error.to_string();
         match error {
-            UpdateError::Unsupported(_) => Self::bad_as("unsupported_change_in_deployment_update", message),
-            UpdateError::Fault(fault) => fault.into(),
-            UpdateError::Defect(_) => Self::internal(message),
+            UpdateError::Unsupported(_) => Self::bad_request_as("unsupported_change_in_deployment_update", message),
+            UpdateError::Validation(fault) => fault.into(),
+            UpdateError::Internal(_) => Self::internal(message),
             UpdateError::Store(error) => error.into(),
         }
     }
@@ -324,7 +332,7 @@ impl From<UpdateError> for ApiError {
 impl From<DataError> for ApiError {
     fn from(error: DataError) -> Self {
         match error {
-            DataError::Value(fault) if fault.class == Class::NotFound => Self::not_found(fault.to_string()),
+            DataError::Value(fault) if fault.class == ErrorClass::NotFound => Self::not_found(fault.to_string()),
             DataError::Value(fault) => {
                 Self::new(StatusCode::BAD_REQUEST, "functions_evaluation_error", fault.to_string())
             }
@@ -336,7 +344,7 @@ impl From<DataError> for ApiError {
 impl From<RecordError> for ApiError {
     fn from(error: RecordError) -> Self {
         match error {
-            RecordError::Status(text) => Self::bad_as("invalid_exception_status_update", text),
+            RecordError::Status(text) => Self::bad_request_as("invalid_exception_status_update", text),
             RecordError::UnknownOperation(_) => Self::not_found(error.to_string()),
             RecordError::Store(error) => error.into(),
         }
@@ -348,15 +356,15 @@ impl From<FileSyncError> for ApiError {
         let message = error.to_string();
         match error {
             FileSyncError::NotFound(_) => Self::not_found(message),
-            FileSyncError::Refused(..) | FileSyncError::Path { .. } => Self::bad(message),
+            FileSyncError::Rejected(..) | FileSyncError::Path { .. } => Self::bad_request(message),
             FileSyncError::Conflict(_) => Self::conflict(message),
             FileSyncError::TooFewCopies { .. }
             | FileSyncError::Consensus(_)
             | FileSyncError::ContentMissing(_)
-            | FileSyncError::Unsettled(_)
+            | FileSyncError::ChangedDuringRead(_)
             | FileSyncError::DiskFull { .. }
-            | FileSyncError::ForeignRoot { .. }
-            | FileSyncError::CutOff => Self::unavailable(message),
+            | FileSyncError::RootMismatch { .. }
+            | FileSyncError::Interrupted => Self::unavailable(message),
             _ => Self::internal(message),
         }
     }
@@ -366,25 +374,27 @@ impl From<ReceiveError> for ApiError {
     fn from(error: ReceiveError) -> Self {
         match error {
             ReceiveError::Disk(error) => error.into(),
-            of_the_sender => Self::bad(of_the_sender.to_string()),
+            client_error => Self::bad_request(client_error.to_string()),
         }
     }
 }
 
-/// What is wrong with a deployment that is to be made, or with a function that is to be evaluated.
-impl From<Fault> for ApiError {
-    fn from(fault: Fault) -> Self {
+/// Converts an error from planning a new deployment or from evaluating a function.
+impl From<BlueprintError> for ApiError {
+    fn from(fault: BlueprintError) -> Self {
         let code = match fault.class {
-            Class::MissingRequiredInput => "missing_required_deployment_input_error",
-            Class::UnknownInput => "unknown_deployment_input_error",
-            Class::InputEvaluation | Class::Parsing | Class::Logic => "deployment_input_evaluation_error",
-            Class::Constraint => "constraint_error",
-            Class::UnknownSecret | Class::UnsupportedGetSecret => "unknown_deployment_secret_error",
-            Class::IllegalConnectedToConnectionType
-            | Class::UnsupportedRelationship
-            | Class::IllegalAllToOneState
-            | Class::UnsupportedAllToOneInGroup
-            | Class::Limit => "deployment_creation_error",
+            ErrorClass::MissingRequiredInput => "missing_required_deployment_input_error",
+            ErrorClass::UnknownInput => "unknown_deployment_input_error",
+            ErrorClass::InputEvaluation | ErrorClass::Parsing | ErrorClass::Logic => {
+                "deployment_input_evaluation_error"
+            }
+            ErrorClass::Constraint => "constraint_error",
+            ErrorClass::UnknownSecret | ErrorClass::UnsupportedGetSecret => "unknown_deployment_secret_error",
+            ErrorClass::IllegalConnectedToConnectionType
+            | ErrorClass::UnsupportedRelationship
+            | ErrorClass::IllegalAllToOneState
+            | ErrorClass::UnsupportedAllToOneInGroup
+            | ErrorClass::Limit => "deployment_creation_error",
             _ => "functions_evaluation_error",
         };
         Self::new(StatusCode::BAD_REQUEST, code, fault.message)

@@ -1,20 +1,20 @@
-//! Until when something holds, as clients write it (docs/reference/rest-api.md#names-and-times). Pure.
+//! Parses expiration times sent by clients (docs/reference/rest-api.md#names-and-times). Performs no I/O.
 
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use jiff::{Span, Timestamp};
 
-/// The time that is meant by `YYYY-MM-DD HH:MM`, by `HH:MM` of today, or by `+1day+2h` from `now` on; all in UTC.
+/// Parses `YYYY-MM-DD HH:MM`, `HH:MM` (today), or an offset from `now` such as `+1day+2h`. All times are in UTC.
 ///
 /// # Errors
-/// What is wrong with it: it is no such text, or its time is over.
-pub(crate) fn expiry(text: &str, now: Timestamp) -> Result<Timestamp, String> {
-    let meant = if text.starts_with('+') {
-        relative(text, now)
+/// Returns a message if the string has none of these formats or the time is in the past.
+pub(crate) fn parse_expiry(text: &str, now: Timestamp) -> Result<Timestamp, String> {
+    let parsed = if text.starts_with('+') {
+        parse_relative(text, now)
     } else {
-        absolute(text, now)
+        parse_absolute(text, now)
     };
-    let at = meant.ok_or_else(|| {
+    let at = parsed.ok_or_else(|| {
         format!(
             "{text:?} is not a valid time. Use YYYY-MM-DD HH:MM or HH:MM in UTC, or a relative time such as +10h \
              or +1day+2h"
@@ -26,7 +26,7 @@ pub(crate) fn expiry(text: &str, now: Timestamp) -> Result<Timestamp, String> {
     Ok(at)
 }
 
-fn absolute(text: &str, now: Timestamp) -> Option<Timestamp> {
+fn parse_absolute(text: &str, now: Timestamp) -> Option<Timestamp> {
     let civil = match DateTime::strptime("%Y-%m-%d %H:%M", text) {
         Ok(civil) => civil,
         Err(_) => TimeZone::UTC
@@ -37,7 +37,7 @@ fn absolute(text: &str, now: Timestamp) -> Option<Timestamp> {
     TimeZone::UTC.to_timestamp(civil).ok()
 }
 
-fn relative(text: &str, now: Timestamp) -> Option<Timestamp> {
+fn parse_relative(text: &str, now: Timestamp) -> Option<Timestamp> {
     let mut at = TimeZone::UTC.to_datetime(now);
     for part in text.split('+').skip(1) {
         at = at.checked_add(span(part.trim_end())?).ok()?;
@@ -45,7 +45,7 @@ fn relative(text: &str, now: Timestamp) -> Option<Timestamp> {
     TimeZone::UTC.to_timestamp(at).ok()
 }
 
-/// A number and a unit, such as `2 weeks` or `10min`.
+/// Parses a number and a unit, such as `2 weeks` or `10min`.
 fn span(text: &str) -> Option<Span> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
     let number: i64 = number.parse().ok()?;
@@ -67,14 +67,14 @@ fn span(text: &str) -> Option<Span> {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<String, String> {
+    fn parse(text: &str) -> Result<String, String> {
         let now = "2024-01-31T12:30:40Z".parse().unwrap();
-        expiry(text, now).map(|at| at.to_string())
+        parse_expiry(text, now).map(|at| at.to_string())
     }
 
     #[test]
-    fn times_are_read_as_clients_write_them() {
-        for (text, meant) in [
+    fn absolute_and_relative_times_are_parsed() {
+        for (text, expected) in [
             ("2121-03-09 14:52", "2121-03-09T14:52:00Z"),
             ("13:05", "2024-01-31T13:05:00Z"),
             ("+10h", "2024-01-31T22:30:40Z"),
@@ -85,12 +85,12 @@ mod tests {
             ("+1mo", "2024-02-29T12:30:40Z"),
             ("+1y", "2025-01-31T12:30:40Z"),
         ] {
-            assert_eq!(read(text).as_deref(), Ok(meant), "{text}");
+            assert_eq!(parse(text).as_deref(), Ok(expected), "{text}");
         }
     }
 
     #[test]
-    fn what_is_no_time_is_refused() {
+    fn invalid_times_are_rejected() {
         for text in [
             "",
             "+",
@@ -108,15 +108,15 @@ mod tests {
             "+9999999999999999999h",
             "+9999y",
         ] {
-            let reason = read(text).unwrap_err();
+            let reason = parse(text).unwrap_err();
             assert!(reason.contains("is not a valid time"), "{text}: {reason}");
         }
     }
 
     #[test]
-    fn what_has_passed_is_refused() {
+    fn past_times_are_rejected() {
         for text in ["2001-01-01 00:00", "12:30", "+0h"] {
-            let reason = read(text).unwrap_err();
+            let reason = parse(text).unwrap_err();
             assert!(reason.contains("is in the past"), "{text}: {reason}");
         }
     }

@@ -1,20 +1,20 @@
-//! Archives that a user names by their address, in place of sending them.
+//! Downloads archives that a user specifies by URL instead of uploading them.
 
 use std::path::Path;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use conclave_net::Reach;
+use conclave_net::EgressFilter;
 use conclave_operations::{DownloadError, DownloadLimits, download};
 
 use crate::error::ApiError;
 use crate::state::RestState;
 
-/// For the whole archive.
-const TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout for downloading the complete archive.
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Brings what is at an address into a new file. No more than `bytes_max`.
-pub(crate) async fn fetch(state: &RestState, url: &str, into: &Path, bytes_max: u64) -> Result<(), ApiError> {
+/// Downloads at most `bytes_max` bytes from a URL into a new file.
+pub(crate) async fn fetch(state: &RestState, url: &str, destination: &Path, bytes_max: u64) -> Result<(), ApiError> {
     let failed = |error: DownloadError| match error {
         DownloadError::Disk(error) => ApiError::internal(format!("failed to store the archive: {error}")),
         why => {
@@ -22,12 +22,12 @@ pub(crate) async fn fetch(state: &RestState, url: &str, into: &Path, bytes_max: 
             ApiError::new(StatusCode::BAD_REQUEST, "param_url_not_found_error", message)
         }
     };
-    let mut file = tokio::fs::File::create(into)
+    let mut file = tokio::fs::File::create(destination)
         .await
         .map_err(|error| failed(DownloadError::Disk(error)))?;
     let limits = DownloadLimits {
-        bytes: bytes_max,
-        time: TIMEOUT,
+        max_bytes: bytes_max,
+        timeout: DOWNLOAD_TIMEOUT,
     };
     let nodes = state
         .cluster
@@ -39,7 +39,7 @@ pub(crate) async fn fetch(state: &RestState, url: &str, into: &Path, bytes_max: 
         url,
         None,
         limits,
-        Reach::outside(nodes, state.allowed_addresses.to_vec()),
+        EgressFilter::external_only(nodes, state.allowed_addresses.to_vec()),
         &mut file,
     )
     .await

@@ -1,46 +1,47 @@
-//! List parameters and envelopes (docs/reference/rest-api.md#lists).
+//! Parses list parameters and builds paginated responses (docs/reference/rest-api.md#lists).
 
 use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use conclave_intake::rules;
 use conclave_runtime::compute;
-use conclave_store::{JsonText, ListQuery, Operator, Page, Part, Resource, Store, TenantScope};
+use conclave_services::rules;
+use conclave_store::{JsonText, ListQuery, NestedItem, Operator, Page, Resource, Store, TenantScope};
 use percent_encoding::percent_decode_str;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 use unicode_normalization::UnicodeNormalization;
 
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::narrow::Narrowing;
+use crate::list_filter::StoredFilter;
 use crate::state::RestState;
 
-const DEFAULT_SIZE: i64 = 1000;
-/// Events come ten times as many a page.
-const EVENTS_SIZE: i64 = 10_000;
+const DEFAULT_PAGE_SIZE: i64 = 1000;
+/// Default page size for events, which is ten times the usual default.
+const EVENTS_PAGE_SIZE: i64 = 10_000;
 
-/// As many a page may be asked to have.
-const LARGEST_SIZE: i64 = 100_000;
-/// A page of up to so many bytes is written within milliseconds, on the thread that serves.
-const QUICK_BYTES: usize = 512 << 10;
+/// Maximum page size that a client may request.
+const MAX_PAGE_SIZE: i64 = 100_000;
+/// Pages up to this size serialize within milliseconds, so they are serialized on the request's thread.
+const INLINE_SERIALIZE_BYTES_MAX: usize = 512 << 10;
 
-/// Gives an object the form that clients are shown.
-type Present = fn(Value) -> Value;
+/// A function that converts a stored object to its API representation.
+type RenderFn = fn(Value) -> Value;
 
-/// What a request asks of a list.
-pub(crate) struct Asked {
+/// The parsed parameters of a list request.
+pub(crate) struct ListParams {
     pub(crate) query: ListQuery,
     include: Option<Vec<String>>,
     size: i64,
-    /// What the request names that is stored.
-    pub(crate) narrowings: Vec<Narrowing>,
+    /// Filters that refer to stored resources.
+    pub(crate) filters: Vec<StoredFilter>,
 }
 
-/// Parameters that the routes read which know them, or that ask for what is always shown.
-const ELSEWHERE: [&str; 13] = [
+/// Parameters that are ignored here, because the routes that support them parse them, or because they request data that
+/// is always included.
+const IGNORED_PARAMETERS: [&str; 13] = [
     "_all_tenants",
     "_evaluate_functions",
     "_get_data",
@@ -56,8 +57,8 @@ const ELSEWHERE: [&str; 13] = [
     "_group_id",
 ];
 
-/// The pairs of a query string, in order; repeated names stay.
-pub(crate) fn pairs(query: Option<&str>) -> Vec<(String, String)> {
+/// Parses a query string into name-value pairs, keeping their order and any repeated names.
+pub(crate) fn query_pairs(query: Option<&str>) -> Vec<(String, String)> {
     let decode = |text: &str| {
         percent_decode_str(&text.replace('+', " "))
             .decode_utf8_lossy()
@@ -74,71 +75,77 @@ pub(crate) fn pairs(query: Option<&str>) -> Vec<(String, String)> {
         .collect()
 }
 
-/// A flag of a query string, in Python's or JSON's spelling.
-pub(crate) fn flag(query: Option<&str>, name: &str) -> bool {
-    pairs(query)
+/// Returns whether a query parameter is true, in Python's or JSON's spelling.
+pub(crate) fn query_flag(query: Option<&str>, name: &str) -> bool {
+    query_pairs(query)
         .iter()
         .any(|(key, value)| key == name && value.eq_ignore_ascii_case("true"))
 }
 
-/// The resource whose objects are as whole as a request wants them: `_get_data` asks for what counts stand for.
-pub(crate) fn whole_if_asked(query: Option<&str>, counts: Resource, data: Resource) -> Resource {
-    if flag(query, "_get_data") { data } else { counts }
+/// Selects the resource to query. `_get_data` requests the related items themselves instead of their counts.
+pub(crate) fn resource_for_get_data(query: Option<&str>, counts: Resource, data: Resource) -> Resource {
+    if query_flag(query, "_get_data") { data } else { counts }
 }
 
-impl Asked {
-    pub(crate) fn read(resource: Resource, scope: TenantScope, query: Option<&str>) -> Result<Self, ApiError> {
+impl ListParams {
+    pub(crate) fn parse(resource: Resource, scope: TenantScope, query: Option<&str>) -> Result<Self, ApiError> {
         let size = if resource == Resource::EVENTS {
-            EVENTS_SIZE
+            EVENTS_PAGE_SIZE
         } else {
-            DEFAULT_SIZE
+            DEFAULT_PAGE_SIZE
         };
-        let mut asked = Self {
+        let mut params = Self {
             query: ListQuery::all(scope),
             include: None,
             size,
-            narrowings: Vec::new(),
+            filters: Vec::new(),
         };
-        let mut all = false;
-        for (key, value) in pairs(query) {
-            asked.take(resource, &key, &value, &mut all)?;
+        let mut get_all = false;
+        for (key, value) in query_pairs(query) {
+            params.apply_parameter(resource, &key, &value, &mut get_all)?;
         }
-        asked.query.size = (!all).then_some(asked.size);
-        Ok(asked)
+        params.query.size = (!get_all).then_some(params.size);
+        Ok(params)
     }
 
-    fn take(&mut self, resource: Resource, key: &str, value: &str, all: &mut bool) -> Result<(), ApiError> {
-        if let Some(narrowing) = Narrowing::read(resource, key, value) {
-            self.narrowings.push(narrowing);
+    fn apply_parameter(
+        &mut self,
+        resource: Resource,
+        key: &str,
+        value: &str,
+        get_all: &mut bool,
+    ) -> Result<(), ApiError> {
+        if let Some(filter) = StoredFilter::parse(resource, key, value) {
+            self.filters.push(filter);
             return Ok(());
         }
         let number = || {
             let parsed = value.parse::<i64>().ok().filter(|number| *number >= 0);
-            parsed.ok_or_else(|| ApiError::bad(format!("{key}: {value:?} is not a non-negative integer")))
+            parsed.ok_or_else(|| ApiError::bad_request(format!("{key}: {value:?} is not a non-negative integer")))
         };
         let field = |name: &str| name.trim_start_matches('@').replace("message.text", "message");
         match key {
             "_size" => match number()? {
-                size @ ..=LARGEST_SIZE => self.size = size,
+                size @ ..=MAX_PAGE_SIZE => self.size = size,
                 _ => {
-                    return Err(ApiError::bad(format!(
-                        "_size must be at most {LARGEST_SIZE}; use _offset to get the next page"
+                    return Err(ApiError::bad_request(format!(
+                        "_size must be at most {MAX_PAGE_SIZE}; use _offset to get the next page"
                     )));
                 }
             },
             "_offset" => self.query.offset = number()?,
             "_count" => self.query.is_counted = !value.eq_ignore_ascii_case("false"),
-            "_get_all_results" => *all = value.eq_ignore_ascii_case("true"),
+            "_get_all_results" => *get_all = value.eq_ignore_ascii_case("true"),
             "_include" => self.include = Some(value.split(',').map(str::to_owned).collect()),
             "_sort" => {
-                let (name, down) = match value.strip_prefix('-') {
+                let (name, descending) = match value.strip_prefix('-') {
                     Some(name) => (name, true),
                     None => (value.strip_prefix('+').unwrap_or(value), false),
                 };
-                self.query.sort.push((field(name), down));
+                self.query.sort.push((field(name), descending));
             }
             "_search" => self.query.search = Some(value.to_owned()),
-            // Names are stored in this form.
+            // Names are stored in NFKC form.
             "_search_name" => self.query.search_name = Some(value.nfkc().collect()),
             "_environments_only" if resource == Resource::DEPLOYMENTS => {
                 if value.eq_ignore_ascii_case("true") {
@@ -148,7 +155,7 @@ impl Asked {
             "_range" => {
                 let parts: Vec<&str> = value.splitn(3, ',').collect();
                 let [name, from, to] = parts.as_slice() else {
-                    return Err(ApiError::bad(
+                    return Err(ApiError::bad_request(
                         "_range: expected a field and two bounds, separated by commas",
                     ));
                 };
@@ -156,10 +163,12 @@ impl Asked {
                     .range
                     .push((field(name), (*from).to_owned(), (*to).to_owned()));
             }
-            // A flag that is not raised asks for nothing.
-            _ if ELSEWHERE.contains(&key) || key.starts_with('_') && value.eq_ignore_ascii_case("false") => {}
-            _ if key.starts_with('_') && !resource.offers(key) => {
-                return Err(ApiError::bad(format!("this manager does not support {key} here")));
+            // An unknown flag that is false has no effect, so it is accepted.
+            _ if IGNORED_PARAMETERS.contains(&key) || key.starts_with('_') && value.eq_ignore_ascii_case("false") => {}
+            _ if key.starts_with('_') && !resource.supports_field(key) => {
+                return Err(ApiError::bad_request(format!(
+                    "this manager does not support {key} here"
+                )));
             }
             "operation" | "message" | "message.text" if resource == Resource::EVENTS => {
                 self.query.like.push((field(key), value.to_owned()));
@@ -172,55 +181,61 @@ impl Asked {
         Ok(())
     }
 
-    /// Whether this field is shown.
+    /// Returns whether the response includes this field.
     pub(crate) fn includes(&self, field: &str) -> bool {
         self.include
             .as_ref()
             .is_none_or(|fields| fields.iter().any(|name| name == field))
     }
 
-    /// Keeps the fields that were asked for.
-    pub(crate) fn shape(&self, object: Value) -> Result<Value, ApiError> {
-        included(self.include.as_deref(), object)
+    /// Keeps only the fields listed in `_include`.
+    pub(crate) fn select_fields(&self, object: Value) -> Result<Value, ApiError> {
+        keep_fields(self.include.as_deref(), object)
     }
 
-    /// The page and its envelope.
-    pub(crate) async fn answer(&self, store: &Store, resource: Resource) -> Result<Json<Value>, ApiError> {
-        self.answer_as(store, resource, |item| item).await
+    /// Queries a page and wraps it in the list envelope.
+    pub(crate) async fn fetch_page(&self, store: &Store, resource: Resource) -> Result<Json<Value>, ApiError> {
+        self.fetch_page_as(store, resource, |item| item).await
     }
 
-    /// The same for who adds nothing to it: objects go out as the record has written them.
+    /// Like `fetch_page`, for handlers that do not modify the result. Objects are sent as the database serialized them.
     pub(crate) async fn respond(&self, store: &Store, resource: Resource) -> Result<Response, ApiError> {
         self.respond_as(store, resource, None).await
     }
 
-    /// The same with each object in the form that clients are shown.
+    /// Like `respond`, but converts each object with `render`.
     pub(crate) async fn respond_as(
         &self,
         store: &Store,
         resource: Resource,
-        present: Option<Present>,
+        render: Option<RenderFn>,
     ) -> Result<Response, ApiError> {
-        let page = store.list_texts(resource, &self.narrowed(store).await?).await?;
-        self.written(page, present).await
+        let page = store
+            .list_unparsed(resource, &self.filtered_query(store).await?)
+            .await?;
+        self.serialize_page(page, render).await
     }
 
-    /// A page in its envelope.
-    pub(crate) async fn written(&self, page: Page<JsonText>, present: Option<Present>) -> Result<Response, ApiError> {
-        let Json(empty) = self.enveloped(Vec::new(), page.total, page.filtered);
+    /// Serializes a page of JSON strings in the list envelope.
+    pub(crate) async fn serialize_page(
+        &self,
+        page: Page<JsonText>,
+        render: Option<RenderFn>,
+    ) -> Result<Response, ApiError> {
+        let Json(empty) = self.wrap_in_envelope(Vec::new(), page.total, page.filtered);
         let bytes: usize = page.items.iter().map(|JsonText(text)| text.len()).sum();
         let include = self.include.clone();
         let write = move || {
-            let mut answer = String::with_capacity(if include.is_none() { bytes + bytes / 16 } else { 0 });
-            answer += r#"{"items":["#;
+            let mut body = String::with_capacity(if include.is_none() { bytes + bytes / 16 } else { 0 });
+            body += r#"{"items":["#;
             for (number, JsonText(text)) in page.items.into_iter().enumerate() {
-                answer += if number == 0 { "" } else { "," };
-                answer += &shown_text(text, include.as_deref(), present)?;
+                body += if number == 0 { "" } else { "," };
+                body += &render_json(text, include.as_deref(), render)?;
             }
-            answer += &format!(r#"],"metadata":{}}}"#, empty["metadata"]);
-            Ok::<_, ApiError>(answer)
+            body += &format!(r#"],"metadata":{}}}"#, empty["metadata"]);
+            Ok::<_, ApiError>(body)
         };
-        let text = if bytes > QUICK_BYTES {
+        let text = if bytes > INLINE_SERIALIZE_BYTES_MAX {
             compute(write).await?
         } else {
             write()
@@ -228,151 +243,158 @@ impl Asked {
         Ok(([(CONTENT_TYPE, "application/json")], text).into_response())
     }
 
-    /// The page and its envelope, each object in the form that clients are shown.
-    pub(crate) async fn answer_as(
+    /// Like `fetch_page`, but converts each object with `render`.
+    pub(crate) async fn fetch_page_as(
         &self,
         store: &Store,
         resource: Resource,
-        present: impl Fn(Value) -> Value,
+        render: impl Fn(Value) -> Value,
     ) -> Result<Json<Value>, ApiError> {
-        let page = store.list(resource, &self.narrowed(store).await?).await?;
+        let page = store.list(resource, &self.filtered_query(store).await?).await?;
         let items = page
             .items
             .into_iter()
-            .map(|item| self.shape(present(item)))
+            .map(|item| self.select_fields(render(item)))
             .collect::<Result<Vec<_>, _>>()?;
-        Ok(self.enveloped(items, page.total, page.filtered))
+        Ok(self.wrap_in_envelope(items, page.total, page.filtered))
     }
 
-    /// A page of what the objects hold, and its envelope. Parts are chosen by their names too, and stand in the order of these.
-    pub(crate) async fn answer_parts(
+    /// Queries a page of the items nested inside the objects and wraps it in the list envelope. The items are also
+    /// filtered by `names`, and are sorted by name.
+    pub(crate) async fn fetch_nested_page(
         &self,
         store: &Store,
         resource: Resource,
-        part: &Part,
+        part: &NestedItem,
         names: &[(Operator, Vec<String>)],
-        present: impl Fn(Value) -> Value,
+        render: impl Fn(Value) -> Value,
     ) -> Result<Json<Value>, ApiError> {
         if !self.query.sort.is_empty() {
-            return Err(ApiError::bad("this manager does not support _sort here"));
+            return Err(ApiError::bad_request("this manager does not support _sort here"));
         }
-        let page = store.parts(resource, part, names, &self.narrowed(store).await?).await?;
-        let items = page.items.into_iter().map(|item| self.shape(present(item)));
-        Ok(self.enveloped(items.collect::<Result<_, _>>()?, page.total, None))
+        let page = store
+            .list_nested(resource, part, names, &self.filtered_query(store).await?)
+            .await?;
+        let items = page.items.into_iter().map(|item| self.select_fields(render(item)));
+        Ok(self.wrap_in_envelope(items.collect::<Result<_, _>>()?, page.total, None))
     }
 
-    pub(crate) fn enveloped(&self, items: Vec<Value>, total: i64, filtered: Option<i64>) -> Json<Value> {
-        let Json(mut answer) = envelope(items, total, self.size, self.query.offset);
-        answer["metadata"]["filtered"] = filtered.into();
-        Json(answer)
+    pub(crate) fn wrap_in_envelope(&self, items: Vec<Value>, total: i64, filtered: Option<i64>) -> Json<Value> {
+        let Json(mut body) = envelope(items, total, self.size, self.query.offset);
+        body["metadata"]["filtered"] = filtered.into();
+        Json(body)
     }
 }
 
-/// Keeps the fields that a query asks for, whatever else it says.
-pub(crate) fn shape(query: Option<&str>, object: Value) -> Result<Value, ApiError> {
-    let include = pairs(query).into_iter().find(|(name, _)| name == "_include");
+/// Keeps only the fields listed in the query's `_include`. Other parameters are ignored.
+pub(crate) fn select_fields(query: Option<&str>, object: Value) -> Result<Value, ApiError> {
+    let include = query_pairs(query).into_iter().find(|(name, _)| name == "_include");
     let fields: Option<Vec<_>> = include.map(|(_, value)| value.split(',').map(str::to_owned).collect());
-    included(fields.as_deref(), object)
+    keep_fields(fields.as_deref(), object)
 }
 
-fn included(fields: Option<&[String]>, object: Value) -> Result<Value, ApiError> {
+fn keep_fields(fields: Option<&[String]>, object: Value) -> Result<Value, ApiError> {
     let (Some(fields), Value::Object(object)) = (fields, &object) else {
         return Ok(object);
     };
-    let mut shaped = Map::new();
+    let mut selected = Map::new();
     for field in fields {
-        shaped.insert(field.clone(), object.get(field).ok_or_else(|| no_field(field))?.clone());
+        selected.insert(
+            field.clone(),
+            object.get(field).ok_or_else(|| unknown_field_error(field))?.clone(),
+        );
     }
-    Ok(Value::Object(shaped))
+    Ok(Value::Object(selected))
 }
 
-/// An object as it is answered. It is built only to be presented.
-fn shown_text(object: String, fields: Option<&[String]>, present: Option<Present>) -> Result<String, ApiError> {
-    match (present, fields) {
+/// Returns the JSON string to send for an object. The object is only parsed into a tree if it has to be converted.
+fn render_json(object: String, fields: Option<&[String]>, render: Option<RenderFn>) -> Result<String, ApiError> {
+    match (render, fields) {
         (None, None) => Ok(object),
-        (None, Some(fields)) => included_text(fields, &object),
-        (Some(present), _) => {
+        (None, Some(fields)) => keep_fields_raw(fields, &object),
+        (Some(render), _) => {
             let object = serde_json::from_str(&object).map_err(|error| ApiError::internal(error.to_string()))?;
-            Ok(included(fields, present(object))?.to_string())
+            Ok(keep_fields(fields, render(object))?.to_string())
         }
     }
 }
 
-/// Keeps these fields without building what is in them.
-fn included_text(fields: &[String], object: &str) -> Result<String, ApiError> {
-    let defect = |error: serde_json::Error| ApiError::internal(error.to_string());
-    let mut object: BTreeMap<&str, &RawValue> = serde_json::from_str(object).map_err(defect)?;
+/// Keeps only these fields, without parsing their values.
+fn keep_fields_raw(fields: &[String], object: &str) -> Result<String, ApiError> {
+    let internal_error = |error: serde_json::Error| ApiError::internal(error.to_string());
+    let mut object: BTreeMap<&str, &RawValue> = serde_json::from_str(object).map_err(internal_error)?;
     if let Some(field) = fields.iter().find(|field| !object.contains_key(field.as_str())) {
-        return Err(no_field(field));
+        return Err(unknown_field_error(field));
     }
     object.retain(|name, _| fields.iter().any(|field| field == name));
-    serde_json::to_string(&object).map_err(defect)
+    serde_json::to_string(&object).map_err(internal_error)
 }
 
-fn no_field(field: &str) -> ApiError {
-    ApiError::bad_as("no_such_include_field_error", format!("there is no field {field}"))
+fn unknown_field_error(field: &str) -> ApiError {
+    ApiError::bad_request_as("no_such_include_field_error", format!("there is no field {field}"))
 }
 
-/// A page of what the caller sees.
-pub(crate) async fn listed(
+/// Returns a page of the resources that the caller can see.
+pub(crate) async fn list_resources(
     state: &RestState,
     caller: &Caller,
     resource: Resource,
     query: Option<&str>,
 ) -> Result<Response, ApiError> {
-    let asked = Asked::read(resource, caller.scope(), query)?;
-    asked.respond(&state.store, resource).await
+    let params = ListParams::parse(resource, caller.scope(), query)?;
+    params.respond(&state.store, resource).await
 }
 
-/// One object that the caller sees, with the fields that the query asks for. Other parameters of it are the caller's.
-pub(crate) async fn shown(
+/// Returns one resource that the caller can see, with the fields listed in `_include`. Other query parameters are left
+/// to the calling handler.
+pub(crate) async fn get_resource(
     state: &RestState,
     caller: &Caller,
     resource: Resource,
     id: &str,
     query: Option<&str>,
 ) -> Result<Json<Value>, ApiError> {
-    let asked = Asked::read(resource, caller.scope(), query)?;
-    let object = state.store.one(resource, &asked.query.scope, id).await?;
-    Ok(Json(asked.shape(object)?))
+    let params = ListParams::parse(resource, caller.scope(), query)?;
+    let object = state.store.resource_get(resource, &params.query.scope, id).await?;
+    Ok(Json(params.select_fields(object)?))
 }
 
 pub(crate) fn envelope(items: Vec<Value>, total: i64, size: i64, offset: i64) -> Json<Value> {
     let pagination = json!({"total": total, "size": size, "offset": offset});
-    let mut answer = json!({"items": null, "metadata": {"pagination": pagination, "filtered": null}});
-    // The macro would copy them.
-    answer["items"] = items.into();
-    Json(answer)
+    let mut body = json!({"items": null, "metadata": {"pagination": pagination, "filtered": null}});
+    // The `json!` macro would copy the items.
+    body["items"] = items.into();
+    Json(body)
 }
 
-/// A page of what is not in the record. `_search` looks at the field `name`.
-pub(crate) fn paged(mut items: Vec<Value>, name: &str, query: Option<&str>) -> Result<Json<Value>, ApiError> {
-    let asked = crate::body::Body::from(
-        pairs(query)
+/// Paginates items that do not come from the database. `_search` matches the field given by `name`.
+pub(crate) fn paginate(mut items: Vec<Value>, name: &str, query: Option<&str>) -> Result<Json<Value>, ApiError> {
+    let params = crate::body::Body::from(
+        query_pairs(query)
             .into_iter()
             .map(|(name, value)| (name, value.into()))
             .collect::<Map<_, _>>(),
     );
-    asked.only(&["_size", "_offset", "_search", "_include"])?;
-    let size = asked.number("_size")?.map_or(DEFAULT_SIZE, i64::from);
-    let (offset, part) = (
-        asked.number("_offset")?.unwrap_or(0),
-        asked.text("_search")?.unwrap_or_default(),
+    params.allow_only(&["_size", "_offset", "_search", "_include"])?;
+    let size = params.number("_size")?.map_or(DEFAULT_PAGE_SIZE, i64::from);
+    let (offset, search) = (
+        params.number("_offset")?.unwrap_or(0),
+        params.string("_search")?.unwrap_or_default(),
     );
-    items.retain(|item| item[name].as_str().is_some_and(|name| name.contains(part)));
+    items.retain(|item| item[name].as_str().is_some_and(|name| name.contains(search)));
     let total = items.len() as i64;
     let page = items
         .into_iter()
         .skip(offset as usize)
         .take(size as usize)
-        .map(|item| shape(query, item));
+        .map(|item| select_fields(query, item));
     Ok(envelope(page.collect::<Result<_, _>>()?, total, size, offset.into()))
 }
 
-/// A whole list that is not paged.
-pub(crate) fn whole(items: Vec<Value>) -> Json<Value> {
+/// Wraps a complete list in the list envelope, without pagination.
+pub(crate) fn unpaginated(items: Vec<Value>) -> Json<Value> {
     let total = items.len() as i64;
-    envelope(items, total, DEFAULT_SIZE, 0)
+    envelope(items, total, DEFAULT_PAGE_SIZE, 0)
 }
 
 #[cfg(test)]
@@ -380,32 +402,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parameters_are_read_as_clients_send_them() {
+    fn list_parameters_are_parsed_and_validated() {
         let scope = TenantScope::All;
         let query =
             "type=cloudify_event&type=cloudify_log&_sort=-%40timestamp&_offset=5&_include=id%2Cmessage&message=%25x%25";
-        let asked = Asked::read(Resource::EVENTS, scope.clone(), Some(query)).unwrap();
+        let params = ListParams::parse(Resource::EVENTS, scope.clone(), Some(query)).unwrap();
         assert_eq!(
-            asked.query.equal,
+            params.query.equal,
             [(
                 "type".to_owned(),
                 vec!["cloudify_event".to_owned(), "cloudify_log".to_owned()]
             )]
         );
-        assert_eq!(asked.query.sort, [("timestamp".to_owned(), true)]);
-        assert_eq!((asked.query.offset, asked.query.size), (5, Some(EVENTS_SIZE)));
-        assert_eq!(asked.query.like, [("message".to_owned(), "%x%".to_owned())]);
-        assert!(Asked::read(Resource::NODES, scope.clone(), Some("_size=-1")).is_err());
-        assert!(Asked::read(Resource::NODES, scope.clone(), Some("_size=100001")).is_err());
-        assert!(Asked::read(Resource::NODES, scope.clone(), Some("_range=timestamp")).is_err());
-        assert!(Asked::read(Resource::NODES, scope.clone(), Some("_colour=false")).is_ok());
-        assert!(Asked::read(Resource::NODES, scope.clone(), Some("_colour=red")).is_err());
-        assert!(Asked::read(Resource::NODES, scope, Some("_filter_id=mine")).is_err());
+        assert_eq!(params.query.sort, [("timestamp".to_owned(), true)]);
+        assert_eq!((params.query.offset, params.query.size), (5, Some(EVENTS_PAGE_SIZE)));
+        assert_eq!(params.query.like, [("message".to_owned(), "%x%".to_owned())]);
+        assert!(ListParams::parse(Resource::NODES, scope.clone(), Some("_size=-1")).is_err());
+        assert!(ListParams::parse(Resource::NODES, scope.clone(), Some("_size=100001")).is_err());
+        assert!(ListParams::parse(Resource::NODES, scope.clone(), Some("_range=timestamp")).is_err());
+        assert!(ListParams::parse(Resource::NODES, scope.clone(), Some("_colour=false")).is_ok());
+        assert!(ListParams::parse(Resource::NODES, scope.clone(), Some("_colour=red")).is_err());
+        assert!(ListParams::parse(Resource::NODES, scope, Some("_filter_id=mine")).is_err());
     }
 
     #[test]
     fn an_unknown_field_cannot_be_included() {
-        let asked = Asked::read(Resource::NODES, TenantScope::All, Some("_include=nope")).unwrap();
-        assert!(asked.shape(json!({"id": "x"})).is_err());
+        let params = ListParams::parse(Resource::NODES, TenantScope::All, Some("_include=nope")).unwrap();
+        assert!(params.select_fields(json!({"id": "x"})).is_err());
     }
 }

@@ -1,4 +1,5 @@
-//! What is refused in maintenance mode (docs/operations/maintenance.md#maintenance-mode), and while a snapshot is being restored.
+//! Rejects requests in maintenance mode (docs/operations/maintenance.md#maintenance-mode) and during a snapshot
+//! restore.
 
 use axum::extract::MatchedPath;
 use axum::http::request::Parts;
@@ -7,8 +8,8 @@ use conclave_auth::Principal;
 
 use crate::error::ApiError;
 
-/// First parts of paths that are served all the time.
-const ALWAYS: [&str; 16] = [
+/// First path segments of the routes that are always served.
+const ALWAYS_ALLOWED: [&str; 16] = [
     "brokers",
     "cluster",
     "cluster-status",
@@ -26,8 +27,8 @@ const ALWAYS: [&str; 16] = [
     "status",
     "version",
 ];
-/// What may begin an execution: nothing does any more while those that run come to their end.
-const BEGINNING: [&str; 8] = [
+/// Routes that can start an execution. They are rejected while the manager waits for running executions to finish.
+const STARTS_EXECUTION: [&str; 8] = [
     "deployment-groups/{id}",
     "deployment-modifications",
     "deployment-updates/{id}/update/initiate",
@@ -37,24 +38,25 @@ const BEGINNING: [&str; 8] = [
     "plugins-updates/{id}/update/initiate",
     "snapshots/{id}/restore",
 ];
-/// What those read who wait until a snapshot is restored.
-const OF_RESTORING: [&str; 2] = ["events", "executions"];
-/// Lets those through who maintain the manager.
-const BYPASS: &str = "x-bypass-maintenance";
+/// Routes that clients poll while they wait for a snapshot restore.
+const READABLE_DURING_RESTORE: [&str; 2] = ["events", "executions"];
+/// Header that lets a user with the maintenance permission bypass maintenance mode.
+const BYPASS_HEADER: &str = "x-bypass-maintenance";
 
-/// Refuses a request that has to wait until the end of maintenance mode, which `has_begun` or is about to.
-pub(crate) fn admit(parts: &Parts, principal: &Principal, has_begun: bool) -> Result<(), ApiError> {
+/// Rejects a request that is not allowed in maintenance mode. `is_active` is false while the manager is still entering
+/// that mode.
+pub(crate) fn check(parts: &Parts, principal: &Principal, is_active: bool) -> Result<(), ApiError> {
     let path = parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
-    let is_let_through = parts
+    let has_bypass = parts
         .headers
-        .get(BYPASS)
+        .get(BYPASS_HEADER)
         .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"))
         && principal.authorize("maintenance_mode_set", None).is_ok();
-    // What runs needs the manager to come to its end.
-    if is_let_through || principal.execution.is_some() || !is_refused(&parts.method, path, has_begun) {
+    // Running executions need the API in order to finish.
+    if has_bypass || principal.execution.is_some() || !is_rejected(&parts.method, path, is_active) {
         return Ok(());
     }
-    let (code, message) = if has_begun {
+    let (code, message) = if is_active {
         (
             "maintenance_mode_active",
             "the manager is in maintenance mode: run `cfy maintenance-mode deactivate` to leave it",
@@ -68,8 +70,8 @@ pub(crate) fn admit(parts: &Parts, principal: &Principal, has_begun: bool) -> Re
     Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, code, message))
 }
 
-/// Refuses whatever has to do with what a snapshot replaces.
-pub(crate) fn admit_while_restoring(parts: &Parts) -> Result<(), ApiError> {
+/// Rejects requests that involve data that a snapshot restore replaces.
+pub(crate) fn check_during_restore(parts: &Parts) -> Result<(), ApiError> {
     let path = parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
     if is_served_while_restoring(&parts.method, path) {
         return Ok(());
@@ -84,18 +86,18 @@ pub(crate) fn admit_while_restoring(parts: &Parts) -> Result<(), ApiError> {
 
 fn is_served_while_restoring(method: &Method, path: &str) -> bool {
     let first = path.split('/').nth(3).unwrap_or_default();
-    let is_read = method.is_safe() && (OF_RESTORING.contains(&first) || first == "snapshots");
-    is_read || ALWAYS.contains(&first) && first != "snapshots"
+    let is_read = method.is_safe() && (READABLE_DURING_RESTORE.contains(&first) || first == "snapshots");
+    is_read || ALWAYS_ALLOWED.contains(&first) && first != "snapshots"
 }
 
-/// `path` is that of the route, with its version.
-fn is_refused(method: &Method, path: &str, has_begun: bool) -> bool {
-    // `/api/v3.1/…`
+/// Returns whether maintenance mode blocks a route. `path` is the route's pattern, including the version prefix.
+fn is_rejected(method: &Method, path: &str, is_active: bool) -> bool {
+    // Strip the `/api/v3.1/` prefix.
     let path = path.splitn(4, '/').nth(3).unwrap_or_default();
-    if has_begun {
-        !ALWAYS.contains(&path.split('/').next().unwrap_or_default())
+    if is_active {
+        !ALWAYS_ALLOWED.contains(&path.split('/').next().unwrap_or_default())
     } else {
-        [Method::POST, Method::PUT, Method::PATCH].contains(method) && BEGINNING.contains(&path)
+        [Method::POST, Method::PUT, Method::PATCH].contains(method) && STARTS_EXECUTION.contains(&path)
     }
 }
 
@@ -104,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_waits_for_a_restored_snapshot_reads_of_that_alone() {
+    fn restore_allows_only_progress_and_cluster_routes() {
         for (method, path, is_served) in [
             (Method::GET, "/api/v3.1/executions/{id}", true),
             (Method::POST, "/api/v3.1/executions", false),
@@ -118,8 +120,8 @@ mod tests {
     }
 
     #[test]
-    fn what_runs_ends_before_all_is_refused() {
-        for (method, path, is_refused_before, is_refused_then) in [
+    fn entering_maintenance_rejects_only_new_executions() {
+        for (method, path, is_rejected_while_entering, is_rejected_while_active) in [
             (Method::GET, "/api/v3.1/status", false, false),
             (Method::GET, "/api/v3.1/cluster/nodes/{name}", false, false),
             (Method::GET, "/api/v3.1/executions", false, true),
@@ -127,8 +129,16 @@ mod tests {
             (Method::PATCH, "/api/v3/deployments/{id}", true, true),
             (Method::POST, "/api/v3.1/deployments/{id}/set-site", false, true),
         ] {
-            assert_eq!(is_refused(&method, path, false), is_refused_before, "{method} {path}");
-            assert_eq!(is_refused(&method, path, true), is_refused_then, "{method} {path}");
+            assert_eq!(
+                is_rejected(&method, path, false),
+                is_rejected_while_entering,
+                "{method} {path}"
+            );
+            assert_eq!(
+                is_rejected(&method, path, true),
+                is_rejected_while_active,
+                "{method} {path}"
+            );
         }
     }
 }

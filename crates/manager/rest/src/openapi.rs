@@ -1,16 +1,16 @@
-//! The API for programs to read: OpenAPI 3.1, made from the table of routes.
+//! Generates the OpenAPI 3.1 document from the route table.
 
 use axum::Json;
 use axum::http::Method;
 use conclave_store::Resource;
 use serde_json::{Map, Value, json};
 
+use crate::request_schema::{BodyKind, JsonKind, RequestSchema};
+use crate::route_table::{Access, Route};
 use crate::routes;
-use crate::shape::{Content, Kind, Shape};
-use crate::table::{Access, Route};
 
-/// Parameters that every list takes.
-const OF_LISTS: [(&str, &str, &str); 6] = [
+/// Parameters that every list accepts.
+const LIST_PARAMETERS: [(&str, &str, &str); 6] = [
     ("_size", "integer", "The maximum number of items to return."),
     ("_offset", "integer", "The number of items to skip."),
     (
@@ -27,15 +27,15 @@ const OF_LISTS: [(&str, &str, &str); 6] = [
     ),
 ];
 
-/// What handlers add to the record's objects, or give in another form.
-const ADDED: [(Resource, &str, Kind); 7] = [
-    (Resource::AGENTS, "rabbitmq_username", Kind::Text),
-    (Resource::AGENTS, "rabbitmq_password", Kind::Text),
-    (Resource::BLUEPRINTS, "plan", Kind::Mapping),
-    (Resource::DEPLOYMENTS, "workflows", Kind::List),
-    (Resource::EXECUTIONS, "waits_for", Kind::Any),
-    (Resource::SCHEDULES, "all_next_occurrences", Kind::List),
-    (Resource::SECRETS, "value", Kind::Any),
+/// Fields that handlers add to the stored objects, or return in a different form.
+const EXTRA_FIELDS: [(Resource, &str, JsonKind); 7] = [
+    (Resource::AGENTS, "rabbitmq_username", JsonKind::Text),
+    (Resource::AGENTS, "rabbitmq_password", JsonKind::Text),
+    (Resource::BLUEPRINTS, "plan", JsonKind::Mapping),
+    (Resource::DEPLOYMENTS, "workflows", JsonKind::List),
+    (Resource::EXECUTIONS, "waits_for", JsonKind::Any),
+    (Resource::SCHEDULES, "all_next_occurrences", JsonKind::List),
+    (Resource::SECRETS, "value", JsonKind::Any),
 ];
 
 pub(crate) async fn show() -> Json<Value> {
@@ -44,14 +44,14 @@ pub(crate) async fn show() -> Json<Value> {
 
 fn document() -> Value {
     let table = routes::api().into_table();
-    let count = schema(Kind::Number);
+    let count = schema(JsonKind::Number);
     let mut schemas = json!({
-        "Error": record(json!({"message": {"type": "string"}, "error_code": {"type": "string"}})),
-        "Metadata": record(json!({"pagination": record(json!({"total": count, "size": count, "offset": count}))})),
+        "Error": required_object(json!({"message": {"type": "string"}, "error_code": {"type": "string"}})),
+        "Metadata": required_object(json!({"pagination": required_object(json!({"total": count, "size": count, "offset": count}))})),
     });
     let mut paths = Map::new();
     for route in &table {
-        let object = answered(route, &table);
+        let object = response_resource(route, &table);
         if let Some(resource) = object {
             schemas[title(resource)] = self::object(resource);
         }
@@ -60,7 +60,7 @@ fn document() -> Value {
     }
     json!({
         "openapi": "3.1.0",
-        "info": {"title": "Conclave", "version": env!("CARGO_PKG_VERSION"), "description": "Success, in the format that Cloudify's clients expect."},
+        "info": {"title": "Conclave", "version": env!("CARGO_PKG_VERSION"), "description": "The REST API of Conclave, compatible with Cloudify Manager."},
         "servers": [{"url": "/api/v3.1"}],
         "security": [{"password": []}, {"token": []}],
         "paths": paths,
@@ -81,20 +81,21 @@ fn document() -> Value {
     })
 }
 
-/// The resource whose objects a route answers with: a list's, or those of the list that its path lies in.
-fn answered(route: &Route, table: &[Route]) -> Option<Resource> {
-    if route.shape.list.is_some() {
+/// Returns the resource that a route responds with: the route's own list resource, or that of the list at its parent
+/// path.
+fn response_resource(route: &Route, table: &[Route]) -> Option<Resource> {
+    if route.schema.list.is_some() {
         return route
-            .shape
+            .schema
             .list
-            .filter(|_| route.method != Method::DELETE && !route.shape.of_parts);
+            .filter(|_| route.method != Method::DELETE && !route.schema.lists_nested_items);
     }
-    let (above, last) = route.path.trim_end_matches("/set-visibility").rsplit_once('/')?;
-    let is_one = last.starts_with('{') && [Method::GET, Method::PUT, Method::PATCH].contains(&route.method);
+    let (parent, last) = route.path.trim_end_matches("/set-visibility").rsplit_once('/')?;
+    let is_single_item = last.starts_with('{') && [Method::GET, Method::PUT, Method::PATCH].contains(&route.method);
     let list = table
         .iter()
-        .find(|list| list.path == above && list.method == Method::GET)?;
-    list.shape.list.filter(|_| is_one)
+        .find(|list| list.path == parent && list.method == Method::GET)?;
+    list.schema.list.filter(|_| is_single_item)
 }
 
 fn title(resource: Resource) -> String {
@@ -105,59 +106,61 @@ fn reference(title: &str) -> Value {
     json!({"$ref": format!("#/components/schemas/{title}")})
 }
 
-/// No field is required, for `_include` leaves any out.
+/// Returns the schema of a resource. No field is required, because `_include` can omit any of them.
 fn object(resource: Resource) -> Value {
-    let added = ADDED.iter().filter(|(to, ..)| *to == resource);
-    let fields = resource.object().chain(added.map(|(_, name, kind)| (*name, *kind)));
+    let added = EXTRA_FIELDS.iter().filter(|(to, ..)| *to == resource);
+    let fields = resource
+        .object_fields()
+        .chain(added.map(|(_, name, kind)| (*name, *kind)));
     let nullable = |kind| match (kind, schema(kind)) {
-        (Kind::Any, any) => any,
-        (Kind::Number, _) => json!({"type": ["number", "null"]}),
+        (JsonKind::Any, any) => any,
+        (JsonKind::Number, _) => json!({"type": ["number", "null"]}),
         (_, schema) => json!({"type": [schema["type"], "null"]}),
     };
     let fields: Map<String, Value> = fields.map(|(name, kind)| (name.to_owned(), nullable(kind))).collect();
     json!({"type": "object", "properties": fields})
 }
 
-/// The schema of an object that has all of these properties.
-fn record(properties: Value) -> Value {
-    let names: Vec<&String> = properties.as_object().into_iter().flat_map(Map::keys).collect();
-    json!({"type": "object", "required": names, "properties": properties})
+/// Returns the schema of an object in which all of these properties are required.
+fn required_object(properties: Value) -> Value {
+    let path_parameters: Vec<&String> = properties.as_object().into_iter().flat_map(Map::keys).collect();
+    json!({"type": "object", "required": path_parameters, "properties": properties})
 }
 
-fn schema(kind: Kind) -> Value {
+fn schema(kind: JsonKind) -> Value {
     match kind {
-        Kind::Text => json!({"type": "string"}),
-        Kind::Flag => json!({"type": "boolean"}),
-        Kind::Number => json!({"type": "integer", "minimum": 0}),
-        Kind::List => json!({"type": "array", "items": {}}),
-        Kind::Mapping => json!({"type": "object"}),
-        Kind::Any => json!({}),
+        JsonKind::Text => json!({"type": "string"}),
+        JsonKind::Boolean => json!({"type": "boolean"}),
+        JsonKind::Number => json!({"type": "integer", "minimum": 0}),
+        JsonKind::List => json!({"type": "array", "items": {}}),
+        JsonKind::Mapping => json!({"type": "object"}),
+        JsonKind::Any => json!({}),
     }
 }
 
-fn body(shape: &Shape) -> Option<Value> {
-    let fields = shape
+fn body(request: &RequestSchema) -> Option<Value> {
+    let fields = request
         .fields
         .iter()
         .map(|(name, kind)| ((*name).to_owned(), schema(*kind)));
     let fields = json!({
-        "type": "object", "properties": fields.collect::<Map<_, _>>(), "additionalProperties": shape.content != Content::Fields,
+        "type": "object", "properties": fields.collect::<Map<_, _>>(), "additionalProperties": request.body_kind != BodyKind::Fields,
     });
-    let content = match shape.content {
-        Content::Fields if shape.fields.is_empty() => return None,
-        Content::Fields | Content::MoreFields => json!({"application/json": {"schema": fields}}),
-        Content::Form => json!({"application/x-www-form-urlencoded": {"schema": fields}}),
-        Content::File => json!({"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}),
+    let content = match request.body_kind {
+        BodyKind::Fields if request.fields.is_empty() => return None,
+        BodyKind::Fields | BodyKind::OpenFields => json!({"application/json": {"schema": fields}}),
+        BodyKind::Form => json!({"application/x-www-form-urlencoded": {"schema": fields}}),
+        BodyKind::File => json!({"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}),
     };
     Some(json!({"content": content}))
 }
 
-/// A name that stands for several parts is one like any other here.
+/// Returns the OpenAPI path of a route. A wildcard that spans several segments becomes an ordinary parameter.
 fn path(route: &Route) -> String {
     route.path.replace("{*", "{")
 }
 
-fn names(route: &Route) -> impl Iterator<Item = &str> {
+fn path_parameters(route: &Route) -> impl Iterator<Item = &str> {
     let parts = route.path.split('{').skip(1);
     parts
         .filter_map(|part| part.split('}').next())
@@ -165,35 +168,40 @@ fn names(route: &Route) -> impl Iterator<Item = &str> {
 }
 
 fn operation(route: &Route, object: Option<Resource>) -> Value {
-    let (asks, summary) = match route.access {
+    let (required, summary) = match route.access {
         Access::Open => ("nothing", String::new()),
         Access::Login => ("a login", String::new()),
         Access::Permission(name) | Access::Handler(name, _) => (name, name.replace('_', " ")),
     };
-    let mut parameters: Vec<Value> = names(route)
+    let mut parameters: Vec<Value> = path_parameters(route)
         .map(|name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string", "minLength": 1}}))
         .collect();
     if route.access != Access::Open {
         parameters.push(json!({"$ref": "#/components/parameters/Tenant"}));
     }
-    let in_query =
-        |(name, kind, about)| json!({"name": name, "in": "query", "description": about, "schema": {"type": kind}});
-    let is_list = route.method != Method::DELETE && (route.shape.list.is_some() || asks.ends_with("_list"));
+    let query_parameter = |(name, kind, description)| json!({"name": name, "in": "query", "description": description, "schema": {"type": kind}});
+    let is_list = route.method != Method::DELETE && (route.schema.list.is_some() || required.ends_with("_list"));
     if is_list {
-        parameters.extend(OF_LISTS.map(in_query));
+        parameters.extend(LIST_PARAMETERS.map(query_parameter));
     }
-    let fields = route.shape.list.map(Resource::fields).unwrap_or_default();
+    let fields = route.schema.list.map(Resource::fields).unwrap_or_default();
     parameters.extend(
         fields
             .iter()
-            .map(|name| in_query((name, "string", "Returns only items that have this value."))),
+            .map(|name| query_parameter((name, "string", "Returns only items that have this value."))),
     );
-    parameters.extend(route.shape.query.iter().map(|name| in_query((name, "string", ""))));
+    parameters.extend(
+        route
+            .schema
+            .query
+            .iter()
+            .map(|name| query_parameter((name, "string", ""))),
+    );
     let tag = route.path.split('/').nth(1).unwrap_or_default();
     let mut operation = json!({
         "operationId": format!("{} {}", route.method, route.path),
         "summary": summary,
-        "description": format!("Required permission: {asks}."),
+        "description": format!("Required permission: {required}."),
         "tags": [tag],
         "parameters": parameters,
         "responses": {
@@ -205,15 +213,17 @@ fn operation(route: &Route, object: Option<Resource>) -> Value {
     if route.access == Access::Open {
         operation["security"] = json!([]);
     }
-    let mut answer = object.map(|resource| reference(&title(resource)));
-    if is_list && route.shape.list.is_some() {
-        let items = json!({"type": "array", "items": answer.unwrap_or_else(|| schema(Kind::Mapping))});
-        answer = Some(record(json!({"items": items, "metadata": reference("Metadata")})));
+    let mut response_schema = object.map(|resource| reference(&title(resource)));
+    if is_list && route.schema.list.is_some() {
+        let items = json!({"type": "array", "items": response_schema.unwrap_or_else(|| schema(JsonKind::Mapping))});
+        response_schema = Some(required_object(
+            json!({"items": items, "metadata": reference("Metadata")}),
+        ));
     }
-    if let Some(answer) = answer {
-        operation["responses"]["2XX"]["content"] = json!({"application/json": {"schema": answer}});
+    if let Some(response_schema) = response_schema {
+        operation["responses"]["2XX"]["content"] = json!({"application/json": {"schema": response_schema}});
     }
-    if let Some(body) = body(&route.shape) {
+    if let Some(body) = body(&route.schema) {
         operation["requestBody"] = body;
     }
     operation
@@ -236,14 +246,14 @@ mod tests {
     #[test]
     fn objects_are_described() {
         let document = document();
-        let answer =
+        let response_schema =
             |path: &str| &document["paths"][path]["get"]["responses"]["2XX"]["content"]["application/json"]["schema"];
-        assert_eq!(*answer("/deployments/{id}"), reference("Deployment"));
+        assert_eq!(*response_schema("/deployments/{id}"), reference("Deployment"));
         assert_eq!(
-            answer("/deployments")["properties"]["items"]["items"],
+            response_schema("/deployments")["properties"]["items"]["items"],
             reference("Deployment")
         );
-        assert!(answer("/deployments/{id}/outputs").is_null());
+        assert!(response_schema("/deployments/{id}/outputs").is_null());
         let schemas = document["components"]["schemas"].as_object().unwrap();
         assert_eq!(schemas["Deployment"]["properties"]["workflows"]["type"][0], "array");
         for (title, schema) in schemas {
@@ -253,14 +263,14 @@ mod tests {
     }
 
     #[test]
-    fn every_route_is_described_with_its_names() {
+    fn every_route_is_described_with_its_path_parameters() {
         let document = document();
         for route in routes::api().into_table() {
             let operation = &document["paths"][path(&route)][route.method.as_str().to_lowercase()];
             let parameters = operation["parameters"].as_array().unwrap();
-            for name in names(&route) {
+            for name in path_parameters(&route) {
                 assert!(
-                    parameters.iter().any(|one| one["name"] == name),
+                    parameters.iter().any(|parameter| parameter["name"] == name),
                     "{} {name}",
                     route.path
                 );

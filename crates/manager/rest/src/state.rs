@@ -1,10 +1,10 @@
-//! What handlers are given.
+//! The state that handlers share.
 
 use std::sync::Arc;
 
 use conclave_auth::{Authenticator, Ldap};
 use conclave_config::Workflows;
-use conclave_events::EventOutlet;
+use conclave_events::EventSink;
 use conclave_executor::Executor;
 use conclave_filesync::FileSync;
 use conclave_secrets::Secrets;
@@ -12,152 +12,148 @@ use conclave_snapshots::Snapshots;
 use conclave_store::Store;
 use serde_json::Value;
 
-/// A manager node as clients see it.
+/// A manager node as the API presents it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeView {
-    /// Its number.
     pub id: u64,
-    /// Its name.
     pub name: String,
-    /// Its address.
     pub address: String,
-    /// Whether it does all its work; else the reasons why not.
+    /// The reasons why the node is unhealthy. Empty if it is healthy.
     pub failures: Vec<String>,
-    /// Whether it leads.
-    pub leads: bool,
-    /// Whether it is held for alive and answers.
+    /// Whether the node is the leader.
+    pub is_leader: bool,
+    /// Whether the node is considered alive and responds.
     pub online: bool,
-    /// How its parts are.
+    /// The health of the node's components.
     pub checks: NodeChecks,
 }
 
-/// The parts of a node as 4.x tells them apart. A node that does not answer passes none.
+/// A node's health checks, as defined by Cloudify 4.x. A node that does not respond fails all of them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct NodeChecks {
-    /// Its part of the Raft group.
+    /// Whether the node's Raft member is healthy.
     pub raft: bool,
-    /// Its PostgreSQL.
+    /// Whether the node's PostgreSQL is healthy.
     pub database: bool,
-    /// Everything else on it.
+    /// Whether all other components on the node are healthy.
     pub services: bool,
-    /// Whether the leader hears it.
+    /// Whether the leader receives the node's heartbeats.
     pub heartbeat: bool,
 }
 
-/// Something that happened in the cluster.
+/// A cluster event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogLine {
-    /// Names it; whoever shows it gets what came after.
+    /// Identifies the event. A client passes it to get the events that follow.
     pub cursor: String,
-    /// When, in microseconds of Unix time.
+    /// Time of the event, in microseconds since the Unix epoch.
     pub at: i64,
-    /// What, in a sentence.
+    /// A one-sentence description.
     pub text: String,
 }
 
-/// What a new node needs to join.
+/// The details that a new node needs to join the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Invitation {
     /// A one-time token.
     pub token: String,
-    /// Where to show it: `host:port`.
+    /// The `host:port` at which the node presents the token.
     pub peer: String,
 }
 
-/// Why the cluster was not changed.
+/// The reason a cluster change failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClusterError {
-    /// No such node.
+    /// The node does not exist.
     #[error("{0}")]
     UnknownNode(String),
-    /// The cluster may not be changed so.
+    /// The change is not allowed.
     #[error("{0}")]
-    Refused(String),
-    /// Nobody could be asked, or it was not done in time.
+    Rejected(String),
+    /// No node could be reached, or the change timed out.
     #[error("{0}")]
     Unavailable(String),
 }
 
-/// A broker as clients see it.
+/// A broker as the API presents it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BrokerView {
-    /// Its node's name.
+    /// The name of the broker's node.
     pub name: String,
-    /// Its address.
     pub address: String,
-    /// Its port.
     pub port: u16,
 }
 
-/// What the API needs to know of the cluster.
+/// The cluster information and operations that the API needs.
 #[async_trait::async_trait]
 pub trait ClusterView: Send + Sync {
-    /// All nodes, with what is wrong with them.
+    /// Returns all nodes with their health.
     async fn nodes(&self) -> Vec<NodeView>;
-    /// All brokers.
+    /// Returns all brokers.
     fn brokers(&self) -> Vec<BrokerView>;
-    /// The cluster's CA certificate, PEM.
+    /// Returns the cluster's CA certificate in PEM format.
     fn ca_certificate(&self) -> String;
-    /// Whether this node leads.
+    /// Returns whether this node is the leader.
     fn is_leader(&self) -> bool;
-    /// Where the leader's Raft listens, if one is known: `host:port`.
+    /// Returns the leader's Raft address as `host:port`, if a leader is known.
     fn leader_address(&self) -> Option<String>;
-    /// What has happened after the line of this cursor, or all that is remembered.
+    /// Returns the events after this cursor, or all retained events if there is no cursor.
     fn log(&self, since: Option<&str>) -> Vec<LogLine>;
-    /// Makes a node the active one: leader, and primary of the database.
+    /// Makes a node the active one: the Raft leader and the database primary.
     async fn make_active(&self, name: &str) -> Result<(), ClusterError>;
-    /// Takes a node out of the cluster.
+    /// Removes a node from the cluster.
     async fn remove(&self, name: &str) -> Result<(), ClusterError>;
-    /// Those of the database, as clients see them, the latest first.
+    /// Returns the database backups in their API representation, newest first.
     async fn backups(&self) -> Result<Vec<Value>, ClusterError>;
-    /// Lets one node join.
+    /// Creates an invitation that lets one node join.
     async fn invite(&self) -> Result<Invitation, ClusterError>;
 }
 
-/// The state of the API on this node. Every layer of every request clones it.
+/// The API's state on this node. It is an `Arc` because every layer of every request clones it.
 pub type RestState = Arc<RestParts>;
 
-/// What the API works with.
+/// The services and settings that the API uses.
 pub struct RestParts {
-    /// The record.
+    /// The database.
     pub store: Store,
-    /// Who is who.
+    /// Verifies passwords and tokens.
     pub authenticator: Authenticator,
-    /// Who else knows users.
+    /// LDAP client.
     pub ldap: Ldap,
-    /// Whose turn it is.
+    /// Per-user concurrency limits for expensive routes.
     pub admission: crate::Admission,
-    /// Pages of lists that were asked for lately.
-    pub pages: crate::RecentPages,
-    /// Seals and opens secrets.
+    /// Memory budget for request bodies.
+    pub bodies: crate::BodyBudget,
+    /// Cache of recently requested list pages.
+    /// Encrypts and decrypts secrets.
+    pub list_cache: crate::ListCache,
     pub secrets: Secrets,
-    /// Takes in blueprints, plugins and deployments.
-    pub intake: conclave_intake::Intake,
+    /// Validates and creates blueprints, plugins and deployments.
+    pub resource_service: conclave_services::ResourceService,
     /// Runs executions.
     pub executor: Executor,
-    /// The agents.
-    pub fleet: Arc<conclave_fleet::Fleet>,
-    /// What hosts and managers have measured.
+    /// Installs agents and communicates with them.
+    pub agent_manager: Arc<conclave_agent_manager::AgentManager>,
+    /// Metrics from hosts and managers.
     pub metrics: Arc<conclave_metrics::Metrics>,
-    /// Where posted log lines go.
-    pub logs: EventOutlet,
-    /// Resource files.
+    /// Sink for the execution logs that clients post.
+    pub logs: EventSink,
+    /// The replicated resource files.
     pub files: FileSync,
-    /// Snapshots of the manager.
+    /// Creates and restores snapshots of the manager.
     pub snapshots: Snapshots,
-    /// The cluster.
     pub cluster: Arc<dyn ClusterView>,
-    /// How workflows run, for whoever asks.
+    /// This node's workflow settings, which clients can read.
     pub workflows: Workflows,
-    /// Where uploads are unpacked before they are stored.
+    /// Directory in which uploads are unpacked before they are stored.
     pub work_dir: std::path::PathBuf,
-    /// Those of the cluster's own that uploads may be fetched from.
+    /// Internal addresses from which archives may be downloaded despite the egress filter.
     pub allowed_addresses: Arc<[std::net::IpAddr]>,
-    /// Whether `GET /status` is 400 on all nodes but the leader (the 4.x contract).
+    /// Whether `GET /status` returns 400 on all nodes except the leader, as in Cloudify 4.x.
     pub active_only: bool,
-    /// Ends the answers that would not end by themselves.
+    /// Shutdown signal that ends streaming responses.
     pub shutdown: conclave_runtime::Shutdown,
 }
 
-/// An object of the API.
+/// A JSON object in an API response.
 pub(crate) type Object = Value;

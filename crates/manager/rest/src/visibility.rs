@@ -1,38 +1,40 @@
-//! Who is to see something besides its owner, as requests say it (docs/permissions.md#visibility).
+//! Parses and sets the visibility of resources (docs/permissions.md#visibility).
 
 use axum::Json;
 use conclave_store::{Resource, Visibility};
 
 use crate::body::Body;
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::list::shown;
+use crate::list::get_resource;
 use crate::state::{Object, RestState};
 
-/// The visibility that a request asks for; `private_resource` is its old form.
-pub(crate) fn asked(caller: &Caller, body: &Body) -> Result<Option<Visibility>, ApiError> {
-    read(caller, body.text("visibility")?, body.flag("private_resource")?)
+/// Parses the visibility in a request body. `private_resource` is the legacy form.
+pub(crate) fn from_body(caller: &Caller, body: &Body) -> Result<Option<Visibility>, ApiError> {
+    parse(caller, body.string("visibility")?, body.flag("private_resource")?)
 }
 
-/// The same from what a request says elsewhere.
-pub(crate) fn read(
+/// Parses the values of the `visibility` and `private_resource` parameters.
+pub(crate) fn parse(
     caller: &Caller,
-    named: Option<&str>,
+    name: Option<&str>,
     private: Option<bool>,
 ) -> Result<Option<Visibility>, ApiError> {
-    match (named, private) {
-        (Some(_), Some(_)) => Err(ApiError::bad("visibility and private_resource are mutually exclusive")),
+    match (name, private) {
+        (Some(_), Some(_)) => Err(ApiError::bad_request(
+            "visibility and private_resource are mutually exclusive",
+        )),
         (Some("private"), None) | (None, Some(true)) => Ok(Some(Visibility::PRIVATE)),
         (Some("tenant"), None) | (None, Some(false)) => Ok(Some(Visibility::TENANT)),
-        (Some("global"), None) => Ok(Some(caller.principal.global(caller.tenant_named())?)),
-        (Some(other), None) => Err(ApiError::bad(format!(
+        (Some("global"), None) => Ok(Some(caller.principal.global_visibility(caller.optional_tenant())?)),
+        (Some(other), None) => Err(ApiError::bad_request(format!(
             "Invalid visibility: `{other}`. Valid visibility's values are: private, tenant, global"
         ))),
         (None, None) => Ok(None),
     }
 }
 
-/// Answers a request that something is to be seen by more.
+/// Handles a request to widen the visibility of a resource.
 pub(crate) async fn set(
     state: &RestState,
     caller: &Caller,
@@ -40,8 +42,8 @@ pub(crate) async fn set(
     id: &str,
     body: &Body,
 ) -> Result<Json<Object>, ApiError> {
-    let own = caller.own(state, resource, id).await?;
-    let wanted = asked(caller, body)?.ok_or_else(|| ApiError::bad("visibility is missing"))?;
-    state.store.visibility_set(&own, wanted).await?;
-    shown(state, caller, resource, id, None).await
+    let target = caller.modifiable(state, resource, id).await?;
+    let requested = from_body(caller, body)?.ok_or_else(|| ApiError::bad_request("visibility is missing"))?;
+    state.store.visibility_set(&target, requested).await?;
+    get_resource(state, caller, resource, id, None).await
 }

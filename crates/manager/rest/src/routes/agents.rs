@@ -1,24 +1,24 @@
-//! The agents of hosts.
+//! Routes for the agents on hosts.
 
 use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::response::Response;
-use conclave_fleet::FleetError;
-use conclave_intake::check_id;
+use conclave_agent_manager::AgentManagerError;
 use conclave_secrets::SecretError;
+use conclave_services::check_id;
 use conclave_store::{AgentChange, AgentRow, Resource};
 use futures::StreamExt;
 use serde_json::json;
 
 use crate::body::Body;
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::list::{Asked, shape, shown};
-use crate::shape::Kind::{Flag, Mapping, Text};
+use crate::list::{ListParams, get_resource, select_fields};
+use crate::request_schema::JsonKind::{Boolean, Mapping, Text};
+use crate::route_table::Routes;
 use crate::state::{Object, RestState};
-use crate::table::Routes;
 
 const STATES: [&str; 17] = [
     "creating",
@@ -45,49 +45,49 @@ pub(super) fn routes() -> Routes {
         .get("/agents", "agent_list", list)
         .lists(Resource::AGENTS)
         .patch("/agents", "agent_replace_certs", replace_certificates)
-        .takes(Text, &["manager_ca_cert", "broker_ca_cert"])
-        .takes(Flag, &["bundle"])
-        .get("/agents/{name}", "agent_get", one)
+        .fields(Text, &["manager_ca_cert", "broker_ca_cert"])
+        .fields(Boolean, &["bundle"])
+        .get("/agents/{name}", "agent_get", get)
         .put("/agents/{name}", "agent_create", create)
-        .takes(
+        .fields(
             Text,
             &["node_instance_id", "state", "ip", "install_method", "system", "version"],
         )
-        .takes(Flag, &["create_rabbitmq_user"])
+        .fields(Boolean, &["create_rabbitmq_user"])
         .patch("/agents/{name}", "agent_update", update)
-        .takes(Text, &["state", "system", "version"])
+        .fields(Text, &["state", "system", "version"])
         .post("/agents/{name}/install-script", "agent_create", install_script)
-        .takes(Mapping, &["agent_config"])
+        .fields(Mapping, &["agent_config"])
 }
 
 async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
-    let mut asked = Asked::read(Resource::AGENTS, caller.scope(), query.as_deref())?;
-    for (name, _) in &mut asked.query.equal {
+    let mut params = ListParams::parse(Resource::AGENTS, caller.scope(), query.as_deref())?;
+    for (name, _) in &mut params.query.equal {
         if ["node_ids", "node_instance_ids", "install_methods"].contains(&name.as_str()) {
             name.pop();
         }
     }
-    asked.respond(&state.store, Resource::AGENTS).await
+    params.respond(&state.store, Resource::AGENTS).await
 }
 
-/// With its credentials, for who may set it up.
-async fn one(
+/// Returns an agent. Its credentials are included if the caller may create agents.
+async fn get(
     State(state): State<RestState>,
     caller: Caller,
     Path(name): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<Json<Object>, ApiError> {
     check_id("name", &name)?;
-    let Json(mut object) = shown(&state, &caller, Resource::AGENTS, &name, None).await?;
-    let may_set_up = caller.may("agent_create").is_ok() && object["tenant_name"] == caller.tenant()?;
+    let Json(mut object) = get_resource(&state, &caller, Resource::AGENTS, &name, None).await?;
+    let may_set_up = caller.authorize("agent_create").is_ok() && object["tenant_name"] == caller.tenant()?;
     let agent = state
         .store
         .agent_find(object["rabbitmq_exchange"].as_str().unwrap_or_default())
         .await?;
     if let Some(agent) = agent.filter(|_| may_set_up) {
-        match state.fleet.setup(&agent).await {
-            // It has come from another cluster, and only its host knows its password.
-            Err(FleetError::Secret(SecretError::Unreadable(_))) => {}
+        match state.agent_manager.setup(&agent).await {
+            // The agent was imported from another cluster, so only its host knows its password.
+            Err(AgentManagerError::Secret(SecretError::Unreadable(_))) => {}
             setup => {
                 let setup = setup?;
                 object["rabbitmq_username"] = json!(agent.queue);
@@ -96,22 +96,22 @@ async fn one(
             }
         }
     }
-    Ok(Json(shape(query.as_deref(), object)?))
+    Ok(Json(select_fields(query.as_deref(), object)?))
 }
 
 fn change(body: &Body) -> Result<AgentChange<'_>, ApiError> {
-    let state = body.text("state")?;
+    let state = body.string("state")?;
     if let Some(state) = state.filter(|state| !STATES.contains(state)) {
-        return Err(ApiError::bad(format!(
+        return Err(ApiError::bad_request(format!(
             "Invalid agent state: `{state}`. One of {} is expected",
             STATES.join(", ")
         )));
     }
     Ok(AgentChange {
         state,
-        ip: body.text("ip")?,
-        system: body.text("system")?,
-        version: body.text("version")?,
+        ip: body.string("ip")?,
+        system: body.string("system")?,
+        version: body.string("version")?,
         ..AgentChange::default()
     })
 }
@@ -123,13 +123,13 @@ async fn create(
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
     check_id("name", &name)?;
-    // Every agent gets an account; its name and password are the manager's choice.
+    // Every agent gets a broker account. The manager chooses its name and password.
     let (change, reader) = (change(&body)?, caller.reader()?);
     let host = body
-        .text("node_instance_id")?
-        .ok_or_else(|| ApiError::bad("node_instance_id is missing"))?;
-    let given = json!({"name": name, "install_method": body.text("install_method")?});
-    let (deployment, config) = state.executor.agent_config(&reader, host, Some(&given)).await?;
+        .string("node_instance_id")?
+        .ok_or_else(|| ApiError::bad_request("node_instance_id is missing"))?;
+    let overrides = json!({"name": name, "install_method": body.string("install_method")?});
+    let (deployment, config) = state.executor.agent_config(&reader, host, Some(&overrides)).await?;
     match state.store.agent_get(&reader.tenant, config.host()).await? {
         Some(agent) if agent.name == name => return Ok(Json(json!({}))),
         Some(agent) => {
@@ -140,9 +140,12 @@ async fn create(
         }
         None => {}
     }
-    let (agent, _) = state.fleet.enrol(&reader.tenant, &deployment, &config).await?;
+    let (agent, _) = state
+        .agent_manager
+        .register(&reader.tenant, &deployment, &config)
+        .await?;
     state.store.agent_update(&agent.queue, change).await?;
-    one(State(state), caller, Path(name), RawQuery(None)).await
+    get(State(state), caller, Path(name), RawQuery(None)).await
 }
 
 async fn update(
@@ -153,10 +156,10 @@ async fn update(
 ) -> Result<Json<Object>, ApiError> {
     check_id("name", &name)?;
     let change = change(&body)?;
-    caller.own(&state, Resource::AGENTS, &name).await?;
-    let Json(agent) = shown(&state, &caller, Resource::AGENTS, &name, None).await?;
+    caller.modifiable(&state, Resource::AGENTS, &name).await?;
+    let Json(agent) = get_resource(&state, &caller, Resource::AGENTS, &name, None).await?;
     if agent["state"] == "deleted" {
-        return Err(ApiError::illegal(format!(
+        return Err(ApiError::illegal_action(format!(
             "agent {name} has been deleted: install a new one"
         )));
     }
@@ -164,10 +167,11 @@ async fn update(
         .store
         .agent_update(agent["rabbitmq_exchange"].as_str().unwrap_or_default(), change)
         .await?;
-    shown(&state, &caller, Resource::AGENTS, &name, None).await
+    get_resource(&state, &caller, Resource::AGENTS, &name, None).await
 }
 
-/// Expects a new agent on the host of this name. One that works there is shut out.
+/// Enrols a new agent for the host with this name and returns its install script. An agent that already runs there
+/// loses access.
 async fn install_script(
     State(state): State<RestState>,
     caller: Caller,
@@ -180,41 +184,47 @@ async fn install_script(
         .executor
         .agent_config(&reader, &host, body.get("agent_config"))
         .await?;
-    let (_, settings) = state.fleet.enrol(&reader.tenant, &deployment, &config).await?;
+    let (_, settings) = state
+        .agent_manager
+        .register(&reader.tenant, &deployment, &config)
+        .await?;
     Ok(Json(
-        json!({"script": state.fleet.install_script(&settings), "link": state.fleet.install_link(&settings)}),
+        json!({"script": state.agent_manager.install_script(&settings), "link": state.agent_manager.install_link(&settings)}),
     ))
 }
 
-/// Python agents have to be told of new authorities; ours learn of them by their heartbeats.
+/// Sends new CA certificates to the agents. Python agents need this; Conclave's agents receive them in heartbeat
+/// responses.
 async fn replace_certificates(State(state): State<RestState>, body: Body) -> Result<Json<Object>, ApiError> {
-    let is_bundle = body.flag("bundle")?.ok_or_else(|| ApiError::bad("bundle is missing"))?;
-    let present = if is_bundle {
+    let is_bundle = body
+        .flag("bundle")?
+        .ok_or_else(|| ApiError::bad_request("bundle is missing"))?;
+    let current_ca = if is_bundle {
         state.cluster.ca_certificate()
     } else {
         String::new()
     };
-    let new = |name: &str| {
-        let Some(pem) = body.text(name)? else { return Ok(None) };
-        conclave_net::Authorities::new(pem).map_err(|error| ApiError::bad(format!("{name}: {error}")))?;
-        Ok::<_, ApiError>(Some(format!("{pem}\n{present}")))
+    let new_ca = |name: &str| {
+        let Some(pem) = body.string(name)? else { return Ok(None) };
+        conclave_net::CaBundle::new(pem).map_err(|error| ApiError::bad_request(format!("{name}: {error}")))?;
+        Ok::<_, ApiError>(Some(format!("{pem}\n{current_ca}")))
     };
-    let kwargs = &json!({"new_manager_ca": new("manager_ca_cert")?, "new_broker_ca": new("broker_ca_cert")?});
-    let fleet = &state.fleet;
-    let told = futures::stream::iter(state.store.agent_accounts().await?).map(|[queue, ..]| async move {
+    let kwargs = &json!({"new_manager_ca": new_ca("manager_ca_cert")?, "new_broker_ca": new_ca("broker_ca_cert")?});
+    let agent_manager = &state.agent_manager;
+    let sent = futures::stream::iter(state.store.agent_accounts().await?).map(|[queue, ..]| async move {
         let agent = AgentRow {
             name: queue.clone(),
             queue,
             ..AgentRow::default()
         };
-        let told = fleet
-            .ask(&agent, "replace-ca-certs", kwargs.clone(), Duration::from_secs(10))
+        let sent = agent_manager
+            .run_service_task(&agent, "replace-ca-certs", kwargs.clone(), Duration::from_secs(10))
             .await;
         usize::from(
-            told.inspect_err(|error| tracing::warn!(%error, "failed to send the new CA certificates to an agent"))
+            sent.inspect_err(|error| tracing::warn!(%error, "failed to send the new CA certificates to an agent"))
                 .is_ok(),
         )
     });
-    let updated: Vec<usize> = told.buffer_unordered(32).collect().await;
+    let updated: Vec<usize> = sent.buffer_unordered(32).collect().await;
     Ok(Json(json!({"number_of_updated_agents": updated.iter().sum::<usize>()})))
 }

@@ -1,4 +1,4 @@
-//! How a blueprint arrives.
+//! Routes for uploading and validating blueprints.
 
 use std::path::Path as FilePath;
 
@@ -6,45 +6,50 @@ use axum::Json;
 use axum::body::HttpBody as _;
 use axum::extract::{FromRequest, Multipart, Path, Request, State};
 use axum::http::{StatusCode, header};
-use conclave_intake::labels::Labels;
-use conclave_intake::{BlueprintUpload, check_lettered_id};
+use conclave_net::ReadAhead;
+use conclave_services::labels::Labels;
+use conclave_services::{BlueprintUpload, check_id_starts_with_letter};
 use conclave_store::Resource;
+use futures::StreamExt;
 use serde_json::{Map, Value};
 
-use super::{UPLOAD, UPLOAD_BYTES_MAX, room_for};
-use crate::body::{only, truth};
+use super::{UPLOAD_BUDGET, UPLOAD_BYTES_MAX, create_upload_dir};
+use crate::body::{parse_bool, reject_unknown_fields};
+use crate::caller::Caller;
 use crate::error::ApiError;
 use crate::fetch::fetch;
-use crate::guard::Caller;
-use crate::list::{pairs, shown};
-use crate::shape::Content;
+use crate::list::{get_resource, query_pairs};
+use crate::request_schema::BodyKind;
+use crate::route_table::Routes;
 use crate::state::{Object, RestState};
-use crate::table::Routes;
 use crate::visibility;
+
+const PARAMS_BYTES_MAX: usize = 1 << 20;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
         .put("/blueprints/{id}", "blueprint_upload", upload)
-        .content(Content::File)
+        .body_kind(BodyKind::File)
         .query(&PARAMETERS)
         .put("/blueprints/{id}/validate", "blueprint_upload", validate)
-        .content(Content::File)
+        .body_kind(BodyKind::File)
         .query(&PARAMETERS)
-        .bodies_up_to(UPLOAD_BYTES_MAX)
+        .body_limit(UPLOAD_BYTES_MAX)
 }
 
-/// What an upload may say. It is read before it is answered, `async_upload` or not: its execution has ended then.
+/// The parameters of an upload. The blueprint is parsed before the response is sent, even with `async_upload`, so the
+/// upload's execution has finished by then.
 const PARAMETERS: [&str; 7] = [
     "visibility",
     "private_resource",
     "async_upload",
     "application_file_name",
-    BY_ADDRESS,
+    ARCHIVE_URL_PARAMETER,
     "labels",
     "skip_execution",
 ];
-/// Names an archive that the manager is to fetch.
-const BY_ADDRESS: &str = "blueprint_archive_url";
+/// The parameter with the URL of an archive that the manager downloads.
+const ARCHIVE_URL_PARAMETER: &str = "blueprint_archive_url";
 
 async fn validate(
     State(state): State<RestState>,
@@ -52,11 +57,11 @@ async fn validate(
     Path(id): Path<String>,
     request: Request,
 ) -> Result<StatusCode, ApiError> {
-    let by = caller.creator()?;
-    check_lettered_id("blueprint_id", &id)?;
-    let room = room_for(&state, request.headers())?;
-    let upload = arrive(&state, &caller, id, request, room.path()).await?;
-    state.intake.validate_blueprint(&by, &upload).await?;
+    let creator = caller.creator()?;
+    check_id_starts_with_letter("blueprint_id", &id)?;
+    let upload_dir = create_upload_dir(&state, request.headers())?;
+    let upload = read_upload(&state, &caller, id, request, upload_dir.path()).await?;
+    state.resource_service.validate_blueprint(&creator, &upload).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -66,32 +71,35 @@ async fn upload(
     Path(id): Path<String>,
     request: Request,
 ) -> Result<(StatusCode, Json<Object>), ApiError> {
-    let by = caller.creator()?;
-    state.intake.check_blueprint_id(&by.reader.tenant, &id).await?;
-    let room = room_for(&state, request.headers())?;
-    let upload = arrive(&state, &caller, id, request, room.path()).await?;
-    state.intake.upload_blueprint(&by, &upload).await?;
-    let object = shown(&state, &caller, Resource::BLUEPRINTS, &upload.id, None).await?;
+    let creator = caller.creator()?;
+    state
+        .resource_service
+        .check_blueprint_id(&creator.reader.tenant, &id)
+        .await?;
+    let upload_dir = create_upload_dir(&state, request.headers())?;
+    let upload = read_upload(&state, &caller, id, request, upload_dir.path()).await?;
+    state.resource_service.upload_blueprint(&creator, &upload).await?;
+    let object = get_resource(&state, &caller, Resource::BLUEPRINTS, &upload.id, None).await?;
     Ok((StatusCode::CREATED, object))
 }
 
-/// What a request hands in, with its archive in `room`.
-async fn arrive(
+/// Receives and validates an upload. The archive is stored in `upload_dir`.
+async fn read_upload(
     state: &RestState,
     caller: &Caller,
     id: String,
     request: Request,
-    room: &FilePath,
+    upload_dir: &FilePath,
 ) -> Result<BlueprintUpload, ApiError> {
-    let archive = room.join("upload");
+    let archive = upload_dir.join("upload");
     let parameters = Value::Object(receive(state, request, &archive).await?);
-    only(&parameters, &PARAMETERS)?;
-    if truth(&parameters, "skip_execution")? {
-        return Err(ApiError::bad(
+    reject_unknown_fields(&parameters, &PARAMETERS)?;
+    if parse_bool(&parameters, "skip_execution")? {
+        return Err(ApiError::bad_request(
             "skip_execution is not supported: this manager parses every uploaded blueprint",
         ));
     }
-    let is_private = truth(&parameters, "private_resource")?.then_some(true);
+    let is_private = parse_bool(&parameters, "private_resource")?.then_some(true);
     let main = parameters["application_file_name"]
         .as_str()
         .filter(|name| !name.is_empty());
@@ -100,12 +108,13 @@ async fn arrive(
         id,
         archive,
         main: main.decode_utf8_lossy().into_owned(),
-        visibility: visibility::read(caller, parameters["visibility"].as_str(), is_private)?.unwrap_or_default(),
-        labels: Labels::of_request(&parameters["labels"])?,
+        visibility: visibility::parse(caller, parameters["visibility"].as_str(), is_private)?.unwrap_or_default(),
+        labels: Labels::from_request(&parameters["labels"])?,
     })
 }
 
-/// Writes the archive, and gives the parameters: multipart, or a raw body with parameters in the query (docs/reference/rest-api.md#uploading-a-blueprint).
+/// Writes the archive to a file and returns the parameters. The request is either multipart, or a raw body with the
+/// parameters in the query string (docs/reference/rest-api.md#uploading-a-blueprint).
 async fn receive(state: &RestState, request: Request, archive: &FilePath) -> Result<Map<String, Value>, ApiError> {
     let is_multipart = request
         .headers()
@@ -113,46 +122,56 @@ async fn receive(state: &RestState, request: Request, archive: &FilePath) -> Res
         .and_then(|value| value.to_str().ok())
         .is_some_and(|value| value.starts_with("multipart/"));
     if !is_multipart {
-        let parameters = pairs(request.uri().query())
+        let parameters = query_pairs(request.uri().query())
             .into_iter()
             .map(|(key, value)| {
-                // Labels come as the JSON that they are in forms.
+                // Labels are JSON-encoded, as they are in multipart forms.
                 let json = (key == "labels").then(|| serde_json::from_str(&value).ok()).flatten();
                 (key, json.unwrap_or(Value::String(value)))
             })
             .collect::<Map<String, Value>>();
-        match address(&parameters) {
-            Some(_) if request.body().size_hint().lower() > 0 => return Err(two_archives()),
-            Some(url) => fetch(state, url, archive, UPLOAD.bytes).await?,
+        match archive_url(&parameters) {
+            Some(_) if request.body().size_hint().lower() > 0 => return Err(archive_and_url_error()),
+            Some(url) => fetch(state, url, archive, UPLOAD_BUDGET.max_bytes).await?,
             None => {
                 let body = request.into_body().into_data_stream();
-                state.files.receive(body, archive, UPLOAD).await?;
+                state.files.receive(body, archive, UPLOAD_BUDGET).await?;
             }
         }
         return Ok(parameters);
     }
-    let broken = |error: axum::extract::multipart::MultipartError| ApiError::bad(error.body_text());
+    let multipart_error = |error: axum::extract::multipart::MultipartError| ApiError::bad_request(error.body_text());
+    let (request, read_ahead) = ReadAhead::limit(request);
     let mut form = Multipart::from_request(request, &())
         .await
-        .map_err(|error| ApiError::bad(error.body_text()))?;
+        .map_err(|error| ApiError::bad_request(error.body_text()))?;
     let (mut parameters, mut received) = (Map::new(), false);
-    while let Some(field) = form.next_field().await.map_err(broken)? {
+    while let Some(field) = form.next_field().await.map_err(multipart_error)? {
         match field.name() {
             Some("params") => {
-                let text = field.text().await.map_err(broken)?;
-                parameters = serde_json::from_str(&text).map_err(|error| ApiError::bad(format!("params: {error}")))?;
+                let text = field.text().await.map_err(multipart_error)?;
+                if text.len() > PARAMS_BYTES_MAX {
+                    return Err(ApiError::bad_request(format!(
+                        "params: it is larger than {PARAMS_BYTES_MAX} bytes"
+                    )));
+                }
+                parameters =
+                    serde_json::from_str(&text).map_err(|error| ApiError::bad_request(format!("params: {error}")))?;
             }
             Some("blueprint_archive") => {
-                state.files.receive(field, archive, UPLOAD).await?;
+                state
+                    .files
+                    .receive(field.inspect(|_| read_ahead.progress()), archive, UPLOAD_BUDGET)
+                    .await?;
                 received = true;
             }
             _ => {}
         }
     }
-    match address(&parameters) {
-        Some(_) if received => return Err(two_archives()),
+    match archive_url(&parameters) {
+        Some(_) if received => return Err(archive_and_url_error()),
         Some(url) => {
-            fetch(state, url, archive, UPLOAD.bytes).await?;
+            fetch(state, url, archive, UPLOAD_BUDGET.max_bytes).await?;
             received = true;
         }
         None => {}
@@ -167,14 +186,14 @@ async fn receive(state: &RestState, request: Request, archive: &FilePath) -> Res
     Ok(parameters)
 }
 
-fn two_archives() -> ApiError {
-    ApiError::bad(format!("an archive and {BY_ADDRESS} are mutually exclusive"))
+fn archive_and_url_error() -> ApiError {
+    ApiError::bad_request(format!("an archive and {ARCHIVE_URL_PARAMETER} are mutually exclusive"))
 }
 
-/// Where the archive is, when it does not come with the request.
-fn address(parameters: &Map<String, Value>) -> Option<&str> {
+/// Returns the URL of the archive, if the request specifies one.
+fn archive_url(parameters: &Map<String, Value>) -> Option<&str> {
     parameters
-        .get(BY_ADDRESS)
+        .get(ARCHIVE_URL_PARAMETER)
         .and_then(Value::as_str)
         .filter(|url| !url.is_empty())
 }

@@ -1,4 +1,4 @@
-//! Blueprints that are there: lists, archive, changes.
+//! Routes for existing blueprints: list, get, download, update and delete.
 
 use axum::Json;
 use axum::body::{Body, Bytes};
@@ -8,20 +8,20 @@ use axum::response::{IntoResponse, Response};
 use conclave_archive::ArchiveKind;
 use conclave_blueprint::Plan;
 use conclave_filesync::Expected;
-use conclave_intake::labels::Labels;
 use conclave_runtime::{clock, compute};
+use conclave_services::labels::Labels;
 use conclave_store::{BlueprintChange, Resource, StoreError};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::secrets::owner;
+use super::secrets::resolve_owner;
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::list::{Asked, flag, listed, pairs, shown};
-use crate::shape::Content;
-use crate::shape::Kind::{List, Text};
+use crate::list::{ListParams, get_resource, list_resources, query_flag, query_pairs};
+use crate::request_schema::BodyKind;
+use crate::request_schema::JsonKind::{List, Text};
+use crate::route_table::Routes;
 use crate::state::{Object, RestState};
-use crate::table::Routes;
 use crate::visibility;
 
 pub(super) fn routes() -> Routes {
@@ -29,11 +29,11 @@ pub(super) fn routes() -> Routes {
         .get("/blueprints", "blueprint_list", list)
         .lists(Resource::BLUEPRINTS)
         .get("/blueprints/{id}", "blueprint_get", get)
-        .patch("/blueprints/{id}", "blueprint_upload", change)
-        .takes(Text, &["description", "creator", "visibility"])
-        .takes(List, &["labels"])
+        .patch("/blueprints/{id}", "blueprint_upload", update)
+        .fields(Text, &["description", "creator", "visibility"])
+        .fields(List, &["labels"])
         .patch("/blueprints/{id}/icon", "blueprint_upload", set_icon)
-        .content(Content::File)
+        .body_kind(BodyKind::File)
         .delete("/blueprints/{id}", "blueprint_delete", delete)
         .query(&["force"])
         .get("/blueprints/{id}/archive", "blueprint_download", archive)
@@ -42,11 +42,11 @@ pub(super) fn routes() -> Routes {
             "resource_set_visibility",
             set_visibility,
         )
-        .takes(Text, &["visibility"])
+        .fields(Text, &["visibility"])
 }
 
 const PLANS_MAX: usize = 100;
-const KINDS: [ArchiveKind; 4] = [
+const ARCHIVE_KINDS: [ArchiveKind; 4] = [
     ArchiveKind::TarGz,
     ArchiveKind::Zip,
     ArchiveKind::Tar,
@@ -55,33 +55,35 @@ const KINDS: [ArchiveKind; 4] = [
 
 async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     let query = query.as_deref();
-    // Plans are large: a list has them when it names them.
-    if !pairs(query)
+    // Plans are large, so a list only contains them if `_include` names them.
+    if !query_pairs(query)
         .iter()
         .any(|(name, fields)| name == "_include" && fields.split(',').any(|field| field == "plan"))
     {
-        return listed(&state, &caller, Resource::BLUEPRINTS, query).await;
+        return list_resources(&state, &caller, Resource::BLUEPRINTS, query).await;
     }
-    let asked = Asked::read(Resource::BLUEPRINTS, caller.scope(), query)?;
+    let params = ListParams::parse(Resource::BLUEPRINTS, caller.scope(), query)?;
     let page = state
         .store
-        .list(Resource::BLUEPRINTS, &asked.narrowed(&state.store).await?)
+        .list(Resource::BLUEPRINTS, &params.filtered_query(&state.store).await?)
         .await?;
     if page.items.len() > PLANS_MAX {
-        return Err(ApiError::bad(format!(
+        return Err(ApiError::bad_request(format!(
             "_include: a page can contain at most {PLANS_MAX} plans; lower _size"
         )));
     }
     let mut items = Vec::new();
     for mut object in page.items {
         let plan = state
-            .intake
+            .resource_service
             .plan(tenant_of(&object), object["id"].as_str().unwrap_or_default())
             .await?;
         object["plan"] = compute(move || plan.to_json()).await?;
-        items.push(asked.shape(object)?);
+        items.push(params.select_fields(object)?);
     }
-    Ok(asked.enveloped(items, page.total, page.filtered).into_response())
+    Ok(params
+        .wrap_in_envelope(items, page.total, page.filtered)
+        .into_response())
 }
 
 async fn get(
@@ -97,33 +99,34 @@ async fn get(
         plan: Plan,
     }
 
-    let asked = Asked::read(Resource::BLUEPRINTS, caller.scope(), query.as_deref())?;
-    let Json(mut object) = shown(&state, &caller, Resource::BLUEPRINTS, &id, None).await?;
-    if !asked.includes("plan") {
-        return Ok(Json(asked.shape(object)?).into_response());
+    let params = ListParams::parse(Resource::BLUEPRINTS, caller.scope(), query.as_deref())?;
+    let Json(mut object) = get_resource(&state, &caller, Resource::BLUEPRINTS, &id, None).await?;
+    if !params.includes("plan") {
+        return Ok(Json(params.select_fields(object)?).into_response());
     }
-    let plan = state.intake.plan(tenant_of(&object), &id).await?;
-    // It is a field that may be asked for, and is written without becoming a tree of JSON.
+    let plan = state.resource_service.plan(tenant_of(&object), &id).await?;
+    // The placeholder lets `_include` select the plan. The plan itself is serialized directly, without building a JSON
+    // tree.
     object["plan"] = Value::Null;
-    let mut object = asked.shape(object)?;
+    let mut object = params.select_fields(object)?;
     if let Some(fields) = object.as_object_mut() {
         fields.shift_remove("plan");
     }
     Ok(compute(move || Json(WithPlan { object, plan }).into_response()).await?)
 }
 
-/// The tenant of something that is shown: a global one may be another's than the caller's.
+/// Returns the tenant of an object. A global object may belong to a tenant other than the caller's.
 pub(super) fn tenant_of(object: &Object) -> &str {
     object["tenant_name"].as_str().unwrap_or_default()
 }
 
 async fn archive(State(state): State<RestState>, caller: Caller, Path(id): Path<String>) -> Result<Response, ApiError> {
-    let Json(blueprint) = shown(&state, &caller, Resource::BLUEPRINTS, &id, None).await?;
+    let Json(blueprint) = get_resource(&state, &caller, Resource::BLUEPRINTS, &id, None).await?;
     let tenant = tenant_of(&blueprint);
-    for kind in KINDS {
+    for kind in ARCHIVE_KINDS {
         let name = format!("{id}.{}", kind.extension());
         let path = format!("uploaded-blueprints/{tenant}/{id}/{name}");
-        if state.files.content_name(&path).is_none() {
+        if state.files.content_hash_hex(&path).is_none() {
             continue;
         }
         let bytes = state.files.read(&path).await?;
@@ -133,7 +136,7 @@ async fn archive(State(state): State<RestState>, caller: Caller, Path(id): Path<
         ];
         return Ok((headers, Body::from(bytes)).into_response());
     }
-    Err(StoreError::unknown("Blueprint", id).into())
+    Err(StoreError::not_found("Blueprint", id).into())
 }
 
 async fn delete(
@@ -142,43 +145,46 @@ async fn delete(
     Path(id): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<Json<Object>, ApiError> {
-    let own = caller.own(&state, Resource::BLUEPRINTS, &id).await?;
-    let object = shown(&state, &caller, Resource::BLUEPRINTS, &id, None).await?;
-    let force = flag(query.as_deref(), "force");
-    state.store.blueprint_delete(&own, force).await?;
+    let target = caller.modifiable(&state, Resource::BLUEPRINTS, &id).await?;
+    let object = get_resource(&state, &caller, Resource::BLUEPRINTS, &id, None).await?;
+    let force = query_flag(query.as_deref(), "force");
+    state.store.blueprint_delete(&target, force).await?;
     for area in ["blueprints", "uploaded-blueprints"] {
-        state.files.remove(&format!("{area}/{}/{id}", own.tenant())).await?;
+        state.files.remove(&format!("{area}/{}/{id}", target.tenant())).await?;
     }
     Ok(object)
 }
 
-/// Changes what people may of a blueprint that is there: its labels, all at once, its description, its owner, and who sees it.
-async fn change(
+/// Updates the editable fields of a blueprint: labels (replaced as a set), description, owner and visibility.
+async fn update(
     State(state): State<RestState>,
     caller: Caller,
     Path(id): Path<String>,
     body: crate::body::Body,
 ) -> Result<Json<Object>, ApiError> {
-    let known = ["labels", "description", "creator", "visibility"];
-    let own = caller.own(&state, Resource::BLUEPRINTS, &id).await?;
-    if known.iter().all(|field| body.get(field).is_none()) {
-        return Err(ApiError::bad(format!("one of {} is required", known.join(", "))));
+    let editable_fields = ["labels", "description", "creator", "visibility"];
+    let target = caller.modifiable(&state, Resource::BLUEPRINTS, &id).await?;
+    if editable_fields.iter().all(|field| body.get(field).is_none()) {
+        return Err(ApiError::bad_request(format!(
+            "one of {} is required",
+            editable_fields.join(", ")
+        )));
     }
     let mut change = BlueprintChange {
-        description: body.text("description")?.map(str::to_owned),
-        visibility: visibility::asked(&caller, &body)?,
+        description: body.string("description")?.map(str::to_owned),
+        visibility: visibility::from_body(&caller, &body)?,
         ..BlueprintChange::default()
     };
-    if let Some(name) = body.text("creator")? {
-        change.creator = Some(owner(&state, &caller, name).await?);
+    if let Some(name) = body.string("creator")? {
+        change.creator = Some(resolve_owner(&state, &caller, name).await?);
     }
     if let Some(labels) = body.get("labels") {
-        let labels = Labels::of_request(labels)?;
-        let Json(now) = shown(&state, &caller, Resource::BLUEPRINTS, &id, None).await?;
-        change.labels = Some(labels.in_place_of(&now["labels"], &caller.principal.user.username, clock::now()));
+        let labels = Labels::from_request(labels)?;
+        let Json(current) = get_resource(&state, &caller, Resource::BLUEPRINTS, &id, None).await?;
+        change.labels = Some(labels.replace_stored(&current["labels"], &caller.principal.user.username, clock::now()));
     }
-    state.store.blueprint_change(&own, &change).await?;
-    shown(&state, &caller, Resource::BLUEPRINTS, &id, None).await
+    state.store.blueprint_change(&target, &change).await?;
+    get_resource(&state, &caller, Resource::BLUEPRINTS, &id, None).await
 }
 
 async fn set_visibility(
@@ -190,15 +196,15 @@ async fn set_visibility(
     visibility::set(&state, &caller, Resource::BLUEPRINTS, &id, &body).await
 }
 
-/// Puts `icon.png` among the blueprint's files; an empty body removes it.
+/// Stores `icon.png` in the blueprint's files. An empty body removes it.
 async fn set_icon(
     State(state): State<RestState>,
     caller: Caller,
     Path(id): Path<String>,
     icon: Bytes,
 ) -> Result<Json<Object>, ApiError> {
-    let own = caller.own(&state, Resource::BLUEPRINTS, &id).await?;
-    let path = format!("blueprints/{}/{id}/icon.png", own.tenant());
+    let target = caller.modifiable(&state, Resource::BLUEPRINTS, &id).await?;
+    let path = format!("blueprints/{}/{id}/icon.png", target.tenant());
     if icon.is_empty() {
         state.files.remove(&path).await?;
     } else if icon.starts_with(b"\x89PNG\r\n\x1a\n") {
@@ -207,7 +213,7 @@ async fn set_icon(
             .put_file(&path, std::io::Cursor::new(icon), 0o644, None, Expected::Anything)
             .await?;
     } else {
-        return Err(ApiError::bad("an icon must be a PNG file"));
+        return Err(ApiError::bad_request("an icon must be a PNG file"));
     }
-    shown(&state, &caller, Resource::BLUEPRINTS, &id, None).await
+    get_resource(&state, &caller, Resource::BLUEPRINTS, &id, None).await
 }

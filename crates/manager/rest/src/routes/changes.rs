@@ -1,4 +1,4 @@
-//! What changes, as server-sent events (docs/reference/rest-api.md#changes).
+//! Streams resource changes as server-sent events (docs/reference/rest-api.md#changes).
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -8,28 +8,28 @@ use axum::extract::State;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use conclave_store::Changing;
+use conclave_store::TrackedList;
 
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::list::pairs;
+use crate::list::query_pairs;
+use crate::route_table::Routes;
 use crate::state::RestState;
-use crate::table::Routes;
 
 const PERMISSION: &str = "event_list";
-const LOOK: Duration = Duration::from_millis(200);
-/// So often a silent stream says where it is, and its caller is checked.
-const BEAT: Duration = Duration::from_secs(5);
-const BATCH: i64 = 1000;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval at which an idle stream sends its cursor and reauthorizes the caller.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+const BATCH_SIZE: i64 = 1000;
 
 pub(super) fn routes() -> Routes {
     Routes::default().get("/changes/stream", PERMISSION, stream)
 }
 
-struct Follower {
+struct Subscription {
     state: RestState,
     request: Parts,
-    kinds: Vec<Changing>,
+    kinds: Vec<TrackedList>,
     cursor: i64,
 }
 
@@ -48,34 +48,43 @@ async fn stream(State(state): State<RestState>, request: Parts) -> Result<Respon
         .headers
         .get("last-event-id")
         .map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned());
-    let (mut names, all) = (Vec::new(), Changing::ALL.map(|kind| kind.name));
-    for (name, value) in pairs(request.uri.query()) {
+    let (mut names, all) = (Vec::new(), TrackedList::ALL.map(|kind| kind.name));
+    for (name, value) in query_pairs(request.uri.query()) {
         match name.as_str() {
             "cursor" => cursor = cursor.or(Some(value)),
             "kind" if all.contains(&value.as_str()) => names.push(value),
-            "kind" => return Err(ApiError::bad(format!("kind: one of {} is expected", all.join(", ")))),
+            "kind" => {
+                return Err(ApiError::bad_request(format!(
+                    "kind: one of {} is expected",
+                    all.join(", ")
+                )));
+            }
             "_all_tenants" => {}
-            _ => return Err(ApiError::bad(format!("this manager does not support {name} here"))),
+            _ => {
+                return Err(ApiError::bad_request(format!(
+                    "this manager does not support {name} here"
+                )));
+            }
         }
     }
     let cursor = match cursor {
         Some(text) => text
             .parse()
-            .map_err(|_| ApiError::bad("cursor: the id of an event is expected"))?,
-        None => tokio::time::timeout(6 * BEAT, state.store.changes_begin())
+            .map_err(|_| ApiError::bad_request("cursor: the id of an event is expected"))?,
+        None => tokio::time::timeout(6 * HEARTBEAT_INTERVAL, state.store.changes_begin())
             .await
             .map_err(|_| ApiError::unavailable("a long transaction is in progress; try again"))??,
     };
     if !state.store.changes_follow().await?.contains(&cursor) {
         return Err(expired(cursor));
     }
-    let kinds = Changing::ALL
+    let kinds = TrackedList::ALL
         .into_iter()
         .filter(|kind| names.is_empty() || names.iter().any(|name| name == kind.name))
         .collect();
-    let texts = futures::stream::unfold(
+    let chunks = futures::stream::unfold(
         (
-            Follower {
+            Subscription {
                 state,
                 request,
                 kinds,
@@ -83,14 +92,14 @@ async fn stream(State(state): State<RestState>, request: Parts) -> Result<Respon
             },
             Duration::ZERO,
         ),
-        |(mut follower, patience)| async move {
-            let text = follower
+        |(mut subscription, idle_timeout)| async move {
+            let text = subscription
                 .state
                 .shutdown
                 .clone()
-                .run_until(follower.next(patience))
+                .run_until(subscription.next_events(idle_timeout))
                 .await??;
-            Some((Ok::<_, Infallible>(text), (follower, BEAT)))
+            Some((Ok::<_, Infallible>(text), (subscription, HEARTBEAT_INTERVAL)))
         },
     );
     Ok((
@@ -98,35 +107,36 @@ async fn stream(State(state): State<RestState>, request: Parts) -> Result<Respon
             (header::CONTENT_TYPE, "text/event-stream"),
             (header::CACHE_CONTROL, "no-store"),
         ],
-        Body::from_stream(texts),
+        Body::from_stream(chunks),
     )
         .into_response())
 }
 
-impl Follower {
-    /// None ends the stream: its client comes again, and learns why or finds another node.
-    async fn next(&mut self, patience: Duration) -> Option<String> {
-        let begun = Instant::now();
+impl Subscription {
+    /// Waits for the next batch of events. `None` ends the stream; the client then reconnects and either gets the error
+    /// or moves to another node.
+    async fn next_events(&mut self, idle_timeout: Duration) -> Option<String> {
+        let started = Instant::now();
         loop {
-            match self.look(begun.elapsed() >= patience).await {
+            match self.poll(started.elapsed() >= idle_timeout).await {
                 Ok(Some(text)) => return Some(text),
-                Err(error) if !error.is_passing() || begun.elapsed() > 3 * BEAT => {
+                Err(error) if !error.is_transient() || started.elapsed() > 3 * HEARTBEAT_INTERVAL => {
                     tracing::info!(%error, "a change stream failed");
                     return None;
                 }
-                _ => tokio::time::sleep(LOOK).await,
+                _ => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
 
-    async fn look(&mut self, is_due: bool) -> Result<Option<String>, ApiError> {
+    async fn poll(&mut self, is_heartbeat_due: bool) -> Result<Option<String>, ApiError> {
         let store = &self.state.store;
-        let positions = self.cursor + 1..=(self.cursor + BATCH).min(*store.changes_follow().await?.end());
-        if positions.is_empty() && !is_due {
+        let positions = self.cursor + 1..=(self.cursor + BATCH_SIZE).min(*store.changes_follow().await?.end());
+        if positions.is_empty() && !is_heartbeat_due {
             return Ok(None);
         }
         let (caller, mut events) = (
-            Caller::admit(&self.request, &self.state, PERMISSION.into()).await?,
+            Caller::authenticate(&self.request, &self.state, PERMISSION.into()).await?,
             Vec::new(),
         );
         for kind in self.kinds.iter().filter(|_| !positions.is_empty()) {
@@ -137,7 +147,7 @@ impl Follower {
                 "operations" => "operations",
                 _ => PERMISSION,
             };
-            let Some(scope) = caller.scope_by(permission) else {
+            let Some(scope) = caller.scope_for_permission(permission) else {
                 continue;
             };
             let changes = store.changes(*kind, &scope, &positions).await?.into_iter();
@@ -148,7 +158,7 @@ impl Follower {
                 )
             }));
         }
-        // Afterwards: they may have been cleared while they were read.
+        // Check the cursor after reading, because the changes may have been pruned during the read.
         if !store.changes_follow().await?.contains(&self.cursor) {
             return Err(expired(self.cursor));
         }

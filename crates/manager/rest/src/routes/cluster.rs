@@ -1,4 +1,4 @@
-//! What the manager says of itself and of the cluster (docs/reference/rest-api.md#status).
+//! Routes for the status of the manager and the cluster (docs/reference/rest-api.md#status).
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
@@ -8,12 +8,12 @@ use conclave_store::Resource;
 use serde_json::{Map, Value, json};
 
 use crate::body::Body;
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::list::{flag, listed, paged, pairs, shape, whole};
-use crate::shape::Kind::{Flag, Text};
+use crate::list::{list_resources, paginate, query_flag, query_pairs, select_fields, unpaginated};
+use crate::request_schema::JsonKind::{Boolean, Text};
+use crate::route_table::{Access, Routes};
 use crate::state::{NodeView, Object, RestState};
-use crate::table::{Access, Routes};
 
 pub(super) fn routes() -> Routes {
     Routes::default()
@@ -25,14 +25,14 @@ pub(super) fn routes() -> Routes {
         )
         .get("/ok", Access::Open, ok)
         .get("/snapshot-status", Access::Open, snapshot_status)
-        .get("/ssl", "ssl_get", async || Json(TLS))
-        .post("/ssl", "ssl_set", keep_tls)
-        .takes(Flag, &["state"])
-        .post("/db-nodes", "cluster_node_config_update", db_nodes_anew)
-        .takes(Text, &["action"])
+        .get("/ssl", "ssl_get", async || Json(TLS_ENABLED))
+        .post("/ssl", "ssl_set", set_ssl)
+        .fields(Boolean, &["state"])
+        .post("/db-nodes", "cluster_node_config_update", refresh_db_nodes)
+        .fields(Text, &["action"])
         .get("/managers", "manager_get", managers)
         .delete("/managers/{name}", "manager_manage", remove)
-        .get("/cluster/switches", "cluster_status_get", switches)
+        .get("/cluster/switches", "cluster_status_get", primary_changes)
         .lists(Resource::SWITCHES)
         .get("/backups", "snapshot_list", backups)
         .get("/brokers", "broker_get", brokers)
@@ -40,32 +40,33 @@ pub(super) fn routes() -> Routes {
         .get("/cluster-status", "cluster_status_get", cluster_status)
 }
 
-/// The release whose clients are spoken to.
-const SPOKEN_VERSION: &str = "7.0.5";
+/// The Cloudify version that is reported to clients.
+const CLOUDIFY_VERSION: &str = "7.0.5";
 
 pub(super) async fn version() -> Json<Object> {
     Json(json!({
-        "edition": "community", "version": SPOKEN_VERSION, "build": env!("CARGO_PKG_VERSION"), "date": null, "commit": null,
+        "edition": "community", "version": CLOUDIFY_VERSION, "build": env!("CARGO_PKG_VERSION"), "date": null, "commit": null,
         "distribution": "debian", "distro_release": "bookworm",
     }))
 }
 
-/// 200 on every node that can serve; by the 4.x contract, 400 on all but the leader.
+/// Returns 200 on every node that can serve requests. With `active_only` (the Cloudify 4.x behaviour), all nodes except
+/// the leader return 400.
 async fn status(State(state): State<RestState>, caller: Result<Caller, ApiError>) -> Result<Response, ApiError> {
     if state.active_only && !state.cluster.is_leader() {
         let message = "This node is not the active manager of the cluster";
         return Err(ApiError::new(StatusCode::BAD_REQUEST, "not_cluster_master", message));
     }
-    caller?.may("status_get")?;
+    caller?.authorize("status_get")?;
     let ready = state.store.is_ready().await;
-    let (code, word) = if ready {
+    let (code, status_text) = if ready {
         (StatusCode::OK, "OK")
     } else {
         (StatusCode::SERVICE_UNAVAILABLE, "Fail")
     };
     let service = |healthy: bool| json!({"status": if healthy { "Active" } else { "Inactive" }, "is_remote": false, "extra_info": {}});
     let services = json!({"Manager": service(true), "PostgreSQL": service(ready)});
-    Ok((code, Json(json!({"status": word, "services": services}))).into_response())
+    Ok((code, Json(json!({"status": status_text, "services": services}))).into_response())
 }
 
 async fn ok(State(state): State<RestState>) -> Response {
@@ -76,7 +77,7 @@ async fn ok(State(state): State<RestState>) -> Response {
     }
 }
 
-/// Whether a snapshot is being restored.
+/// Reports whether a snapshot is being restored.
 async fn snapshot_status(State(state): State<RestState>) -> Result<Json<Object>, ApiError> {
     let status = if state.store.is_restoring().await? {
         "running"
@@ -86,27 +87,27 @@ async fn snapshot_status(State(state): State<RestState>) -> Result<Json<Object>,
     Ok(Json(json!({"status": status})))
 }
 
-const TLS: &str = "SSL enabled";
+const TLS_ENABLED: &str = "SSL enabled";
 
-async fn keep_tls(body: Body) -> Result<Json<&'static str>, ApiError> {
+async fn set_ssl(body: Body) -> Result<Json<&'static str>, ApiError> {
     match body.flag("state")? {
-        Some(true) => Ok(Json(TLS)),
-        _ => Err(ApiError::illegal("state: TLS cannot be disabled")),
+        Some(true) => Ok(Json(TLS_ENABLED)),
+        _ => Err(ApiError::illegal_action("state: TLS cannot be disabled")),
     }
 }
 
-/// The list is always up to date.
-async fn db_nodes_anew(state: State<RestState>, body: Body) -> Result<Json<Object>, ApiError> {
-    if body.text("action")? != Some("update") {
-        return Err(ApiError::bad_as("unknown_action", "action: update is expected"));
+/// Returns the database nodes. There is nothing to refresh, because the list is always up to date.
+async fn refresh_db_nodes(state: State<RestState>, body: Body) -> Result<Json<Object>, ApiError> {
+    if body.string("action")? != Some("update") {
+        return Err(ApiError::bad_request_as("unknown_action", "action: update is expected"));
     }
     Ok(db_nodes(state).await)
 }
 
-fn manager(node: &NodeView, ca: &str) -> Value {
+fn render_manager(node: &NodeView, ca: &str) -> Value {
     json!({
         "id": node.id, "hostname": node.name, "private_ip": node.address, "public_ip": node.address,
-        "version": SPOKEN_VERSION, "edition": "community", "distribution": "debian", "distro_release": "bookworm",
+        "version": CLOUDIFY_VERSION, "edition": "community", "distribution": "debian", "distro_release": "bookworm",
         "fs_sync_node_id": node.name, "networks": {"default": node.address}, "last_seen": null,
         "status_report_frequency": null, "ca_cert_content": ca,
     })
@@ -114,34 +115,37 @@ fn manager(node: &NodeView, ca: &str) -> Value {
 
 async fn managers(State(state): State<RestState>, RawQuery(query): RawQuery) -> Result<Json<Object>, ApiError> {
     let (ca, mut nodes) = (state.cluster.ca_certificate(), state.cluster.nodes().await);
-    if let Some((_, wanted)) = pairs(query.as_deref()).iter().find(|(name, _)| name == "hostname") {
-        nodes.retain(|node| node.name == *wanted);
+    if let Some((_, hostname)) = query_pairs(query.as_deref())
+        .iter()
+        .find(|(name, _)| name == "hostname")
+    {
+        nodes.retain(|node| node.name == *hostname);
     }
-    Ok(whole(
+    Ok(unpaginated(
         nodes
             .iter()
-            .map(|node| shape(query.as_deref(), manager(node, &ca)))
+            .map(|node| select_fields(query.as_deref(), render_manager(node, &ca)))
             .collect::<Result<_, _>>()?,
     ))
 }
 
 async fn remove(State(state): State<RestState>, Path(name): Path<String>) -> Result<Json<Object>, ApiError> {
-    Ok(Json(manager(
-        &super::formation::take_out(&state, &name).await?,
+    Ok(Json(render_manager(
+        &super::cluster_v4::remove_node(&state, &name).await?,
         &state.cluster.ca_certificate(),
     )))
 }
 
-async fn switches(
+async fn primary_changes(
     State(state): State<RestState>,
     caller: Caller,
     RawQuery(query): RawQuery,
 ) -> Result<Response, ApiError> {
-    listed(&state, &caller, Resource::SWITCHES, query.as_deref()).await
+    list_resources(&state, &caller, Resource::SWITCHES, query.as_deref()).await
 }
 
 async fn backups(State(state): State<RestState>, RawQuery(query): RawQuery) -> Result<Json<Object>, ApiError> {
-    paged(state.cluster.backups().await?, "id", query.as_deref())
+    paginate(state.cluster.backups().await?, "id", query.as_deref())
 }
 
 async fn brokers(State(state): State<RestState>) -> Json<Object> {
@@ -153,19 +157,19 @@ async fn brokers(State(state): State<RestState>) -> Json<Object> {
             "ca_cert_content": ca,
         })
     };
-    whole(state.cluster.brokers().into_iter().map(broker).collect())
+    unpaginated(state.cluster.brokers().into_iter().map(broker).collect())
 }
 
 async fn db_nodes(State(state): State<RestState>) -> Json<Object> {
-    let shown = |node: &NodeView| json!({"name": node.name, "host": node.address, "is_external": false});
-    whole(state.cluster.nodes().await.iter().map(shown).collect())
+    let render = |node: &NodeView| json!({"name": node.name, "host": node.address, "is_external": false});
+    unpaginated(state.cluster.nodes().await.iter().map(render).collect())
 }
 
 async fn cluster_status(State(state): State<RestState>, RawQuery(query): RawQuery) -> Response {
     let nodes = state.cluster.nodes().await;
     let service = service_status(&nodes);
     let status = service["status"].clone();
-    if flag(query.as_deref(), "summary") {
+    if query_flag(query.as_deref(), "summary") {
         let code = if status == "Fail" {
             StatusCode::INTERNAL_SERVER_ERROR
         } else {
@@ -177,24 +181,24 @@ async fn cluster_status(State(state): State<RestState>, RawQuery(query): RawQuer
     Json(json!({"status": status, "services": services})).into_response()
 }
 
-/// Every node runs everything, so that the three services are as well as the nodes are.
+/// Returns the status of a service. Every node runs all three services, so their health is the health of the nodes.
 fn service_status(nodes: &[NodeView]) -> Value {
-    let well = nodes.iter().filter(|node| node.failures.is_empty()).count();
-    let status = match well {
+    let healthy = nodes.iter().filter(|node| node.failures.is_empty()).count();
+    let status = match healthy {
         all if all == nodes.len() => "OK",
         some if some > nodes.len() / 2 => "Degraded",
         _ => "Fail",
     };
-    let shown: Map<String, Value> = nodes
+    let rendered: Map<String, Value> = nodes
         .iter()
         .map(|node| {
             let state = if node.failures.is_empty() { "OK" } else { "Fail" };
             let view = json!({
-                "status": state, "private_ip": node.address, "public_ip": node.address, "version": SPOKEN_VERSION,
+                "status": state, "private_ip": node.address, "public_ip": node.address, "version": CLOUDIFY_VERSION,
                 "failures": node.failures, "services": {}, "metrics": [],
             });
             (node.name.clone(), view)
         })
         .collect();
-    json!({"status": status, "is_external": false, "nodes": shown})
+    json!({"status": status, "is_external": false, "nodes": rendered})
 }

@@ -1,4 +1,4 @@
-//! Inter-deployment dependencies: which deployment uses which.
+//! Routes for inter-deployment dependencies.
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
@@ -7,15 +7,15 @@ use axum::response::Response;
 use conclave_store::{NewDependency, Resource};
 use serde_json::{Value, json};
 
-use crate::body::only;
+use crate::body::reject_unknown_fields;
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::list::{listed, shown, whole};
-use crate::shape::Kind::{Any, Flag, List, Text};
+use crate::list::{get_resource, list_resources, unpaginated};
+use crate::request_schema::JsonKind::{Any, Boolean, List, Text};
+use crate::route_table::Routes;
 use crate::state::{Object, RestState};
-use crate::table::Routes;
 
-const DEPENDENCY: [&str; 6] = [
+const DEPENDENCY_FIELDS: [&str; 6] = [
     "dependency_creator",
     "source_deployment",
     "target_deployment",
@@ -35,27 +35,27 @@ pub(super) fn routes() -> Routes {
         .get(PATH, "inter_deployment_dependency_list", list)
         .lists(Resource::DEPENDENCIES)
         .put(PATH, creation, create)
-        .takes(Any, &DEPENDENCY)
+        .fields(Any, &DEPENDENCY_FIELDS)
         .post(PATH, creation, create_many)
-        .takes(Text, &["source_deployment_id"])
-        .takes(List, &["inter_deployment_dependencies"])
+        .fields(Text, &["source_deployment_id"])
+        .fields(List, &["inter_deployment_dependencies"])
         .delete(PATH, deletion, delete)
-        .takes(Any, &DEPENDENCY)
-        .takes(Flag, &["is_component_deletion"])
+        .fields(Any, &DEPENDENCY_FIELDS)
+        .fields(Boolean, &["is_component_deletion"])
         .put("/deployments/{id}/inter-deployment-dependencies", creation, replace)
-        .takes(List, &["inter_deployment_dependencies"])
+        .fields(List, &["inter_deployment_dependencies"])
 }
 
 async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
-    listed(&state, &caller, Resource::DEPENDENCIES, query.as_deref()).await
+    list_resources(&state, &caller, Resource::DEPENDENCIES, query.as_deref()).await
 }
 
-fn read(body: &Value) -> Result<NewDependency, ApiError> {
-    only(body, &DEPENDENCY)?;
+fn parse_dependency(body: &Value) -> Result<NewDependency, ApiError> {
+    reject_unknown_fields(body, &DEPENDENCY_FIELDS)?;
     let text = |key: &str| body[key].as_str().map(str::to_owned);
     let object = |key: &str| body.get(key).filter(|value| !value.is_null()).cloned();
     let new = NewDependency {
-        creator: text("dependency_creator").ok_or_else(|| ApiError::bad("dependency_creator is missing"))?,
+        creator: text("dependency_creator").ok_or_else(|| ApiError::bad_request("dependency_creator is missing"))?,
         target: text("target_deployment").filter(|target| !target.trim().is_empty()),
         target_function: object("target_deployment_func"),
         external_source: object("external_source"),
@@ -63,7 +63,9 @@ fn read(body: &Value) -> Result<NewDependency, ApiError> {
     };
     let others = [&new.target_function, &new.external_source, &new.external_target];
     if new.target.is_none() && others.iter().all(|other| other.is_none()) {
-        return Err(ApiError::bad("target_deployment or target_deployment_func is missing"));
+        return Err(ApiError::bad_request(
+            "target_deployment or target_deployment_func is missing",
+        ));
     }
     Ok(new)
 }
@@ -74,17 +76,17 @@ async fn create(
     Json(body): Json<Value>,
 ) -> Result<Json<Object>, ApiError> {
     let reader = caller.reader()?;
-    let new = read(&body)?;
+    let new = parse_dependency(&body)?;
     let source = source(&body["source_deployment"], &new)?;
-    used_by(&state, &caller, source).await?;
+    authorize_source(&state, &caller, source).await?;
     if let (Some(target), None, None, None) = (
         &new.target,
         &new.target_function,
         &new.external_source,
         &new.external_target,
     ) {
-        // It must be there now; later it may go and come again.
-        state.store.deployment_facts_read(&reader, target).await?;
+        // The target must exist now. Later it may be deleted and recreated.
+        state.store.deployment_info_get_visible(&reader, target).await?;
     }
     let creator = caller.principal.user.id;
     let ids = state
@@ -92,23 +94,23 @@ async fn create(
         .dependencies_create(&reader.tenant, creator, source, &[new], false)
         .await?;
     let id = ids.first().map(ToString::to_string).unwrap_or_default();
-    shown(&state, &caller, Resource::DEPENDENCIES, &id, None).await
+    get_resource(&state, &caller, Resource::DEPENDENCIES, &id, None).await
 }
 
-/// Refuses a using deployment that is not the caller's to change.
-async fn used_by(state: &RestState, caller: &Caller, source: Option<&str>) -> Result<(), ApiError> {
+/// Rejects a source deployment that the caller may not modify.
+async fn authorize_source(state: &RestState, caller: &Caller, source: Option<&str>) -> Result<(), ApiError> {
     if let Some(source) = source {
-        caller.own(state, Resource::DEPLOYMENTS, source).await?;
+        caller.modifiable(state, Resource::DEPLOYMENTS, source).await?;
     }
     Ok(())
 }
 
-/// The deployment that uses the other one, unless it is on another manager.
-fn source<'b>(named: &'b Value, new: &NewDependency) -> Result<Option<&'b str>, ApiError> {
-    match named.as_str() {
+/// Returns the source (dependent) deployment, or `None` if it is on another manager.
+fn source<'b>(source_id: &'b Value, new: &NewDependency) -> Result<Option<&'b str>, ApiError> {
+    match source_id.as_str() {
         _ if new.external_source.is_some() => Ok(None),
         Some(source) => Ok(Some(source)),
-        None => Err(ApiError::bad("the source deployment is missing")),
+        None => Err(ApiError::bad_request("the source deployment is missing")),
     }
 }
 
@@ -117,7 +119,7 @@ async fn create_many(
     caller: Caller,
     Json(body): Json<Value>,
 ) -> Result<Json<Object>, ApiError> {
-    store(&state, &caller, &body["source_deployment_id"], &body, false).await
+    store_dependencies(&state, &caller, &body["source_deployment_id"], &body, false).await
 }
 
 async fn replace(
@@ -126,30 +128,30 @@ async fn replace(
     Path(id): Path<String>,
     Json(body): Json<Value>,
 ) -> Result<Json<Object>, ApiError> {
-    store(&state, &caller, &Value::String(id), &body, true).await
+    store_dependencies(&state, &caller, &Value::String(id), &body, true).await
 }
 
-async fn store(
+async fn store_dependencies(
     state: &RestState,
     caller: &Caller,
-    named: &Value,
+    source_id: &Value,
     body: &Value,
     replace: bool,
 ) -> Result<Json<Object>, ApiError> {
-    let given = body["inter_deployment_dependencies"].as_array();
-    let given = given.ok_or_else(|| ApiError::bad("inter_deployment_dependencies: a list is expected"))?;
-    let new = given.iter().map(read).collect::<Result<Vec<_>, _>>()?;
+    let items = body["inter_deployment_dependencies"].as_array();
+    let items = items.ok_or_else(|| ApiError::bad_request("inter_deployment_dependencies: a list is expected"))?;
+    let new = items.iter().map(parse_dependency).collect::<Result<Vec<_>, _>>()?;
     let source = match new.first() {
-        Some(first) => source(named, first)?,
-        None => named.as_str(),
+        Some(first) => source(source_id, first)?,
+        None => source_id.as_str(),
     };
-    used_by(state, caller, source).await?;
+    authorize_source(state, caller, source).await?;
     let creator = caller.principal.user.id;
     let ids = state
         .store
         .dependencies_create(caller.tenant()?, creator, source, &new, replace)
         .await?;
-    Ok(whole(ids.iter().map(|id| json!({"id": id})).collect()))
+    Ok(unpaginated(ids.iter().map(|id| json!({"id": id})).collect()))
 }
 
 async fn delete(
@@ -158,9 +160,9 @@ async fn delete(
     Json(body): Json<Value>,
 ) -> Result<StatusCode, ApiError> {
     let text = |key: &str| body[key].as_str();
-    let creator = text("dependency_creator").ok_or_else(|| ApiError::bad("dependency_creator is missing"))?;
+    let creator = text("dependency_creator").ok_or_else(|| ApiError::bad_request("dependency_creator is missing"))?;
     let source = text("source_deployment").filter(|_| body["external_source"].is_null());
-    used_by(&state, &caller, source).await?;
+    authorize_source(&state, &caller, source).await?;
     state
         .store
         .dependency_delete(caller.tenant()?, creator, source, text("target_deployment"))

@@ -1,27 +1,27 @@
-//! Which labels blueprints and deployments have.
+//! Routes that list the labels of blueprints and deployments.
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
-use conclave_intake::labels::ALLOWED;
-use conclave_store::{Part, Resource};
+use conclave_services::labels::ALLOWED_RESERVED_KEYS;
+use conclave_store::{NestedItem, Resource};
 use serde_json::Value;
 
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::list::{Asked, flag, whole};
+use crate::list::{ListParams, query_flag, unpaginated};
+use crate::route_table::Routes;
 use crate::state::{Object, RestState};
-use crate::table::Routes;
 
 pub(super) fn routes() -> Routes {
-    let blueprints = of(Resource::BLUEPRINTS, "/labels/blueprints", "/labels/blueprints/{key}");
-    blueprints.merge(of(
+    let blueprints = routes_for(Resource::BLUEPRINTS, "/labels/blueprints", "/labels/blueprints/{key}");
+    blueprints.merge(routes_for(
         Resource::DEPLOYMENTS,
         "/labels/deployments",
         "/labels/deployments/{key}",
     ))
 }
 
-fn of(resource: Resource, keys: &'static str, values: &'static str) -> Routes {
+fn routes_for(resource: Resource, keys: &'static str, values: &'static str) -> Routes {
     Routes::default()
         .get(keys, "labels_list", move |state, caller, query| {
             labels(resource, state, caller, None, query)
@@ -31,7 +31,8 @@ fn of(resource: Resource, keys: &'static str, values: &'static str) -> Routes {
         })
 }
 
-/// The keys that are in use on what the caller sees, or the values of one; with `_reserved` the manager's keys that people may use.
+/// Lists the label keys in use on the resources that the caller can see, or the values of one key. With `_reserved`,
+/// lists the reserved keys that users may set.
 async fn labels(
     resource: Resource,
     State(state): State<RestState>,
@@ -40,11 +41,13 @@ async fn labels(
     RawQuery(query): RawQuery,
 ) -> Result<Json<Object>, ApiError> {
     let query = query.as_deref();
-    if key.is_none() && flag(query, "_reserved") {
-        return Ok(whole(ALLOWED.map(Value::from).into()));
+    if key.is_none() && query_flag(query, "_reserved") {
+        return Ok(unpaginated(ALLOWED_RESERVED_KEYS.map(Value::from).into()));
     }
-    let asked = Asked::read(resource, caller.scope(), query)?;
-    let part = key.map_or(Part::LabelKeys, |Path(key)| Part::LabelValues(key.to_lowercase()));
-    let answer = asked.answer_parts(&state.store, resource, &part, &[], |label| label);
-    answer.await
+    let params = ListParams::parse(resource, caller.scope(), query)?;
+    let part = key.map_or(NestedItem::LabelKeys, |Path(key)| {
+        NestedItem::LabelValues(key.to_lowercase())
+    });
+    let response = params.fetch_nested_page(&state.store, resource, &part, &[], |label| label);
+    response.await
 }

@@ -1,4 +1,5 @@
-//! No license is needed. Scripts that set a manager up upload one all the same: it is kept and listed, and decides nothing.
+//! License routes. Conclave needs no license, but setup scripts upload one anyway. It is stored and listed, and has no
+//! effect.
 
 use axum::Json;
 use axum::extract::State;
@@ -7,15 +8,15 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 
 use crate::body::Body;
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::list::whole;
-use crate::shape::Content;
-use crate::shape::Kind::Text;
+use crate::list::unpaginated;
+use crate::request_schema::BodyKind;
+use crate::request_schema::JsonKind::Text;
+use crate::route_table::{Access, Routes};
 use crate::state::{Object, RestState};
-use crate::table::{Access, Routes};
 
-/// Scope and name of the setting.
+/// The scope and name of the setting that stores the license.
 const LICENSE: &str = "license";
 const FIELDS: [&str; 6] = [
     "customer_id",
@@ -31,19 +32,19 @@ pub(super) fn routes() -> Routes {
         .get("/license-check", Access::Login, async || Json(json!({"status": "ok"})))
         .get("/license", "license_list", list)
         .put("/license", "license_upload", upload)
-        .content(Content::File)
-        .post("/license", "license_upload", name_customer)
-        .takes(Text, &["customer_id"])
+        .body_kind(BodyKind::File)
+        .post("/license", "license_upload", set_customer_id)
+        .fields(Text, &["customer_id"])
         .delete("/license", "license_remove", remove)
-        .bodies_up_to(64 << 10)
+        .body_limit(64 << 10)
 }
 
-async fn stored(state: &RestState) -> Result<Option<Value>, ApiError> {
+async fn load_license(state: &RestState) -> Result<Option<Value>, ApiError> {
     Ok(Some(state.store.settings_get(LICENSE).await?[LICENSE]["value"].take()).filter(Value::is_object))
 }
 
-async fn keep(state: &RestState, caller: &Caller, said: &Value) -> Result<Json<Object>, ApiError> {
-    let mut license: Value = FIELDS.into_iter().map(|name| (name, said[name].clone())).collect();
+async fn store_license(state: &RestState, caller: &Caller, values: &Value) -> Result<Json<Object>, ApiError> {
+    let mut license: Value = FIELDS.into_iter().map(|name| (name, values[name].clone())).collect();
     license["expired"] = false.into();
     state
         .store
@@ -53,28 +54,30 @@ async fn keep(state: &RestState, caller: &Caller, said: &Value) -> Result<Json<O
 }
 
 async fn list(State(state): State<RestState>) -> Result<Json<Object>, ApiError> {
-    Ok(whole(stored(&state).await?.into_iter().collect()))
+    Ok(unpaginated(load_license(&state).await?.into_iter().collect()))
 }
 
 async fn upload(State(state): State<RestState>, caller: Caller, file: Bytes) -> Result<Json<Object>, ApiError> {
-    let wrong = |why: String| ApiError::bad_as("invalid_yaml_format", format!("this is not a license file: {why}"));
-    let text = conclave_yaml::decode(file.to_vec()).map_err(|error| wrong(error.to_string()))?;
-    // The signature is binary, and nothing checks it.
-    let file = conclave_yaml::to_json(&text.replace("!!binary", "")).map_err(|error| wrong(error.to_string()))?;
+    let invalid = |reason: String| {
+        ApiError::bad_request_as("invalid_yaml_format", format!("this is not a license file: {reason}"))
+    };
+    let text = conclave_yaml::decode(file.to_vec()).map_err(|error| invalid(error.to_string()))?;
+    // The signature is a binary YAML value, and it is never verified.
+    let file = conclave_yaml::to_json(&text.replace("!!binary", "")).map_err(|error| invalid(error.to_string()))?;
     if !file[LICENSE].is_object() {
-        return Err(wrong("it has no section `license`".into()));
+        return Err(invalid("it has no section `license`".into()));
     }
-    keep(&state, &caller, &file[LICENSE]).await
+    store_license(&state, &caller, &file[LICENSE]).await
 }
 
-async fn name_customer(State(state): State<RestState>, caller: Caller, body: Body) -> Result<Json<Object>, ApiError> {
+async fn set_customer_id(State(state): State<RestState>, caller: Caller, body: Body) -> Result<Json<Object>, ApiError> {
     let customer = body
-        .text("customer_id")?
-        .ok_or_else(|| ApiError::bad("customer_id is missing"))?;
-    if stored(&state).await?.is_some() {
+        .string("customer_id")?
+        .ok_or_else(|| ApiError::bad_request("customer_id is missing"))?;
+    if load_license(&state).await?.is_some() {
         return Err(ApiError::conflict("a license already exists: remove it first"));
     }
-    keep(&state, &caller, &json!({"customer_id": customer})).await
+    store_license(&state, &caller, &json!({"customer_id": customer})).await
 }
 
 async fn remove(State(state): State<RestState>, caller: Caller) -> Result<StatusCode, ApiError> {

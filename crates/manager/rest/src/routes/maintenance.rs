@@ -1,14 +1,14 @@
-//! Maintenance mode: asked for, shown and ended.
+//! Routes to activate, deactivate and inspect maintenance mode.
 
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
+use crate::route_table::Routes;
 use crate::state::{Object, RestState};
-use crate::table::Routes;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
@@ -31,7 +31,7 @@ async fn deactivate(State(state): State<RestState>) -> Result<Response, ApiError
 
 async fn set(state: RestState, requested_by: Option<&str>) -> Result<Response, ApiError> {
     if !state.store.maintenance_set(requested_by).await? {
-        // Clients know by it that it is so already.
+        // A 304 tells clients that the manager is already in the requested mode.
         return Ok(StatusCode::NOT_MODIFIED.into_response());
     }
     Ok(show(State(state)).await?.into_response())

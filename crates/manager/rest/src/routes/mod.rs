@@ -1,4 +1,4 @@
-//! The routes: one file a group of resources.
+//! Route handlers, with one file per group of resources.
 
 mod agents;
 mod audit;
@@ -6,16 +6,17 @@ mod blueprint_upload;
 mod blueprints;
 mod changes;
 mod cluster;
+mod cluster_v4;
 mod config;
 mod dependencies;
 mod deployment_groups;
+mod deployment_updates;
 mod deployments;
-mod evaluated;
+mod evaluation;
 mod events;
 mod execution_groups;
 mod executions;
 mod filters;
-mod formation;
 mod graphs;
 mod identity;
 mod labels;
@@ -24,11 +25,11 @@ mod log_bundles;
 mod maintenance;
 pub(crate) mod metrics;
 mod modifications;
+mod nodes;
 mod permissions;
 mod plugin_hosts;
 mod plugins;
 mod plugins_updates;
-mod records;
 mod schedules;
 mod searches;
 mod secrets;
@@ -38,37 +39,37 @@ mod sites;
 mod snapshots;
 mod summary;
 mod tokens;
-mod updates;
 
 use std::time::Duration;
 
 use axum::http::{HeaderMap, header};
-use conclave_filesync::Budget;
-use conclave_intake::IntakeError;
-use conclave_runtime::WorkFolder;
+use conclave_filesync::UploadLimits;
+use conclave_runtime::TempWorkDir;
+use conclave_services::ResourceServiceError;
 
 use crate::error::ApiError;
 use crate::openapi;
+use crate::route_table::{Access, Routes};
 use crate::state::RestState;
-use crate::table::{Access, Routes};
 
-/// Uploads may be large; everything else is small JSON.
+/// Maximum size of an upload. All other request bodies are small JSON documents.
 pub(crate) const UPLOAD_BYTES_MAX: usize = 2 << 30;
-/// What one may cost.
-pub(crate) const UPLOAD: Budget = Budget {
-    bytes: UPLOAD_BYTES_MAX as u64,
-    time: Duration::from_secs(3600),
+/// Size and time limits for one upload.
+pub(crate) const UPLOAD_BUDGET: UploadLimits = UploadLimits {
+    max_bytes: UPLOAD_BYTES_MAX as u64,
+    timeout: Duration::from_secs(3600),
 };
 
-/// A folder for an upload, which goes with its handle. What an archive holds takes as much again, at least: an upload that has no room is not begun.
-fn room_for(state: &RestState, headers: &HeaderMap) -> Result<WorkFolder, ApiError> {
+/// Creates a temporary directory for an upload, which is removed when its handle is dropped. Unpacking needs at least
+/// the archive's size again, so the upload is rejected up front if there is not enough free space.
+fn create_upload_dir(state: &RestState, headers: &HeaderMap) -> Result<TempWorkDir, ApiError> {
     let length = headers.get(header::CONTENT_LENGTH);
     let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
-    state.files.check_upload(length.unwrap_or_default())?;
-    Ok(WorkFolder::new(&state.work_dir).map_err(IntakeError::from)?)
+    state.files.check_upload_space(length.unwrap_or_default())?;
+    Ok(TempWorkDir::new(&state.work_dir).map_err(ResourceServiceError::from)?)
 }
 
-/// The versioned routes.
+/// Returns the versioned routes.
 pub(crate) fn api() -> Routes {
     Routes::default()
         .merge(agents::routes())
@@ -79,9 +80,9 @@ pub(crate) fn api() -> Routes {
         .merge(blueprints::routes())
         .merge(deployments::routes())
         .merge(executions::routes())
-        .merge(records::routes())
+        .merge(nodes::routes())
         .merge(modifications::routes())
-        .merge(updates::routes())
+        .merge(deployment_updates::routes())
         .merge(config::routes())
         .merge(dependencies::routes())
         .merge(labels::routes())
@@ -108,10 +109,10 @@ pub(crate) fn api() -> Routes {
         .merge(plugin_hosts::routes())
         .merge(plugins_updates::routes())
         .merge(cluster::routes())
-        .merge(formation::routes())
+        .merge(cluster_v4::routes())
 }
 
-/// The one path that names no version.
+/// Returns the routes that have no version prefix.
 pub(crate) fn unversioned() -> Routes {
     Routes::default()
         .get("/api/version", Access::Open, cluster::version)

@@ -1,4 +1,5 @@
-//! Modifications of deployments: made by workflows of the manager's own, and by plugins' workflows through these routes.
+//! Routes for deployment modifications. Plugin workflows use these routes; built-in workflows create modifications
+//! directly.
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
@@ -9,21 +10,21 @@ use serde_json::{Map, Value};
 use uuid::Uuid;
 
 use crate::body::Body;
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::list::{listed, shown};
-use crate::shape::Kind::{Mapping, Text};
+use crate::list::{get_resource, list_resources};
+use crate::request_schema::JsonKind::{Mapping, Text};
+use crate::route_table::Routes;
 use crate::state::{Object, RestState};
-use crate::table::Routes;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/deployment-modifications", "deployment_modification_list", list)
         .lists(Resource::MODIFICATIONS)
         .post("/deployment-modifications", "deployment_modify", start)
-        .takes(Text, &["deployment_id"])
-        .takes(Mapping, &["nodes", "context"])
-        .get("/deployment-modifications/{id}", "deployment_modification_get", one)
+        .fields(Text, &["deployment_id"])
+        .fields(Mapping, &["nodes", "context"])
+        .get("/deployment-modifications/{id}", "deployment_modification_get", get)
         .post(
             "/deployment-modifications/{id}/finish",
             "deployment_modification_finish",
@@ -37,16 +38,16 @@ pub(super) fn routes() -> Routes {
 }
 
 async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
-    listed(&state, &caller, Resource::MODIFICATIONS, query.as_deref()).await
+    list_resources(&state, &caller, Resource::MODIFICATIONS, query.as_deref()).await
 }
 
-async fn one(
+async fn get(
     State(state): State<RestState>,
     caller: Caller,
     Path(id): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<Json<Object>, ApiError> {
-    shown(&state, &caller, Resource::MODIFICATIONS, &id, query.as_deref()).await
+    get_resource(&state, &caller, Resource::MODIFICATIONS, &id, query.as_deref()).await
 }
 
 async fn start(
@@ -54,18 +55,20 @@ async fn start(
     caller: Caller,
     body: Body,
 ) -> Result<(StatusCode, Json<Object>), ApiError> {
-    let deployment = body.text("deployment_id")?;
-    let deployment = deployment.ok_or_else(|| ApiError::bad("deployment_id is missing from json request body"))?;
-    let given = |name: &str| Ok::<_, ApiError>(Value::from(body.object(name)?.cloned().unwrap_or_else(Map::new)));
-    let (nodes, context) = (given("nodes")?, given("context")?);
-    let deployment = caller.own(&state, Resource::DEPLOYMENTS, deployment).await?;
+    let deployment = body.string("deployment_id")?;
+    let deployment =
+        deployment.ok_or_else(|| ApiError::bad_request("deployment_id is missing from json request body"))?;
+    let object_field =
+        |name: &str| Ok::<_, ApiError>(Value::from(body.object(name)?.cloned().unwrap_or_else(Map::new)));
+    let (nodes, context) = (object_field("nodes")?, object_field("context")?);
+    let deployment = caller.modifiable(&state, Resource::DEPLOYMENTS, deployment).await?;
     let creator = caller.principal.user.id;
-    let made = state.executor.modification_create(&deployment, creator, nodes, context);
-    let id = made
+    let creation = state.executor.modification_create(&deployment, creator, nodes, context);
+    let id = creation
         .await
         .map_err(|error| ApiError::from(error).conflict_as("existing_started_deployment_modification_error"))?;
-    let shown = shown(&state, &caller, Resource::MODIFICATIONS, &id.to_string(), None).await?;
-    Ok((StatusCode::CREATED, shown))
+    let object = get_resource(&state, &caller, Resource::MODIFICATIONS, &id.to_string(), None).await?;
+    Ok((StatusCode::CREATED, object))
 }
 
 async fn finish(
@@ -73,7 +76,7 @@ async fn finish(
     caller: Caller,
     Path(id): Path<String>,
 ) -> Result<Json<Object>, ApiError> {
-    end(&state, &caller, &id, true).await
+    finish_or_roll_back(&state, &caller, &id, true).await
 }
 
 async fn roll_back(
@@ -81,15 +84,20 @@ async fn roll_back(
     caller: Caller,
     Path(id): Path<String>,
 ) -> Result<Json<Object>, ApiError> {
-    end(&state, &caller, &id, false).await
+    finish_or_roll_back(&state, &caller, &id, false).await
 }
 
-async fn end(state: &RestState, caller: &Caller, id: &str, is_finished: bool) -> Result<Json<Object>, ApiError> {
-    let Json(found) = shown(state, caller, Resource::MODIFICATIONS, id, None).await?;
+async fn finish_or_roll_back(
+    state: &RestState,
+    caller: &Caller,
+    id: &str,
+    is_finished: bool,
+) -> Result<Json<Object>, ApiError> {
+    let Json(found) = get_resource(state, caller, Resource::MODIFICATIONS, id, None).await?;
     let deployment = found["deployment_id"].as_str().unwrap_or_default();
-    let deployment = caller.own(state, Resource::DEPLOYMENTS, deployment).await?;
-    let number = Uuid::parse_str(id).map_err(|_| StoreError::unknown("DeploymentModification", id))?;
-    let ended = state.store.modification_settle(&deployment, number, is_finished).await;
-    ended.map_err(|error| ApiError::from(error).conflict_as("deployment_modification_already_ended_error"))?;
-    shown(state, caller, Resource::MODIFICATIONS, id, None).await
+    let deployment = caller.modifiable(state, Resource::DEPLOYMENTS, deployment).await?;
+    let uuid = Uuid::parse_str(id).map_err(|_| StoreError::not_found("DeploymentModification", id))?;
+    let result = state.store.modification_end_by_id(&deployment, uuid, is_finished).await;
+    result.map_err(|error| ApiError::from(error).conflict_as("deployment_modification_already_ended_error"))?;
+    get_resource(state, caller, Resource::MODIFICATIONS, id, None).await
 }

@@ -1,4 +1,4 @@
-//! Which role holds which permission.
+//! Routes that list and change the permissions of roles.
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
@@ -7,22 +7,22 @@ use conclave_auth::{PERMISSIONS, ROLES};
 use conclave_store::StoreError;
 use serde_json::{Value, json};
 
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::list::paged;
+use crate::list::paginate;
+use crate::route_table::Routes;
 use crate::state::{Object, RestState};
-use crate::table::Routes;
 
 pub(super) fn routes() -> Routes {
-    // A change holds in all tenants: who manages one of them may not make it.
+    // A change applies to all tenants, so tenant managers may not make it.
     Routes::default()
         .get("/permissions", "administrators", list)
-        .get("/permissions/{role}", "administrators", of_role)
-        .put("/permissions/{role}/{permission}", "manager_manage", allow)
-        .delete("/permissions/{role}/{permission}", "manager_manage", disallow)
+        .get("/permissions/{role}", "administrators", list_for_role)
+        .put("/permissions/{role}/{permission}", "manager_manage", grant)
+        .delete("/permissions/{role}/{permission}", "manager_manage", revoke)
 }
 
-/// Roles and permissions as the configuration shows them.
+/// Returns the roles and permissions in the format that `GET /config` uses.
 pub(super) fn authorization(caller: &Caller) -> Value {
     let roles = ROLES
         .iter()
@@ -31,51 +31,55 @@ pub(super) fn authorization(caller: &Caller) -> Value {
         ROLES
             .iter()
             .map(|role| role.name)
-            .filter(|role| caller.principal.role_holds(role, permission))
+            .filter(|role| caller.principal.role_has_permission(role, permission))
             .collect::<Value>()
     };
     let permissions = PERMISSIONS.iter().map(|(name, _)| (*name, holders(name)));
     json!({"roles": roles.collect::<Value>(), "permissions": permissions.collect::<Value>()})
 }
 
-fn held_by(caller: &Caller, role: &str) -> Vec<Value> {
+fn permissions_of(caller: &Caller, role: &str) -> Vec<Value> {
     let held = PERMISSIONS
         .iter()
-        .filter(|(name, _)| caller.principal.role_holds(role, name));
+        .filter(|(name, _)| caller.principal.role_has_permission(role, name));
     held.map(|(name, _)| json!({"role": role, "permission": name}))
         .collect()
 }
 
 fn check_role(role: &str) -> Result<(), StoreError> {
     let found = ROLES.iter().find(|known| known.name == role);
-    found.map(drop).ok_or_else(|| StoreError::unknown("Role", role))
+    found.map(drop).ok_or_else(|| StoreError::not_found("Role", role))
 }
 
 async fn list(caller: Caller, RawQuery(query): RawQuery) -> Result<Json<Object>, ApiError> {
-    paged(
-        ROLES.iter().flat_map(|role| held_by(&caller, role.name)).collect(),
+    paginate(
+        ROLES
+            .iter()
+            .flat_map(|role| permissions_of(&caller, role.name))
+            .collect(),
         "permission",
         query.as_deref(),
     )
 }
 
-async fn of_role(
+async fn list_for_role(
     caller: Caller,
     Path(role): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<Json<Object>, ApiError> {
     check_role(&role)?;
-    paged(held_by(&caller, &role), "permission", query.as_deref())
+    paginate(permissions_of(&caller, &role), "permission", query.as_deref())
 }
 
-/// Refuses what there is not, and what would leave the cluster without an administrator or show what is private.
+/// Rejects an unknown role or permission, and any change that would leave the cluster without an administrator or
+/// expose private resources.
 fn check_change(role: &str, permission: &str) -> Result<(), ApiError> {
     check_role(role)?;
     if !PERMISSIONS.iter().any(|(name, _)| *name == permission) {
-        return Err(StoreError::unknown("Permission", permission).into());
+        return Err(StoreError::not_found("Permission", permission).into());
     }
     if role == "sys_admin" || ["administrators", "all_tenants"].contains(&permission) {
-        return Err(ApiError::illegal(
+        return Err(ApiError::illegal_action(
             "the permissions of sys_admin, and the holders of administrators and all_tenants, cannot be changed: \
              give the user another role instead",
         ));
@@ -83,13 +87,13 @@ fn check_change(role: &str, permission: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-async fn allow(
+async fn grant(
     State(state): State<RestState>,
     caller: Caller,
     Path((role, permission)): Path<(String, String)>,
 ) -> Result<Json<Object>, ApiError> {
     check_change(&role, &permission)?;
-    if caller.principal.role_holds(&role, &permission) {
+    if caller.principal.role_has_permission(&role, &permission) {
         return Err(ApiError::conflict(format!(
             "{role} already has the permission {permission}"
         )));
@@ -98,13 +102,13 @@ async fn allow(
     Ok(Json(json!({"role": role, "permission": permission})))
 }
 
-async fn disallow(
+async fn revoke(
     State(state): State<RestState>,
     caller: Caller,
     Path((role, permission)): Path<(String, String)>,
 ) -> Result<StatusCode, ApiError> {
     check_change(&role, &permission)?;
-    if !caller.principal.role_holds(&role, &permission) {
+    if !caller.principal.role_has_permission(&role, &permission) {
         return Err(ApiError::not_found(format!(
             "{role} does not have the permission {permission}"
         )));

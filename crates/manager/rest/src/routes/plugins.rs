@@ -1,39 +1,39 @@
-//! Plugins: upload, lists, files and labels (docs/plugins.md).
+//! Routes for plugins: upload, list, download and labels (docs/plugins.md).
 
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use conclave_intake::PluginUpload;
+use conclave_services::PluginUpload;
 use conclave_store::{PluginPatch, PluginRow, Resource, StoreError, Visibility};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{UPLOAD, UPLOAD_BYTES_MAX, room_for};
-use crate::body::{Body, truth};
+use super::{UPLOAD_BUDGET, UPLOAD_BYTES_MAX, create_upload_dir};
+use crate::body::{Body, parse_bool};
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::list::{envelope, flag, listed, pairs, shown};
-use crate::shape::Content;
-use crate::shape::Kind::{Any, Flag, Text};
+use crate::list::{envelope, get_resource, list_resources, query_flag, query_pairs};
+use crate::request_schema::BodyKind;
+use crate::request_schema::JsonKind::{Any, Boolean, Text};
+use crate::route_table::Routes;
 use crate::state::{Object, RestState};
-use crate::table::Routes;
 use crate::visibility;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
         .post("/plugins", "plugin_upload", upload)
-        .content(Content::File)
-        .bodies_up_to(UPLOAD_BYTES_MAX)
+        .body_kind(BodyKind::File)
+        .body_limit(UPLOAD_BYTES_MAX)
         .get("/plugins", "plugin_list", list)
         .lists(Resource::PLUGINS)
-        .get("/plugins/{id}", "plugin_get", one)
+        .get("/plugins/{id}", "plugin_get", get)
         .delete("/plugins/{id}", "plugin_delete", delete)
-        .takes(Flag, &["force"])
-        .patch("/plugins/{id}", "plugin_upload", change)
-        .takes(Text, &["creator"])
-        .takes(Any, &["labels", "blueprint_labels", "resource_tags"])
+        .fields(Boolean, &["force"])
+        .patch("/plugins/{id}", "plugin_upload", update)
+        .fields(Text, &["creator"])
+        .fields(Any, &["labels", "blueprint_labels", "resource_tags"])
         .get("/plugins/{id}/archive", "plugin_download", archive)
         .get("/plugins/{id}/yaml", "plugin_download", yaml)
         .patch(
@@ -41,91 +41,92 @@ pub(super) fn routes() -> Routes {
             "resource_set_visibility",
             set_visibility,
         )
-        .takes(Text, &["visibility"])
+        .fields(Text, &["visibility"])
 }
 
 async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
-    listed(&state, &caller, Resource::PLUGINS, query.as_deref()).await
+    list_resources(&state, &caller, Resource::PLUGINS, query.as_deref()).await
 }
 
-async fn one(
+async fn get(
     State(state): State<RestState>,
     caller: Caller,
     Path(id): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<Json<Object>, ApiError> {
-    shown(&state, &caller, Resource::PLUGINS, &id, query.as_deref()).await
+    get_resource(&state, &caller, Resource::PLUGINS, &id, query.as_deref()).await
 }
 
-/// The plugin of a path, if the caller sees it.
-pub(super) async fn found(state: &RestState, caller: &Caller, id: &str) -> Result<PluginRow, ApiError> {
-    let id = Uuid::parse_str(id).map_err(|_| StoreError::unknown("Plugin", id))?;
+/// Returns the plugin with this ID, if the caller can see it.
+pub(super) async fn find_plugin(state: &RestState, caller: &Caller, id: &str) -> Result<PluginRow, ApiError> {
+    let id = Uuid::parse_str(id).map_err(|_| StoreError::not_found("Plugin", id))?;
     Ok(state.store.plugin_get(&caller.reader()?, id).await?)
 }
 
-/// What an upload's query says.
+/// The query parameters of an upload.
 #[derive(Default)]
-struct Wishes {
+struct UploadParams {
     visibility: Visibility,
     title: Option<String>,
     id: Option<Uuid>,
     url: Option<String>,
 }
 
-impl Wishes {
-    fn read(caller: &Caller, query: Option<&str>) -> Result<Self, ApiError> {
-        let mut wishes = Self::default();
-        let (mut named, mut private) = (None, None);
-        for (key, value) in pairs(query) {
+impl UploadParams {
+    fn parse(caller: &Caller, query: Option<&str>) -> Result<Self, ApiError> {
+        let mut params = Self::default();
+        let (mut visibility_name, mut private) = (None, None);
+        for (key, value) in query_pairs(query) {
             match key.as_str() {
-                "visibility" => named = Some(value),
+                "visibility" => visibility_name = Some(value),
                 "private_resource" => private = value.eq_ignore_ascii_case("true").then_some(true),
-                "plugin_archive_url" => wishes.url = Some(value),
-                "title" => wishes.title = Some(value),
+                "plugin_archive_url" => params.url = Some(value),
+                "title" => params.title = Some(value),
                 "id" => {
                     let id = Uuid::parse_str(&value);
-                    wishes.id = Some(id.map_err(|_| ApiError::bad(format!("id: {value:?} is not a UUID")))?);
+                    params.id = Some(id.map_err(|_| ApiError::bad_request(format!("id: {value:?} is not a UUID")))?);
                 }
                 _ => {
-                    return Err(ApiError::bad(format!(
+                    return Err(ApiError::bad_request(format!(
                         "this manager does not support {key} for plugins"
                     )));
                 }
             }
         }
-        wishes.visibility = visibility::read(caller, named.as_deref(), private)?.unwrap_or_default();
-        Ok(wishes)
+        params.visibility = visibility::parse(caller, visibility_name.as_deref(), private)?.unwrap_or_default();
+        Ok(params)
     }
 }
 
-/// Takes a wagon, a zip of one with its YAML files, or a bundle of several: all of it or nothing.
+/// Uploads a wagon, a zip of a wagon with its YAML files, or a bundle of several plugins. Either all plugins are stored
+/// or none.
 async fn upload(
     State(state): State<RestState>,
     caller: Caller,
     RawQuery(query): RawQuery,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let (by, wishes) = (caller.creator()?, Wishes::read(&caller, query.as_deref())?);
-    let room = room_for(&state, request.headers())?;
-    let archive = room.path().join("received");
+    let (creator, params) = (caller.creator()?, UploadParams::parse(&caller, query.as_deref())?);
+    let upload_dir = create_upload_dir(&state, request.headers())?;
+    let archive = upload_dir.path().join("received");
     let body = request.into_body().into_data_stream();
-    match &wishes.url {
-        Some(url) => crate::fetch::fetch(&state, url, &archive, UPLOAD.bytes).await?,
+    match &params.url {
+        Some(url) => crate::fetch::fetch(&state, url, &archive, UPLOAD_BUDGET.max_bytes).await?,
         None => {
-            state.files.receive(body, &archive, UPLOAD).await?;
+            state.files.receive(body, &archive, UPLOAD_BUDGET).await?;
         }
     }
     let upload = PluginUpload {
         archive,
-        visibility: wishes.visibility,
-        title: wishes.title,
-        id: wishes.id,
+        visibility: params.visibility,
+        title: params.title,
+        id: params.id,
     };
-    let stored = state.intake.upload_plugins(&by, upload).await?;
+    let stored = state.resource_service.upload_plugins(&creator, upload).await?;
     let mut objects = Vec::new();
     for id in &stored.ids {
         objects.push(
-            shown(&state, &caller, Resource::PLUGINS, &id.to_string(), None)
+            get_resource(&state, &caller, Resource::PLUGINS, &id.to_string(), None)
                 .await?
                 .0,
         );
@@ -137,7 +138,8 @@ async fn upload(
     Ok((StatusCode::CREATED, envelope(objects, total, total, 0)).into_response())
 }
 
-/// Refused while blueprints use it, unless it is forced: their deployments could not be installed on a manager that has no environment yet.
+/// Deletes a plugin. Without `force`, the request is rejected while blueprints use the plugin, because their
+/// deployments could not be installed on a manager that has no environment for it yet.
 async fn delete(
     State(state): State<RestState>,
     caller: Caller,
@@ -147,24 +149,24 @@ async fn delete(
     let body = if body.is_empty() {
         json!({})
     } else {
-        serde_json::from_slice(&body).map_err(|error| ApiError::bad(format!("the request body: {error}")))?
+        serde_json::from_slice(&body).map_err(|error| ApiError::bad_request(format!("the request body: {error}")))?
     };
-    let own = caller.own(&state, Resource::PLUGINS, &id).await?;
-    let plugin = found(&state, &caller, &id).await?;
-    if !truth(&body, "force")? {
-        let users = state.store.plugin_users(&plugin).await?;
-        if !users.is_empty() {
+    let target = caller.modifiable(&state, Resource::PLUGINS, &id).await?;
+    let plugin = find_plugin(&state, &caller, &id).await?;
+    if !parse_bool(&body, "force")? {
+        let blueprints = state.store.plugin_blueprints(&plugin).await?;
+        if !blueprints.is_empty() {
             let message = format!(
                 "Plugin \"{id}\" is currently in use in blueprints: {}. You can \"force\" plugin removal if needed.",
-                users.join(", ")
+                blueprints.join(", ")
             );
             return Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "plugin_in_use", message));
         }
     }
-    let object = shown(&state, &caller, Resource::PLUGINS, &id, None).await?;
+    let object = get_resource(&state, &caller, Resource::PLUGINS, &id, None).await?;
     super::plugin_hosts::uninstall(&state, &plugin, &object).await?;
-    state.store.plugin_delete(&own).await?;
-    state.intake.remove_plugin_files(plugin.id).await;
+    state.store.plugin_delete(&target).await?;
+    state.resource_service.remove_plugin_files(plugin.id).await;
     Ok(object)
 }
 
@@ -174,8 +176,8 @@ async fn archive(
     Path(id): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<Response, ApiError> {
-    let plugin = found(&state, &caller, &id).await?;
-    if flag(query.as_deref(), "full_archive") {
+    let plugin = find_plugin(&state, &caller, &id).await?;
+    if query_flag(query.as_deref(), "full_archive") {
         let mut files = Vec::new();
         for name in plugin.yaml_files.iter().chain([&plugin.package.archive_name]) {
             files.push((
@@ -183,7 +185,7 @@ async fn archive(
                 state.files.read(&format!("plugins/{}/{name}", plugin.id)).await?,
             ));
         }
-        return crate::zipped::zipped(&state, &plugin.id.to_string(), move |zip| {
+        return crate::zip_download::zip_response(&state, &plugin.id.to_string(), move |zip| {
             files.into_iter().try_for_each(|(name, content)| {
                 zip.start_file(name, zip::write::SimpleFileOptions::default())?;
                 Ok(std::io::Write::write_all(zip, &content)?)
@@ -191,34 +193,34 @@ async fn archive(
         })
         .await;
     }
-    file(&state, &plugin, &plugin.package.archive_name).await
+    file_response(&state, &plugin, &plugin.package.archive_name).await
 }
 
-/// The file for a version of the language, such as `1_3`; else `plugin.yaml`, or what there is.
+/// Returns the YAML file for a DSL version such as `1_3`. Falls back to `plugin.yaml`, and then to the first YAML file.
 async fn yaml(
     State(state): State<RestState>,
     caller: Caller,
     Path(id): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<Response, ApiError> {
-    let plugin = found(&state, &caller, &id).await?;
-    let wanted = pairs(query.as_deref())
+    let plugin = find_plugin(&state, &caller, &id).await?;
+    let dsl_version = query_pairs(query.as_deref())
         .into_iter()
         .find(|(key, _)| key == "dsl_version");
-    let ending = wanted.map(|(_, version)| format!("{}.yaml", version.trim_start_matches("cloudify_dsl_")));
+    let suffix = dsl_version.map(|(_, version)| format!("{}.yaml", version.trim_start_matches("cloudify_dsl_")));
     let files = &plugin.yaml_files;
-    let own = ending.and_then(|ending| files.iter().find(|name| name.ends_with(&ending)));
-    let plain = || {
+    let versioned = suffix.and_then(|suffix| files.iter().find(|name| name.ends_with(&suffix)));
+    let default_file = || {
         files
             .iter()
             .find(|name| !name.ends_with(|c: char| c.is_ascii_digit()) && *name == "plugin.yaml")
     };
-    let chosen = own.or_else(plain).or(files.first());
+    let chosen = versioned.or_else(default_file).or(files.first());
     let missing = || ApiError::not_found(format!("plugin `{id}` was uploaded without a YAML file"));
-    file(&state, &plugin, chosen.ok_or_else(missing)?).await
+    file_response(&state, &plugin, chosen.ok_or_else(missing)?).await
 }
 
-async fn file(state: &RestState, plugin: &PluginRow, name: &str) -> Result<Response, ApiError> {
+async fn file_response(state: &RestState, plugin: &PluginRow, name: &str) -> Result<Response, ApiError> {
     let reader = state.files.open(format!("plugins/{}/{name}", plugin.id)).await?;
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
@@ -228,20 +230,20 @@ async fn file(state: &RestState, plugin: &PluginRow, name: &str) -> Result<Respo
     Ok((headers, axum::body::Body::from_stream(reader.read_all())).into_response())
 }
 
-async fn change(
+async fn update(
     State(state): State<RestState>,
     caller: Caller,
     Path(id): Path<String>,
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
-    // An empty one takes the last value away.
+    // An empty object is accepted, because it removes the last value.
     let object = |key: &str| match body.get(key) {
-        Some(value) if !value.is_object() => Err(ApiError::bad(format!("{key}: an object is expected"))),
+        Some(value) if !value.is_object() => Err(ApiError::bad_request(format!("{key}: an object is expected"))),
         value => Ok(value.cloned()),
     };
-    let creator = body.text("creator")?.map(str::to_owned);
+    let creator = body.string("creator")?.map(str::to_owned);
     if creator.is_some() {
-        caller.may("set_owner")?;
+        caller.authorize("set_owner")?;
     }
     let patch = PluginPatch {
         creator,
@@ -249,9 +251,9 @@ async fn change(
         blueprint_labels: object("blueprint_labels")?,
         resource_tags: object("resource_tags")?,
     };
-    let own = caller.own(&state, Resource::PLUGINS, &id).await?;
-    state.store.plugin_patch(&own, &patch).await?;
-    shown(&state, &caller, Resource::PLUGINS, &id, None).await
+    let target = caller.modifiable(&state, Resource::PLUGINS, &id).await?;
+    state.store.plugin_patch(&target, &patch).await?;
+    get_resource(&state, &caller, Resource::PLUGINS, &id, None).await
 }
 
 async fn set_visibility(

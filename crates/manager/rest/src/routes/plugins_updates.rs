@@ -1,4 +1,4 @@
-//! Updates of the plugins of a blueprint's deployments (docs/plugins.md#updating-plugins).
+//! Routes that update the plugins of a blueprint's deployments (docs/plugins.md#updating-plugins).
 
 use std::collections::HashMap;
 
@@ -11,26 +11,26 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use crate::body::Body;
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::list::{listed, shown};
-use crate::shape::Kind::{Flag, List};
+use crate::list::{get_resource, list_resources};
+use crate::request_schema::JsonKind::{Boolean, List};
+use crate::route_table::Routes;
 use crate::state::{Object, RestState};
-use crate::table::Routes;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/plugins-updates", "plugins_update_list", list)
         .lists(Resource::PLUGINS_UPDATES)
-        .get("/plugins-updates/{id}", "plugins_update_get", one)
+        .get("/plugins-updates/{id}", "plugins_update_get", get)
         .post(
             "/plugins-updates/{id}/update/initiate",
             "plugins_update_create",
             initiate,
         )
-        .takes(List, &["plugin_names", "to_latest", "to_minor"])
-        .takes(
-            Flag,
+        .fields(List, &["plugin_names", "to_latest", "to_minor"])
+        .fields(
+            Boolean,
             &[
                 "all_to_latest",
                 "all_to_minor",
@@ -46,38 +46,40 @@ pub(super) fn routes() -> Routes {
         )
 }
 
-/// Where a plan lists plugins.
-const LISTS: [&str; 3] = [
+/// The keys under which a plan lists plugins.
+const PLUGIN_LIST_KEYS: [&str; 3] = [
     "deployment_plugins_to_install",
     "workflow_plugins_to_install",
     "host_agent_plugins_to_install",
 ];
 
-/// Which versions are wanted.
+/// The plugin versions that a request selects.
 #[derive(Default)]
-struct Wish {
-    /// Only these packages; all when there are none.
+struct VersionSelection {
+    /// The packages to update. Empty means all packages.
     names: Vec<String>,
     to_latest: Vec<String>,
     to_minor: Vec<String>,
     all_to_minor: bool,
 }
 
-impl Wish {
-    fn read(body: &Body) -> Result<Self, ApiError> {
+impl VersionSelection {
+    fn parse(body: &Body) -> Result<Self, ApiError> {
         let list = |name: &str| -> Result<Vec<String>, ApiError> {
-            let wrong = || ApiError::bad(format!("{name}: a list of names is expected"));
+            let invalid = || ApiError::bad_request(format!("{name}: a list of names is expected"));
             let Some(value) = body.get(name) else {
                 return Ok(Vec::new());
             };
-            let items = value.as_array().ok_or_else(wrong)?.iter();
+            let items = value.as_array().ok_or_else(invalid)?.iter();
             items
-                .map(|item| item.as_str().map(str::to_owned).ok_or_else(wrong))
+                .map(|item| item.as_str().map(str::to_owned).ok_or_else(invalid))
                 .collect()
         };
         let (all_to_latest, all_to_minor) = (body.flag("all_to_latest")?, body.flag("all_to_minor")?.unwrap_or(false));
         if all_to_latest == Some(true) && all_to_minor {
-            return Err(ApiError::bad("all_to_latest and all_to_minor are mutually exclusive"));
+            return Err(ApiError::bad_request(
+                "all_to_latest and all_to_minor are mutually exclusive",
+            ));
         }
         Ok(Self {
             names: list("plugin_names")?,
@@ -87,16 +89,17 @@ impl Wish {
         })
     }
 
-    /// What is asked of a package's version, besides what the blueprint asks; nothing for the latest one.
+    /// Returns the version constraint for a package, which applies in addition to the blueprint's own. `None` allows
+    /// the latest version.
     fn constraint(&self, package: &str, version: &str) -> Option<String> {
-        let is_among = |list: &[String]| list.iter().any(|name| name == package);
-        if !self.names.is_empty() && !is_among(&self.names) {
+        let is_listed = |list: &[String]| list.iter().any(|name| name == package);
+        if !self.names.is_empty() && !is_listed(&self.names) {
             return Some(format!("=={version}"));
         }
         let is_minor = if self.all_to_minor {
-            !is_among(&self.to_latest)
+            !is_listed(&self.to_latest)
         } else {
-            is_among(&self.to_minor)
+            is_listed(&self.to_minor)
         };
         let mut numbers = version.split('.');
         let major: u64 = numbers.next()?.parse().ok()?;
@@ -105,9 +108,9 @@ impl Wish {
     }
 }
 
-/// The packages of a plan with their versions.
+/// Returns the plugin packages in a plan, with their versions.
 fn packages(plan: &Value) -> HashMap<String, String> {
-    let listed = LISTS
+    let listed = PLUGIN_LIST_KEYS
         .iter()
         .flat_map(|list| plan[*list].as_array().into_iter().flatten());
     let package = |plugin: &Value| {
@@ -125,22 +128,26 @@ async fn initiate(
 ) -> Result<Json<Object>, ApiError> {
     let reader = caller.reader()?;
     body.flag("reevaluate_active_statuses")?;
-    let wish = Wish::read(&body)?;
-    caller.own(&state, Resource::BLUEPRINTS, &blueprint).await?;
-    let now = state.store.blueprint_plan_get(&reader.tenant, &blueprint).await?;
-    let there = packages(&now);
-    let unknown = wish.names.iter().chain(&wish.to_latest).chain(&wish.to_minor);
-    if let Some(name) = unknown.into_iter().find(|name| !there.contains_key(*name)) {
-        return Err(ApiError::bad(format!(
+    let selection = VersionSelection::parse(&body)?;
+    caller.modifiable(&state, Resource::BLUEPRINTS, &blueprint).await?;
+    let current_plan = state.store.blueprint_plan_get(&reader.tenant, &blueprint).await?;
+    let current_packages = packages(&current_plan);
+    let requested = selection
+        .names
+        .iter()
+        .chain(&selection.to_latest)
+        .chain(&selection.to_minor);
+    if let Some(name) = requested.into_iter().find(|name| !current_packages.contains_key(*name)) {
+        return Err(ApiError::bad_request(format!(
             "blueprint {blueprint} does not use an uploaded plugin named {name}"
         )));
     }
-    let constraints = there.iter().filter_map(|(package, version)| {
-        let constraint = wish.constraint(package, version)?;
+    let constraints = current_packages.iter().filter_map(|(package, version)| {
+        let constraint = selection.constraint(package, version)?;
         Some((package.clone(), constraint))
     });
     let plan = state
-        .intake
+        .resource_service
         .plan_with_versions(&reader, &blueprint, constraints.collect())
         .await?;
     let new = NewPluginsUpdate {
@@ -151,7 +158,7 @@ async fn initiate(
         creator: caller.principal.user.id,
         is_forced: body.flag("force")?.unwrap_or(false),
         auto_correct_types: body.flag("auto_correct_types")?.unwrap_or(false),
-        plan: (packages(&plan) != there).then_some(plan),
+        plan: (packages(&plan) != current_packages).then_some(plan),
     };
     let text = match new.plan {
         Some(_) => "Starting 'update_plugin' workflow execution",
@@ -162,29 +169,29 @@ async fn initiate(
         .plugins_event(new.execution, "workflow_started", text.into());
     state.store.plugins_update_create(&new, &[event]).await?;
     state.executor.wake_plugins_updates();
-    shown(&state, &caller, Resource::PLUGINS_UPDATES, &new.id.to_string(), None).await
+    get_resource(&state, &caller, Resource::PLUGINS_UPDATES, &new.id.to_string(), None).await
 }
 
-/// The managers end it. This is for clients that do so too.
+/// Only returns the update, which the managers finalize themselves. The route exists for clients that call it anyway.
 async fn finalize(
     State(state): State<RestState>,
     caller: Caller,
     Path(id): Path<String>,
 ) -> Result<Json<Object>, ApiError> {
-    shown(&state, &caller, Resource::PLUGINS_UPDATES, &id, None).await
+    get_resource(&state, &caller, Resource::PLUGINS_UPDATES, &id, None).await
 }
 
 async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
-    listed(&state, &caller, Resource::PLUGINS_UPDATES, query.as_deref()).await
+    list_resources(&state, &caller, Resource::PLUGINS_UPDATES, query.as_deref()).await
 }
 
-async fn one(
+async fn get(
     State(state): State<RestState>,
     caller: Caller,
     Path(id): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<Json<Object>, ApiError> {
-    shown(&state, &caller, Resource::PLUGINS_UPDATES, &id, query.as_deref()).await
+    get_resource(&state, &caller, Resource::PLUGINS_UPDATES, &id, query.as_deref()).await
 }
 
 #[cfg(test)]
@@ -192,21 +199,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_package_gets_the_versions_that_are_asked_for() {
+    fn version_constraint_follows_the_request() {
         let names = |list: &[&str]| list.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
-        let latest = Wish::default();
+        let latest = VersionSelection::default();
         assert_eq!(latest.constraint("a", "1.2.3"), None);
-        let one = Wish {
+        let single = VersionSelection {
             names: names(&["a"]),
             to_minor: names(&["a"]),
-            ..Wish::default()
+            ..VersionSelection::default()
         };
-        assert_eq!(one.constraint("a", "1.2.3").unwrap(), ">=1.2,<2");
-        assert_eq!(one.constraint("b", "1.2.3").unwrap(), "==1.2.3");
-        let minor = Wish {
+        assert_eq!(single.constraint("a", "1.2.3").unwrap(), ">=1.2,<2");
+        assert_eq!(single.constraint("b", "1.2.3").unwrap(), "==1.2.3");
+        let minor = VersionSelection {
             all_to_minor: true,
             to_latest: names(&["b"]),
-            ..Wish::default()
+            ..VersionSelection::default()
         };
         assert_eq!(minor.constraint("a", "3").unwrap(), ">=3.0,<4");
         assert_eq!(minor.constraint("b", "3"), None);

@@ -1,21 +1,22 @@
-//! Secrets. Only the answer to a request for one secret shows its value.
+//! Routes for secrets. Only the response to a request for a single secret includes its value.
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::response::Response;
-use conclave_intake::check_id;
+use conclave_services::check_id;
 use conclave_store::{
-    NewSecret, Own, Resource, SealedKind, SealedPlace, SecretChange, SecretRow, StoreError, Visibility,
+    EncryptedValueKind, EncryptedValueLocation, NewSecret, Resource, SecretChange, SecretRow, StoreError, Visibility,
+    WritableResource,
 };
 use serde_json::Value;
 
 use crate::body::Body;
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::list::{Asked, flag, listed, shown};
-use crate::shape::Kind::{Any, Flag, Mapping, Text};
+use crate::list::{ListParams, get_resource, list_resources, query_flag};
+use crate::request_schema::JsonKind::{Any, Boolean, Mapping, Text};
+use crate::route_table::Routes;
 use crate::state::{Object, RestState};
-use crate::table::Routes;
 use crate::visibility;
 
 pub(super) fn routes() -> Routes {
@@ -24,24 +25,24 @@ pub(super) fn routes() -> Routes {
         .lists(Resource::SECRETS)
         .get("/secrets/{key}", "secret_get", show)
         .put("/secrets/{key}", "secret_create", create)
-        .takes(Any, &["value", "provider_options"])
-        .takes(Text, &["visibility", "provider_name"])
-        .takes(Mapping, &["schema"])
-        .takes(Flag, &["update_if_exists", "is_hidden_value", "private_resource"])
+        .fields(Any, &["value", "provider_options"])
+        .fields(Text, &["visibility", "provider_name"])
+        .fields(Mapping, &["schema"])
+        .fields(Boolean, &["update_if_exists", "is_hidden_value", "private_resource"])
         .patch("/secrets/{key}", "secret_update", update)
-        .takes(Any, &["value", "provider_options"])
-        .takes(Text, &["visibility", "provider_name", "creator"])
-        .takes(Flag, &["is_hidden_value", "private_resource"])
+        .fields(Any, &["value", "provider_options"])
+        .fields(Text, &["visibility", "provider_name", "creator"])
+        .fields(Boolean, &["is_hidden_value", "private_resource"])
         .delete("/secrets/{key}", "secret_delete", delete)
         .patch("/secrets/{key}/set-visibility", "secret_update", set_visibility)
-        .takes(Text, &["visibility"])
+        .fields(Text, &["visibility"])
 }
 
 async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
-    listed(&state, &caller, Resource::SECRETS, query.as_deref()).await
+    list_resources(&state, &caller, Resource::SECRETS, query.as_deref()).await
 }
 
-/// The secret that the caller sees under a key.
+/// Returns the secret with this key that the caller can see.
 async fn find(state: &RestState, caller: &Caller, key: &str) -> Result<SecretRow, ApiError> {
     let tenant = caller.tenant()?;
     check_id("key", key)?;
@@ -49,31 +50,29 @@ async fn find(state: &RestState, caller: &Caller, key: &str) -> Result<SecretRow
         .store
         .secret_get(tenant, &caller.principal.user.username, key)
         .await?;
-    Ok(found.ok_or_else(|| StoreError::unknown("Secret", key))?)
+    Ok(found.ok_or_else(|| StoreError::not_found("Secret", key))?)
 }
 
-/// Whether the caller is shown what is hidden of a secret, and may change it.
-pub(super) fn is_trusted(caller: &Caller, secret: &SecretRow) -> bool {
-    let principal = &caller.principal;
-    principal.user.username == secret.creator || principal.authorize("administrators", Some(&secret.tenant)).is_ok()
-}
-
-/// The same for a secret that is to be changed or deleted.
-async fn find_own(state: &RestState, caller: &Caller, key: &str) -> Result<(Own, SecretRow), ApiError> {
+/// Finds a secret that the caller may change or delete.
+async fn find_modifiable(
+    state: &RestState,
+    caller: &Caller,
+    key: &str,
+) -> Result<(WritableResource, SecretRow), ApiError> {
     let secret = find(state, caller, key).await?;
-    let own = caller.own(state, Resource::SECRETS, key).await?;
-    if secret.is_hidden && !is_trusted(caller, &secret) {
+    let target = caller.modifiable(state, Resource::SECRETS, key).await?;
+    if secret.is_hidden && !caller.can_access_hidden(&secret) {
         return Err(ApiError::forbidden(format!(
             "User `{}` is not permitted to modify the hidden value secret `{key}`",
             caller.principal.user.username
         )));
     }
-    Ok((own, secret))
+    Ok((target, secret))
 }
 
-/// The object without what is secret.
+/// Returns the API object of a secret, without its value.
 async fn object(state: &RestState, caller: &Caller, key: &str) -> Result<Value, ApiError> {
-    let Json(mut object) = shown(state, caller, Resource::SECRETS, key, None).await?;
+    let Json(mut object) = get_resource(state, caller, Resource::SECRETS, key, None).await?;
     object["value"] = "".into();
     Ok(object)
 }
@@ -86,51 +85,57 @@ async fn show(
 ) -> Result<Json<Object>, ApiError> {
     let secret = find(&state, &caller, &key).await?;
     let mut object = object(&state, &caller, &key).await?;
-    let trusted = is_trusted(&caller, &secret);
-    if (trusted || !secret.is_hidden) && !flag(query.as_deref(), "_skip_value") {
+    let trusted = caller.can_access_hidden(&secret);
+    if (trusted || !secret.is_hidden) && !query_flag(query.as_deref(), "_skip_value") {
         let value = state.secrets.value(&secret).await?;
+        if let (Some((execution, _)), Some(value)) = (&caller.principal.execution, &value) {
+            conclave_executor::mask_in_log(&state.store, &state.secrets, *execution, value).await?;
+        }
         object["value"] = match (value, &secret.schema) {
             (Some(text), Some(_)) => serde_json::from_str(&text).unwrap_or(Value::String(text)),
             (text, _) => text.into(),
         };
     }
-    if let Some(sealed) = secret.provider_options.as_ref().filter(|_| trusted) {
-        let options = state.secrets.open(&options_place(&secret.tenant, &key), sealed).await?;
+    if let Some(encrypted) = secret.provider_options.as_ref().filter(|_| trusted) {
+        let options = state
+            .secrets
+            .decrypt(&options_associated_data(&secret.tenant, &key), encrypted)
+            .await?;
         object["provider_options"] = serde_json::from_str(&options).unwrap_or_default();
     }
-    let asked = Asked::read(Resource::SECRETS, caller.scope(), query.as_deref())?;
-    Ok(Json(asked.shape(object)?))
+    let params = ListParams::parse(Resource::SECRETS, caller.scope(), query.as_deref())?;
+    Ok(Json(params.select_fields(object)?))
 }
 
-pub(super) fn value_place(tenant: &str, key: &str) -> SealedPlace {
-    SealedPlace {
-        kind: SealedKind::Value,
+pub(super) fn value_associated_data(tenant: &str, key: &str) -> EncryptedValueLocation {
+    EncryptedValueLocation {
+        kind: EncryptedValueKind::Value,
         tenant: tenant.to_owned(),
         name: key.to_owned(),
     }
 }
 
-pub(super) fn options_place(tenant: &str, key: &str) -> SealedPlace {
-    SealedPlace {
-        kind: SealedKind::ProviderOptions,
-        ..value_place(tenant, key)
+pub(super) fn options_associated_data(tenant: &str, key: &str) -> EncryptedValueLocation {
+    EncryptedValueLocation {
+        kind: EncryptedValueKind::ProviderOptions,
+        ..value_associated_data(tenant, key)
     }
 }
 
-/// The text that is stored of a value: as it is, or as JSON where a schema describes it. What is said of a value that does not fit names
-/// no part of it.
-pub(super) async fn stored_text(value: &Value, schema: Option<&Value>) -> Result<String, ApiError> {
+/// Returns the string to store for a value: the value itself, or its JSON if it has a schema. Validation errors never
+/// include any part of the value.
+pub(super) async fn validate_and_serialize(value: &Value, schema: Option<&Value>) -> Result<String, ApiError> {
     let Some(schema) = schema else {
         let text = value.as_str().filter(|text| !text.is_empty());
         return text.map(str::to_owned).ok_or_else(|| {
-            ApiError::bad("value: a non-empty string is expected; values of other types need a schema")
+            ApiError::bad_request("value: a non-empty string is expected; values of other types need a schema")
         });
     };
     let (value, schema) = (value.clone(), schema.clone());
-    // Schemas are written by users, and may take long.
+    // Users write the schemas, so validation can take a long time and runs on the blocking pool.
     let check = move || {
         let validator = jsonschema::validator_for(&schema)
-            .map_err(|error| ApiError::bad(format!("Invalid secret JSON schema: {}", error.masked())))?;
+            .map_err(|error| ApiError::bad_request(format!("Invalid secret JSON schema: {}", error.masked())))?;
         validator.validate(&value).map_err(|error| {
             ApiError::conflict(format!(
                 "Error validating secret value: {}",
@@ -148,26 +153,26 @@ fn schema_of(body: &Body) -> Result<Option<Value>, ApiError> {
     Ok(body.object("schema")?.cloned().map(Value::Object))
 }
 
-/// What a request to create or update a secret says, in the form in which it is stored.
-struct Wanted {
+/// The options of a request to create or update a secret, converted to their stored form.
+struct SecretOptions {
     provider: Option<i64>,
     options: Option<Vec<u8>>,
     is_hidden: Option<bool>,
 }
 
-impl Wanted {
-    async fn read(state: &RestState, caller: &Caller, body: &Body, tenant: &str, key: &str) -> Result<Self, ApiError> {
+impl SecretOptions {
+    async fn parse(state: &RestState, caller: &Caller, body: &Body, tenant: &str, key: &str) -> Result<Self, ApiError> {
         let username = &caller.principal.user.username;
         Ok(Self {
-            provider: match body.text("provider_name")?.filter(|name| !name.is_empty()) {
+            provider: match body.string("provider_name")?.filter(|name| !name.is_empty()) {
                 Some(name) => Some(state.store.provider_get(tenant, username, name).await?.row),
                 None => None,
             },
             options: match body.object("provider_options")? {
                 Some(options) => {
-                    let place = options_place(tenant, key);
+                    let associated_data = options_associated_data(tenant, key);
                     let text = Value::Object(options.clone()).to_string();
-                    Some(state.secrets.seal(&place, &text).await?)
+                    Some(state.secrets.encrypt(&associated_data, &text).await?)
                 }
                 None => None,
             },
@@ -184,72 +189,73 @@ async fn create(
 ) -> Result<Json<Object>, ApiError> {
     let tenant = caller.tenant()?.to_owned();
     check_id("key", &key)?;
-    let visibility = visibility::asked(&caller, &body)?.unwrap_or_default();
-    let wanted = Wanted::read(&state, &caller, &body, &tenant, &key).await?;
-    // Clients send an empty text where a provider has the value.
+    let visibility = visibility::from_body(&caller, &body)?.unwrap_or_default();
+    let requested = SecretOptions::parse(&state, &caller, &body, &tenant, &key).await?;
+    // Clients send an empty string if a provider holds the value.
     let value = body.get("value").filter(|value| **value != "");
-    if value.is_none() && wanted.provider.is_none() {
+    if value.is_none() && requested.provider.is_none() {
         let message = format!("Cannot create a secret with empty value or provider: {key}");
-        return Err(ApiError::bad(message));
+        return Err(ApiError::bad_request(message));
     }
     let may_exist = body.flag("update_if_exists")?.unwrap_or(false);
     let username = &caller.principal.user.username;
     if !may_exist || state.store.secret_get(&tenant, username, &key).await?.is_none() {
         let schema = schema_of(&body)?;
         let new = NewSecret {
-            value: sealed_value(&state, &tenant, &key, value, schema.as_ref()).await?,
+            value: encrypt_value(&state, &tenant, &key, value, schema.as_ref()).await?,
             tenant: tenant.clone(),
             key: key.clone(),
             schema,
-            is_hidden: wanted.is_hidden.unwrap_or(false),
+            is_hidden: requested.is_hidden.unwrap_or(false),
             visibility,
             creator: caller.principal.user.id,
-            provider: wanted.provider,
-            provider_options: wanted.options.clone(),
+            provider: requested.provider,
+            provider_options: requested.options.clone(),
             ..NewSecret::default()
         };
         match state.store.secret_create(&new).await {
-            // Either somebody else was faster, and it is there to be updated now, or it is somebody's private one.
-            Err(taken @ StoreError::Conflict(_)) if may_exist => {
-                let seen = state.store.secret_get(&tenant, username, &key).await?;
-                seen.ok_or(taken)?;
+            // Either a concurrent request created the secret, which can now be updated, or it is another user's private
+            // secret.
+            Err(conflict @ StoreError::Conflict(_)) if may_exist => {
+                let existing = state.store.secret_get(&tenant, username, &key).await?;
+                existing.ok_or(conflict)?;
             }
-            done => {
-                done?;
+            result => {
+                result?;
                 return Ok(Json(object(&state, &caller, &key).await?));
             }
         }
     }
-    let (own, secret) = find_own(&state, &caller, &key).await?;
-    let change = replacement(&state, &secret, &body, wanted, value, visibility).await?;
-    state.store.secret_update(&own, &change).await?;
+    let (target, secret) = find_modifiable(&state, &caller, &key).await?;
+    let change = replacement(&state, &secret, &body, requested, value, visibility).await?;
+    state.store.secret_update(&target, &change).await?;
     Ok(Json(object(&state, &caller, &key).await?))
 }
 
-/// What changes of a secret that exists when it is created again. Clients always send a visibility and a flag for hiding, whether or not
-/// somebody asked for them: what they send for nothing leaves the secret as visible and as hidden as it is.
+/// Builds the change for an existing secret that is created again. Clients always send a visibility and a hidden flag,
+/// even if the user specified neither. Their default values therefore leave both settings unchanged.
 async fn replacement(
     state: &RestState,
     secret: &SecretRow,
     body: &Body,
-    wanted: Wanted,
+    requested: SecretOptions,
     value: Option<&Value>,
     visibility: Visibility,
 ) -> Result<SecretChange, ApiError> {
     let schema = schema_of(body)?;
-    let fits = schema.as_ref().or(secret.schema.as_ref());
+    let effective_schema = schema.as_ref().or(secret.schema.as_ref());
     Ok(SecretChange {
-        value: sealed_value(state, &secret.tenant, &secret.key, value, fits).await?,
+        value: encrypt_value(state, &secret.tenant, &secret.key, value, effective_schema).await?,
         schema,
-        is_hidden: wanted.is_hidden.filter(|hidden| *hidden),
+        is_hidden: requested.is_hidden.filter(|hidden| *hidden),
         visibility: Some(visibility).filter(|visibility| *visibility != Visibility::TENANT),
         creator: None,
-        provider: wanted.provider,
-        provider_options: wanted.options,
+        provider: requested.provider,
+        provider_options: requested.options,
     })
 }
 
-async fn sealed_value(
+async fn encrypt_value(
     state: &RestState,
     tenant: &str,
     key: &str,
@@ -257,8 +263,13 @@ async fn sealed_value(
     schema: Option<&Value>,
 ) -> Result<Option<Vec<u8>>, ApiError> {
     let Some(value) = value else { return Ok(None) };
-    let text = stored_text(value, schema).await?;
-    Ok(Some(state.secrets.seal(&value_place(tenant, key), &text).await?))
+    let text = validate_and_serialize(value, schema).await?;
+    Ok(Some(
+        state
+            .secrets
+            .encrypt(&value_associated_data(tenant, key), &text)
+            .await?,
+    ))
 }
 
 async fn update(
@@ -267,7 +278,7 @@ async fn update(
     Path(key): Path<String>,
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
-    let (own, secret) = find_own(&state, &caller, &key).await?;
+    let (target, secret) = find_modifiable(&state, &caller, &key).await?;
     let fields = [
         "value",
         "visibility",
@@ -279,38 +290,38 @@ async fn update(
     ];
     if fields.iter().all(|field| body.get(field).is_none()) {
         let message = "Update a secret request must include at least one parameter to update";
-        return Err(ApiError::illegal(message));
+        return Err(ApiError::illegal_action(message));
     }
-    let visibility = visibility::asked(&caller, &body)?;
-    let wanted = Wanted::read(&state, &caller, &body, &secret.tenant, &key).await?;
-    if wanted.is_hidden.is_some() && !is_trusted(&caller, &secret) {
+    let visibility = visibility::from_body(&caller, &body)?;
+    let requested = SecretOptions::parse(&state, &caller, &body, &secret.tenant, &key).await?;
+    if requested.is_hidden.is_some() && !caller.can_access_hidden(&secret) {
         return Err(ApiError::forbidden(format!(
             "User `{}` is not permitted to modify the secret `{key}` to be hidden value",
             caller.principal.user.username
         )));
     }
-    let creator = match body.text("creator")? {
-        Some(name) => Some(owner(&state, &caller, name).await?),
+    let creator = match body.string("creator")? {
+        Some(name) => Some(resolve_owner(&state, &caller, name).await?),
         None => None,
     };
     let change = SecretChange {
-        value: sealed_value(&state, &secret.tenant, &key, body.get("value"), secret.schema.as_ref()).await?,
+        value: encrypt_value(&state, &secret.tenant, &key, body.get("value"), secret.schema.as_ref()).await?,
         schema: None,
-        is_hidden: wanted.is_hidden,
+        is_hidden: requested.is_hidden,
         visibility,
         creator,
-        provider: wanted.provider,
-        provider_options: wanted.options,
+        provider: requested.provider,
+        provider_options: requested.options,
     };
-    state.store.secret_update(&own, &change).await?;
+    state.store.secret_update(&target, &change).await?;
     Ok(Json(object(&state, &caller, &key).await?))
 }
 
-/// The row of a user that something is to belong to.
-pub(super) async fn owner(state: &RestState, caller: &Caller, name: &str) -> Result<i32, ApiError> {
-    caller.may("set_owner")?;
+/// Returns the ID of the user who becomes the owner of a resource. The caller needs the `set_owner` permission.
+pub(super) async fn resolve_owner(state: &RestState, caller: &Caller, name: &str) -> Result<i32, ApiError> {
+    caller.authorize("set_owner")?;
     let user = state.store.user_find(name).await?;
-    let user = user.ok_or_else(|| ApiError::bad(format!("creator: there is no user `{name}`")))?;
+    let user = user.ok_or_else(|| ApiError::bad_request(format!("creator: there is no user `{name}`")))?;
     Ok(user.id)
 }
 
@@ -320,7 +331,7 @@ async fn set_visibility(
     Path(key): Path<String>,
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
-    find_own(&state, &caller, &key).await?;
+    find_modifiable(&state, &caller, &key).await?;
     let Json(mut object) = visibility::set(&state, &caller, Resource::SECRETS, &key, &body).await?;
     object["value"] = "".into();
     Ok(Json(object))
@@ -331,8 +342,8 @@ async fn delete(
     caller: Caller,
     Path(key): Path<String>,
 ) -> Result<Json<Object>, ApiError> {
-    let (own, _) = find_own(&state, &caller, &key).await?;
+    let (target, _) = find_modifiable(&state, &caller, &key).await?;
     let object = object(&state, &caller, &key).await?;
-    state.store.secret_delete(&own).await?;
+    state.store.secret_delete(&target).await?;
     Ok(Json(object))
 }

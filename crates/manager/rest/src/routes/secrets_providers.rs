@@ -1,21 +1,21 @@
-//! Secrets providers: places outside that secrets are read from.
+//! Routes for secrets providers, which are external stores that secrets are read from.
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use conclave_intake::check_id;
 use conclave_secrets::{Provider, SecretError};
-use conclave_store::{NewProvider, ProviderRow, Resource, SealedKind, SealedPlace, Visibility};
+use conclave_services::check_id;
+use conclave_store::{EncryptedValueKind, EncryptedValueLocation, NewProvider, ProviderRow, Resource, Visibility};
 use serde_json::{Map, Value};
 
 use crate::body::Body;
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::list::{Asked, listed, shown};
-use crate::shape::Kind::{Flag, Mapping, Text};
+use crate::list::{ListParams, get_resource, list_resources};
+use crate::request_schema::JsonKind::{Boolean, Mapping, Text};
+use crate::route_table::Routes;
 use crate::state::{Object, RestState};
-use crate::table::Routes;
 use crate::visibility;
 
 pub(super) fn routes() -> Routes {
@@ -23,18 +23,18 @@ pub(super) fn routes() -> Routes {
         .get("/secrets-providers", "secrets_provider_list", list)
         .lists(Resource::SECRETS_PROVIDERS)
         .put("/secrets-providers", "secrets_provider_create", create)
-        .takes(Text, &["name", "type", "visibility"])
-        .takes(Mapping, &["connection_parameters"])
-        .takes(Flag, &["test"])
+        .fields(Text, &["name", "type", "visibility"])
+        .fields(Mapping, &["connection_parameters"])
+        .fields(Boolean, &["test"])
         .get("/secrets-providers/{name}", "secrets_provider_get", show)
         .patch("/secrets-providers/{name}", "secrets_provider_update", update)
-        .takes(Text, &["name", "type", "visibility"])
-        .takes(Mapping, &["connection_parameters"])
+        .fields(Text, &["name", "type", "visibility"])
+        .fields(Mapping, &["connection_parameters"])
         .delete("/secrets-providers/{name}", "secrets_provider_delete", delete)
 }
 
 async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
-    listed(&state, &caller, Resource::SECRETS_PROVIDERS, query.as_deref()).await
+    list_resources(&state, &caller, Resource::SECRETS_PROVIDERS, query.as_deref()).await
 }
 
 async fn find(state: &RestState, caller: &Caller, name: &str) -> Result<ProviderRow, ApiError> {
@@ -46,24 +46,27 @@ async fn find(state: &RestState, caller: &Caller, name: &str) -> Result<Provider
         .await?)
 }
 
-/// The object without its connection.
+/// Returns the API object of a provider, without its connection parameters.
 async fn object(state: &RestState, caller: &Caller, name: &str) -> Result<Json<Object>, ApiError> {
-    shown(state, caller, Resource::SECRETS_PROVIDERS, name, None).await
+    get_resource(state, caller, Resource::SECRETS_PROVIDERS, name, None).await
 }
 
-fn place(tenant: &str, name: &str) -> SealedPlace {
-    SealedPlace {
-        kind: SealedKind::ProviderConnection,
+fn associated_data(tenant: &str, name: &str) -> EncryptedValueLocation {
+    EncryptedValueLocation {
+        kind: EncryptedValueKind::ProviderConnection,
         tenant: tenant.to_owned(),
         name: name.to_owned(),
     }
 }
 
-async fn connection_of(state: &RestState, row: &ProviderRow) -> Result<Map<String, Value>, ApiError> {
-    let Some(sealed) = &row.connection else {
+async fn decrypt_connection(state: &RestState, row: &ProviderRow) -> Result<Map<String, Value>, ApiError> {
+    let Some(encrypted) = &row.connection else {
         return Ok(Map::new());
     };
-    let text = state.secrets.open(&place(&row.tenant, &row.name), sealed).await?;
+    let text = state
+        .secrets
+        .decrypt(&associated_data(&row.tenant, &row.name), encrypted)
+        .await?;
     serde_json::from_str(&text).map_err(|error| ApiError::internal(error.to_string()))
 }
 
@@ -75,25 +78,25 @@ async fn show(
 ) -> Result<Json<Object>, ApiError> {
     let row = find(&state, &caller, &name).await?;
     let Json(mut object) = object(&state, &caller, &name).await?;
-    if caller.may("secrets_provider_credentials").is_ok() {
-        object["connection_parameters"] = connection_of(&state, &row).await?.into();
+    if caller.authorize("secrets_provider_credentials").is_ok() {
+        object["connection_parameters"] = decrypt_connection(&state, &row).await?.into();
     }
-    let asked = Asked::read(Resource::SECRETS_PROVIDERS, caller.scope(), query.as_deref())?;
-    Ok(Json(asked.shape(object)?))
+    let params = ListParams::parse(Resource::SECRETS_PROVIDERS, caller.scope(), query.as_deref())?;
+    Ok(Json(params.select_fields(object)?))
 }
 
-/// Creates a provider, or with `test` looks whether one can be reached and stores nothing.
+/// Creates a provider. With `test`, only checks that the provider is reachable and stores nothing.
 async fn create(State(state): State<RestState>, caller: Caller, body: Body) -> Result<Response, ApiError> {
     let tenant = caller.tenant()?.to_owned();
-    let name = body.text("name")?.unwrap_or_default();
-    let kind = body.text("type")?.unwrap_or_default();
-    let given = body.object("connection_parameters")?;
+    let name = body.string("name")?.unwrap_or_default();
+    let kind = body.string("type")?.unwrap_or_default();
+    let parameters = body.object("connection_parameters")?;
     if body.flag("test")? == Some(true) {
         let provider = if kind.is_empty() {
             let row = find(&state, &caller, name).await?;
             state.secrets.provider(&row).await?
         } else {
-            Provider::read(kind, given.unwrap_or(&Map::new())).map_err(ApiError::bad)?
+            Provider::parse(kind, parameters.unwrap_or(&Map::new())).map_err(ApiError::bad_request)?
         };
         provider.check().await.map_err(|reason| SecretError::Provider {
             name: if name.is_empty() { kind } else { name }.to_owned(),
@@ -102,10 +105,10 @@ async fn create(State(state): State<RestState>, caller: Caller, body: Body) -> R
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     check_id("name", name)?;
-    Provider::read(kind, given.unwrap_or(&Map::new())).map_err(ApiError::bad)?;
-    let visibility = visibility::asked(&caller, &body)?;
+    Provider::parse(kind, parameters.unwrap_or(&Map::new())).map_err(ApiError::bad_request)?;
+    let visibility = visibility::from_body(&caller, &body)?;
     let new = NewProvider {
-        connection: sealed(&state, &tenant, name, given).await?,
+        connection: encrypt_connection(&state, &tenant, name, parameters).await?,
         tenant: tenant.clone(),
         name: name.to_owned(),
         kind: kind.to_owned(),
@@ -116,7 +119,7 @@ async fn create(State(state): State<RestState>, caller: Caller, body: Body) -> R
     Ok(object(&state, &caller, name).await?.into_response())
 }
 
-async fn sealed(
+async fn encrypt_connection(
     state: &RestState,
     tenant: &str,
     name: &str,
@@ -124,7 +127,9 @@ async fn sealed(
 ) -> Result<Option<Vec<u8>>, ApiError> {
     let Some(connection) = connection else { return Ok(None) };
     let text = Value::Object(connection.clone()).to_string();
-    Ok(Some(state.secrets.seal(&place(tenant, name), &text).await?))
+    Ok(Some(
+        state.secrets.encrypt(&associated_data(tenant, name), &text).await?,
+    ))
 }
 
 async fn update(
@@ -133,24 +138,24 @@ async fn update(
     Path(name): Path<String>,
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
-    let own = caller.own(&state, Resource::SECRETS_PROVIDERS, &name).await?;
+    let target = caller.modifiable(&state, Resource::SECRETS_PROVIDERS, &name).await?;
     let row = find(&state, &caller, &name).await?;
-    if body.text("name")?.is_some_and(|other| other != name) {
-        return Err(ApiError::bad("name: a secrets provider cannot be renamed"));
+    if body.string("name")?.is_some_and(|other| other != name) {
+        return Err(ApiError::bad_request("name: a secrets provider cannot be renamed"));
     }
-    let kind = body.text("type")?;
-    let given = body.object("connection_parameters")?;
-    let connection = match given {
-        Some(given) => given.clone(),
-        None => connection_of(&state, &row).await?,
+    let kind = body.string("type")?;
+    let parameters = body.object("connection_parameters")?;
+    let connection = match parameters {
+        Some(parameters) => parameters.clone(),
+        None => decrypt_connection(&state, &row).await?,
     };
-    Provider::read(kind.unwrap_or(&row.kind), &connection).map_err(ApiError::bad)?;
-    // The command line always sends `tenant`, whether or not somebody asked for it.
-    let visibility = visibility::asked(&caller, &body)?.filter(|asked| *asked != Visibility::TENANT);
-    let sealed = sealed(&state, &row.tenant, &name, given).await?;
+    Provider::parse(kind.unwrap_or(&row.kind), &connection).map_err(ApiError::bad_request)?;
+    // The CLI always sends `tenant`, even if the user did not specify a visibility.
+    let visibility = visibility::from_body(&caller, &body)?.filter(|requested| *requested != Visibility::TENANT);
+    let encrypted = encrypt_connection(&state, &row.tenant, &name, parameters).await?;
     state
         .store
-        .provider_update(&own, kind, sealed.as_deref(), visibility)
+        .provider_update(&target, kind, encrypted.as_deref(), visibility)
         .await?;
     object(&state, &caller, &name).await
 }
@@ -160,8 +165,8 @@ async fn delete(
     caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<Object>, ApiError> {
-    let own = caller.own(&state, Resource::SECRETS_PROVIDERS, &name).await?;
+    let target = caller.modifiable(&state, Resource::SECRETS_PROVIDERS, &name).await?;
     let object = object(&state, &caller, &name).await?;
-    state.store.provider_delete(&own).await?;
+    state.store.provider_delete(&target).await?;
     Ok(object)
 }

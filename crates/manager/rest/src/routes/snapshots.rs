@@ -1,4 +1,4 @@
-//! Snapshots of the manager (docs/snapshots.md).
+//! Routes for snapshots of the manager (docs/snapshots.md).
 
 use std::path::Path as FilePath;
 use std::time::Duration;
@@ -7,37 +7,37 @@ use axum::Json;
 use axum::extract::{Path, RawQuery, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use conclave_filesync::Budget;
-use conclave_intake::check_lettered_id;
-use conclave_runtime::WorkFolder;
-use conclave_snapshots::Wishes;
+use conclave_filesync::UploadLimits;
+use conclave_runtime::TempWorkDir;
+use conclave_services::check_id_starts_with_letter;
+use conclave_snapshots::SnapshotContents;
 use conclave_store::{NewSnapshot, Resource, TenantScope};
 
 use crate::body::Body;
+use crate::caller::Caller;
 use crate::error::ApiError;
 use crate::fetch::fetch;
-use crate::guard::Caller;
-use crate::list::{listed, pairs, shown};
-use crate::shape::Content;
-use crate::shape::Kind::{Flag, Number, Text};
+use crate::list::{get_resource, list_resources, query_pairs};
+use crate::request_schema::BodyKind;
+use crate::request_schema::JsonKind::{Boolean, Number, Text};
+use crate::route_table::Routes;
 use crate::state::{Object, RestState};
-use crate::table::Routes;
 use crate::visibility;
 
-/// What an uploaded archive may cost.
-const ARCHIVE: Budget = Budget {
-    bytes: 256 << 30,
-    time: Duration::from_secs(12 * 3600),
+/// Size and time limits for an uploaded archive.
+const ARCHIVE_BUDGET: UploadLimits = UploadLimits {
+    max_bytes: 256 << 30,
+    timeout: Duration::from_secs(12 * 3600),
 };
 
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/snapshots", "snapshot_list", list)
         .lists(Resource::SNAPSHOTS)
-        .get("/snapshots/{id}", "snapshot_get", one)
+        .get("/snapshots/{id}", "snapshot_get", get)
         .put("/snapshots/{id}", "snapshot_create", create)
-        .takes(
-            Flag,
+        .fields(
+            Boolean,
             &[
                 "include_logs",
                 "include_events",
@@ -48,17 +48,17 @@ pub(super) fn routes() -> Routes {
                 "private_resource",
             ],
         )
-        .takes(Number, &["listener_timeout"])
-        .takes(Text, &["visibility"])
+        .fields(Number, &["listener_timeout"])
+        .fields(Text, &["visibility"])
         .patch("/snapshots/{id}", "snapshot_status_update", set_status)
-        .takes(Text, &["status", "error"])
+        .fields(Text, &["status", "error"])
         .delete("/snapshots/{id}", "snapshot_delete", delete)
         .get("/snapshots/{id}/archive", "snapshot_download", download)
         .put("/snapshots/{id}/archive", "snapshot_upload", upload)
-        .content(Content::File)
+        .body_kind(BodyKind::File)
         .post("/snapshots/{id}/restore", "snapshot_restore", restore)
-        .takes(
-            Flag,
+        .fields(
+            Boolean,
             &[
                 "force",
                 "restore_certificates",
@@ -69,21 +69,21 @@ pub(super) fn routes() -> Routes {
         )
 }
 
-fn refused(message: impl Into<String>) -> ApiError {
-    ApiError::bad_as("snapshot_action_error", message)
+fn snapshot_action_error(message: impl Into<String>) -> ApiError {
+    ApiError::bad_request_as("snapshot_action_error", message)
 }
 
 async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
-    listed(&state, &caller, Resource::SNAPSHOTS, query.as_deref()).await
+    list_resources(&state, &caller, Resource::SNAPSHOTS, query.as_deref()).await
 }
 
-async fn one(
+async fn get(
     State(state): State<RestState>,
     caller: Caller,
     Path(id): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<Json<Object>, ApiError> {
-    shown(&state, &caller, Resource::SNAPSHOTS, &id, query.as_deref()).await
+    get_resource(&state, &caller, Resource::SNAPSHOTS, &id, query.as_deref()).await
 }
 
 async fn create(
@@ -92,50 +92,53 @@ async fn create(
     Path(id): Path<String>,
     body: Body,
 ) -> Result<(StatusCode, Json<Object>), ApiError> {
-    check_lettered_id("snapshot_id", &id)?;
+    check_id_starts_with_letter("snapshot_id", &id)?;
     for name in ["include_credentials", "queue", "legacy"] {
         body.flag(name)?;
     }
     body.number("listener_timeout")?;
     if body.flag("include_metrics")? == Some(true) {
-        return Err(ApiError::bad(
+        return Err(ApiError::bad_request(
             "this manager does not support include_metrics: export metrics with a query instead",
         ));
     }
     let new = NewSnapshot {
         id,
         tenant: caller.tenant()?.to_owned(),
-        visibility: visibility::asked(&caller, &body)?.unwrap_or_default(),
+        visibility: visibility::from_body(&caller, &body)?.unwrap_or_default(),
         creator: caller.principal.user.username.clone(),
     };
-    let wishes = Wishes {
+    let options = SnapshotContents {
         logs: body.flag("include_logs")?.unwrap_or(true),
         events: body.flag("include_events")?.unwrap_or(true),
     };
     let execution = state
         .snapshots
-        .create(&new, caller.principal.user.id, wishes)
+        .create(&new, caller.principal.user.id, options)
         .await?
         .to_string();
-    let object = shown(&state, &caller, Resource::EXECUTIONS, &execution, None).await?;
+    let object = get_resource(&state, &caller, Resource::EXECUTIONS, &execution, None).await?;
     Ok((StatusCode::CREATED, object))
 }
 
-/// For those who make snapshots by programs of their own. This manager does it by itself.
+/// Sets a snapshot's status. The route exists for external programs that create snapshots; the manager sets the status
+/// of its own snapshots automatically.
 async fn set_status(
     State(state): State<RestState>,
     caller: Caller,
     Path(id): Path<String>,
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
-    let status = body.text("status")?.unwrap_or_default();
+    let status = body.string("status")?.unwrap_or_default();
     if !["created", "failed", "uploaded"].contains(&status) {
-        return Err(ApiError::bad("status: one of created, failed, uploaded is expected"));
+        return Err(ApiError::bad_request(
+            "status: one of created, failed, uploaded is expected",
+        ));
     }
-    let own = caller.own(&state, Resource::SNAPSHOTS, &id).await?;
-    let error = body.text("error")?.unwrap_or_default();
-    state.store.snapshot_update(&own, status, error).await?;
-    shown(&state, &caller, Resource::SNAPSHOTS, &id, None).await
+    let target = caller.modifiable(&state, Resource::SNAPSHOTS, &id).await?;
+    let error = body.string("error")?.unwrap_or_default();
+    state.store.snapshot_update(&target, status, error).await?;
+    get_resource(&state, &caller, Resource::SNAPSHOTS, &id, None).await
 }
 
 async fn delete(
@@ -143,9 +146,9 @@ async fn delete(
     caller: Caller,
     Path(id): Path<String>,
 ) -> Result<Json<Object>, ApiError> {
-    let own = caller.own(&state, Resource::SNAPSHOTS, &id).await?;
-    let object = shown(&state, &caller, Resource::SNAPSHOTS, &id, None).await?;
-    state.snapshots.delete(&own).await?;
+    let target = caller.modifiable(&state, Resource::SNAPSHOTS, &id).await?;
+    let object = get_resource(&state, &caller, Resource::SNAPSHOTS, &id, None).await?;
+    state.snapshots.delete(&target).await?;
     Ok(object)
 }
 
@@ -154,11 +157,11 @@ async fn download(
     caller: Caller,
     Path(id): Path<String>,
 ) -> Result<Response, ApiError> {
-    let Json(snapshot) = shown(&state, &caller, Resource::SNAPSHOTS, &id, None).await?;
+    let Json(snapshot) = get_resource(&state, &caller, Resource::SNAPSHOTS, &id, None).await?;
     match snapshot["status"].as_str() {
-        Some("failed") => return Err(refused("Failed snapshot cannot be downloaded")),
+        Some("failed") => return Err(snapshot_action_error("Failed snapshot cannot be downloaded")),
         Some("creating") => {
-            return Err(refused(format!(
+            return Err(snapshot_action_error(format!(
                 "Snapshot `{id}` is still being created: wait until it has finished"
             )));
         }
@@ -183,15 +186,15 @@ async fn upload(
     RawQuery(query): RawQuery,
     request: Request,
 ) -> Result<(StatusCode, Json<Object>), ApiError> {
-    check_lettered_id("snapshot_id", &id)?;
-    let (mut url, mut named, mut private) = (None, None, None);
-    for (key, value) in pairs(query.as_deref()) {
+    check_id_starts_with_letter("snapshot_id", &id)?;
+    let (mut url, mut visibility_name, mut private) = (None, None, None);
+    for (key, value) in query_pairs(query.as_deref()) {
         match key.as_str() {
             "snapshot_archive_url" => url = Some(value),
-            "visibility" => named = Some(value),
+            "visibility" => visibility_name = Some(value),
             "private_resource" => private = Some(value.eq_ignore_ascii_case("true")),
             _ => {
-                return Err(ApiError::bad(format!(
+                return Err(ApiError::bad_request(format!(
                     "this manager does not support {key} for snapshots"
                 )));
             }
@@ -200,26 +203,31 @@ async fn upload(
     let new = NewSnapshot {
         id: id.clone(),
         tenant: caller.tenant()?.to_owned(),
-        visibility: visibility::read(&caller, named.as_deref(), private)?.unwrap_or_default(),
+        visibility: visibility::parse(&caller, visibility_name.as_deref(), private)?.unwrap_or_default(),
         creator: caller.principal.user.username.clone(),
     };
-    let work = WorkFolder::new(&state.work_dir).map_err(|error| ApiError::internal(error.to_string()))?;
-    let packed = work.path().join("received");
-    receive(&state, request, url.as_deref(), &packed).await?;
-    state.snapshots.take(&new, &packed).await?;
-    let object = shown(&state, &caller, Resource::SNAPSHOTS, &id, None).await?;
+    let upload_dir = TempWorkDir::new(&state.work_dir).map_err(|error| ApiError::internal(error.to_string()))?;
+    let archive = upload_dir.path().join("received");
+    receive(&state, request, url.as_deref(), &archive).await?;
+    state.snapshots.upload(&new, &archive).await?;
+    let object = get_resource(&state, &caller, Resource::SNAPSHOTS, &id, None).await?;
     Ok((StatusCode::CREATED, object))
 }
 
-async fn receive(state: &RestState, request: Request, url: Option<&str>, into: &FilePath) -> Result<(), ApiError> {
+async fn receive(
+    state: &RestState,
+    request: Request,
+    url: Option<&str>,
+    destination: &FilePath,
+) -> Result<(), ApiError> {
     if let Some(url) = url {
-        return fetch(state, url, into, ARCHIVE.bytes).await;
+        return fetch(state, url, destination, ARCHIVE_BUDGET.max_bytes).await;
     }
     let length = request.headers().get(header::CONTENT_LENGTH);
     let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
-    state.files.check_upload(length.unwrap_or_default())?;
+    state.files.check_upload_space(length.unwrap_or_default())?;
     let body = request.into_body().into_data_stream();
-    Ok(state.files.receive(body, into, ARCHIVE).await?)
+    Ok(state.files.receive(body, destination, ARCHIVE_BUDGET).await?)
 }
 
 async fn restore(
@@ -232,24 +240,26 @@ async fn restore(
         body.flag(name)?;
     }
     if body.flag("restore_certificates")? == Some(true) {
-        return Err(ApiError::bad(
+        return Err(ApiError::bad_request(
             "this manager does not support restore_certificates: nodes always keep their own certificates",
         ));
     }
     if body.flag("no_reboot")? == Some(true) {
-        return Err(ApiError::bad(
+        return Err(ApiError::bad_request(
             "`no_reboot` is only relevant with `restore_certificates`",
         ));
     }
     let force = body.flag("force")?.unwrap_or_default();
-    caller.in_person()?;
+    caller.reject_execution_token()?;
     if caller.principal.user.id != 0 {
         return Err(ApiError::forbidden(
             "The current user is not authorized to restore snapshots. Only the bootstrap admin is allowed to perform this action",
         ));
     }
-    // Clients name no tenant here: the snapshot brings all of them.
+    // Clients send no tenant here, because the snapshot contains all tenants.
     let execution = state.snapshots.restore(&id, force, 0).await?.to_string();
-    let object = state.store.one(Resource::EXECUTIONS, &TenantScope::All, &execution);
+    let object = state
+        .store
+        .resource_get(Resource::EXECUTIONS, &TenantScope::All, &execution);
     Ok(Json(object.await?))
 }

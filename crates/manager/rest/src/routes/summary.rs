@@ -1,15 +1,15 @@
-//! How many objects there are, by what they have in common (docs/reference/rest-api.md#summaries).
+//! Summary routes, which count objects grouped by field values (docs/reference/rest-api.md#summaries).
 
 use axum::Json;
 use axum::extract::{RawQuery, State};
 use conclave_store::Resource;
 use serde_json::{Value, json};
 
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::list::{Asked, pairs, whole};
+use crate::list::{ListParams, query_pairs, unpaginated};
+use crate::route_table::Routes;
 use crate::state::{Object, RestState};
-use crate::table::Routes;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
@@ -25,7 +25,7 @@ pub(super) fn routes() -> Routes {
         )
 }
 
-/// Kinds of objects, and the fields by which they are counted.
+/// Generates a handler for each resource, given the fields that it can be grouped by.
 macro_rules! kinds {
     ($($name:ident $resource:ident [$($field:literal),*];)*) => {
         $(async fn $name(
@@ -55,31 +55,31 @@ async fn summary(
     fields: &[&str],
     query: Option<&str>,
 ) -> Result<Json<Object>, ApiError> {
-    let given = pairs(query);
-    let field = |key: &str| match given.iter().find(|(name, _)| name == key) {
-        Some((_, value)) if !fields.contains(&value.as_str()) => Err(ApiError::bad(format!(
+    let query_parameters = query_pairs(query);
+    let field = |key: &str| match query_parameters.iter().find(|(name, _)| name == key) {
+        Some((_, value)) if !fields.contains(&value.as_str()) => Err(ApiError::bad_request(format!(
             "Invalid summary field: {value}. Allowed values: {}",
             fields.join(", ")
         ))),
         found => Ok(found.map(|(_, value)| value.as_str())),
     };
-    let by = field("_target_field")?.ok_or_else(|| ApiError::bad("_target_field is missing"))?;
-    let within = field("_sub_field")?;
-    let asked = Asked::read(resource, caller.scope(), query)?;
-    let counted_by: Vec<&str> = [by].into_iter().chain(within).collect();
-    let narrowed = asked.narrowed(&state.store).await?;
-    let counted = state.store.summary(resource, &counted_by, &narrowed).await?;
-    Ok(whole(items(name, by, within, counted)))
+    let target_field = field("_target_field")?.ok_or_else(|| ApiError::bad_request("_target_field is missing"))?;
+    let sub_field = field("_sub_field")?;
+    let params = ListParams::parse(resource, caller.scope(), query)?;
+    let group_by: Vec<&str> = [target_field].into_iter().chain(sub_field).collect();
+    let list_query = params.filtered_query(&state.store).await?;
+    let counted = state.store.summary(resource, &group_by, &list_query).await?;
+    Ok(unpaginated(items(name, target_field, sub_field, counted)))
 }
 
-/// An item for each value of the first field, and in it one for each of the second.
-fn items(name: &str, by: &str, within: Option<&str>, counted: Vec<(Vec<Value>, i64)>) -> Vec<Value> {
+/// Builds one item for each value of the target field, with a nested item for each value of the sub-field.
+fn items(name: &str, target_field: &str, sub_field: Option<&str>, counted: Vec<(Vec<Value>, i64)>) -> Vec<Value> {
     let mut items: Vec<Value> = Vec::new();
     for (mut values, count) in counted {
-        let inner = within.and_then(|field| Some((field, values.pop()?)));
+        let inner = sub_field.and_then(|field| Some((field, values.pop()?)));
         let value = values.pop().unwrap_or_default();
-        if items.last().is_none_or(|last| last[by] != value) {
-            items.push(json!({by: value, name: 0}));
+        if items.last().is_none_or(|last| last[target_field] != value) {
+            items.push(json!({target_field: value, name: 0}));
         }
         let Some(item) = items.last_mut() else { continue };
         item[name] = json!(item[name].as_i64().unwrap_or_default() + count);
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_counted_by_two_fields_is_nested() {
+    fn counts_by_two_fields_are_nested() {
         let counted = |values: &[&str], count| (values.iter().map(|value| json!(value)).collect::<Vec<_>>(), count);
         let one = items(
             "executions",

@@ -1,4 +1,4 @@
-//! API tokens.
+//! Routes for API tokens.
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
@@ -9,35 +9,35 @@ use conclave_runtime::clock;
 use conclave_store::{NewToken, Resource, StoreError, TenantScope};
 use serde_json::Value;
 
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::expiry::expiry;
-use crate::guard::Caller;
-use crate::list::Asked;
-use crate::shape::Kind::Text;
+use crate::expiry::parse_expiry;
+use crate::list::ListParams;
+use crate::request_schema::JsonKind::Text;
+use crate::route_table::Routes;
 use crate::state::{Object, RestState};
-use crate::table::Routes;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/tokens", "token_get", list)
         .lists(Resource::TOKENS)
         .post("/tokens", "create_token", create)
-        .takes(Text, &["description", "expiration_date"])
+        .fields(Text, &["description", "expiration_date"])
         .get("/tokens/{id}", "list_token", get)
         .delete("/tokens/{id}", "delete_token", delete)
 }
 
-/// Whether only the caller's own tokens are there for it.
-fn own_alone(caller: &Caller) -> bool {
-    caller.may("manage_others_tokens").is_err()
+/// Returns whether the caller is limited to their own tokens.
+fn own_tokens_only(caller: &Caller) -> bool {
+    caller.authorize("manage_others_tokens").is_err()
 }
 
 async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
-    let mut asked = Asked::read(Resource::TOKENS, TenantScope::All, query.as_deref())?;
-    if own_alone(&caller) {
-        asked.query = asked.query.with("username", &caller.principal.user.username);
+    let mut params = ListParams::parse(Resource::TOKENS, TenantScope::All, query.as_deref())?;
+    if own_tokens_only(&caller) {
+        params.query = params.query.with("username", &caller.principal.user.username);
     }
-    asked.respond(&state.store, Resource::TOKENS).await
+    params.respond(&state.store, Resource::TOKENS).await
 }
 
 async fn get(
@@ -46,30 +46,34 @@ async fn get(
     Path(id): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<Json<Object>, ApiError> {
-    let asked = Asked::read(Resource::TOKENS, TenantScope::All, query.as_deref())?;
-    let object = state.store.one(Resource::TOKENS, &TenantScope::All, &id).await?;
-    if own_alone(&caller) && object["username"] != *caller.principal.user.username {
-        return Err(StoreError::unknown("Token", &id).into());
+    let params = ListParams::parse(Resource::TOKENS, TenantScope::All, query.as_deref())?;
+    let object = state
+        .store
+        .resource_get(Resource::TOKENS, &TenantScope::All, &id)
+        .await?;
+    if own_tokens_only(&caller) && object["username"] != *caller.principal.user.username {
+        return Err(StoreError::not_found("Token", &id).into());
     }
-    Ok(Json(asked.shape(object)?))
+    Ok(Json(params.select_fields(object)?))
 }
 
-/// The only answer that holds the token's whole value: of its secret a hash is stored.
+/// Creates a token. This is the only response that contains its full value, because only a hash of the secret is
+/// stored.
 async fn create(
     State(state): State<RestState>,
     caller: Caller,
     Json(body): Json<Value>,
 ) -> Result<Json<Object>, ApiError> {
-    caller.in_person()?;
+    caller.reject_execution_token()?;
     let text = |key: &str| match body.get(key) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone())),
-        Some(other) => Err(ApiError::bad(format!("{key}: expected a string, got {other}"))),
+        Some(other) => Err(ApiError::bad_request(format!("{key}: expected a string, got {other}"))),
     };
     let expires_at = text("expiration_date")?
-        .map(|text| expiry(&text, clock::now()))
+        .map(|text| parse_expiry(&text, clock::now()))
         .transpose()
-        .map_err(|reason| ApiError::bad(format!("expiration_date: {reason}")))?;
+        .map_err(|reason| ApiError::bad_request(format!("expiration_date: {reason}")))?;
     let token = ApiToken::random();
     let new = NewToken {
         id: token.id().to_owned(),
@@ -88,7 +92,8 @@ async fn delete(
     caller: Caller,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    let owner = own_alone(&caller).then_some(caller.principal.user.id);
+    caller.reject_execution_token()?;
+    let owner = own_tokens_only(&caller).then_some(caller.principal.user.id);
     state.store.token_delete(&id, owner).await?;
     Ok(StatusCode::NO_CONTENT)
 }

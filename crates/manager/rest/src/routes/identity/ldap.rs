@@ -1,4 +1,4 @@
-//! Whether and how an LDAP server is asked about users.
+//! Handlers that configure LDAP authentication.
 
 use axum::Json;
 use axum::extract::State;
@@ -7,12 +7,12 @@ use conclave_auth::{LdapError, LdapSettings};
 use serde_json::{Value, json};
 
 use crate::body::Body;
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
 use crate::state::RestState;
 
-/// The settings that are texts.
-pub(super) const TEXTS: [&str; 13] = [
+/// The settings whose values are strings.
+pub(super) const STRING_SETTINGS: [&str; 13] = [
     "ldap_server",
     "ldap_ca_cert",
     "ldap_username",
@@ -43,9 +43,9 @@ pub(super) async fn enable(
     caller: Caller,
     body: Body,
 ) -> Result<Json<Value>, ApiError> {
-    caller.in_person()?;
-    // Clients send an empty text for none.
-    let text = |name| Ok::<_, ApiError>(body.text(name)?.filter(|text| !text.is_empty()).map(str::to_owned));
+    caller.reject_execution_token()?;
+    // Clients send an empty string for an unset value.
+    let text = |name| Ok::<_, ApiError>(body.string(name)?.filter(|text| !text.is_empty()).map(str::to_owned));
     let settings = LdapSettings {
         server: text("ldap_server")?.unwrap_or_default(),
         ca_cert: text("ldap_ca_cert")?,
@@ -66,17 +66,17 @@ pub(super) async fn enable(
     state.ldap.enable(&settings).await.map_err(|error| match error {
         LdapError::Store(error) => error.into(),
         LdapError::Secret(error) => error.into(),
-        other => ApiError::bad(format!("{other}; nothing has changed")),
+        other => ApiError::bad_request(format!("{other}; nothing has changed")),
     })?;
-    let known = TEXTS
+    let known = STRING_SETTINGS
         .into_iter()
         .chain(["ldap_is_active_directory", "ldap_nested_levels"]);
-    let shown = known.filter(|name| *name != "ldap_password");
-    Ok(Json(shown.map(|name| (name, json!(body.get(name)))).collect()))
+    let returned = known.filter(|name| *name != "ldap_password");
+    Ok(Json(returned.map(|name| (name, json!(body.get(name)))).collect()))
 }
 
 pub(super) async fn disable(State(state): State<RestState>, caller: Caller) -> Result<StatusCode, ApiError> {
-    caller.in_person()?;
+    caller.reject_execution_token()?;
     state.ldap.disable().await?;
     Ok(StatusCode::NO_CONTENT)
 }

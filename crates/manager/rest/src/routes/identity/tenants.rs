@@ -1,29 +1,29 @@
-//! Tenants and their members.
+//! Handlers for tenants and their members.
 
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use conclave_intake::check_id;
+use conclave_services::check_id;
 use conclave_store::{Member, Resource, TenantScope};
 
-use super::{check_role, named};
+use super::{check_role, get_by_name};
 use crate::body::Body;
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::list::{Asked, flag, whole_if_asked};
+use crate::list::{ListParams, query_flag, resource_for_get_data};
 use crate::state::{Object, RestState};
 
-/// Addresses of the API below `/tenants`.
-const TAKEN: [&str; 2] = ["users", "user-groups"];
+/// Names that a tenant cannot have, because they are API paths under `/tenants`.
+const RESERVED_NAMES: [&str; 2] = ["users", "user-groups"];
 
 fn resource(query: Option<&str>) -> Resource {
-    whole_if_asked(query, Resource::TENANTS, Resource::TENANTS_WITH_DATA)
+    resource_for_get_data(query, Resource::TENANTS, Resource::TENANTS_WITH_DATA)
 }
 
-async fn shown(state: &RestState, name: &str, query: Option<&str>) -> Result<Json<Object>, ApiError> {
-    Ok(Json(named(state, resource(query), name, query).await?))
+async fn get_tenant(state: &RestState, name: &str, query: Option<&str>) -> Result<Json<Object>, ApiError> {
+    Ok(Json(get_by_name(state, resource(query), name, query).await?))
 }
 
 pub(super) async fn list(
@@ -31,15 +31,15 @@ pub(super) async fn list(
     caller: Caller,
     RawQuery(query): RawQuery,
 ) -> Result<Response, ApiError> {
-    if flag(query.as_deref(), "_get_data") {
-        caller.may("tenant_list_get_data")?;
+    if query_flag(query.as_deref(), "_get_data") {
+        caller.authorize("tenant_list_get_data")?;
     }
     let resource = resource(query.as_deref());
-    let mut asked = Asked::read(resource, TenantScope::All, query.as_deref())?;
+    let mut params = ListParams::parse(resource, TenantScope::All, query.as_deref())?;
     if !caller.principal.is_sys_admin() {
-        asked.query.equal.push(("name".into(), caller.principal.tenants()));
+        params.query.equal.push(("name".into(), caller.principal.tenants()));
     }
-    asked.respond(&state.store, resource).await
+    params.respond(&state.store, resource).await
 }
 
 pub(super) async fn get(
@@ -49,7 +49,7 @@ pub(super) async fn get(
     RawQuery(query): RawQuery,
 ) -> Result<Json<Object>, ApiError> {
     caller.principal.authorize("tenant_get", Some(&name))?;
-    shown(&state, &name, query.as_deref()).await
+    get_tenant(&state, &name, query.as_deref()).await
 }
 
 pub(super) async fn create(
@@ -58,30 +58,30 @@ pub(super) async fn create(
     body: Bytes,
 ) -> Result<(StatusCode, Json<Object>), ApiError> {
     check_id("tenant_name", &name)?;
-    // Clients send an empty one, or no body.
+    // Clients send an empty `rabbitmq_password`, or no body at all.
     if serde_json::from_slice::<Object>(&body)
         .is_ok_and(|body| !body["rabbitmq_password"].is_null() && body["rabbitmq_password"] != "")
     {
-        return Err(ApiError::bad(
+        return Err(ApiError::bad_request(
             "rabbitmq_password is not supported: tenants have no broker account; each agent has its own",
         ));
     }
-    if TAKEN.contains(&name.as_str()) {
-        return Err(ApiError::bad(format!(
+    if RESERVED_NAMES.contains(&name.as_str()) {
+        return Err(ApiError::bad_request(format!(
             "a tenant can't be called `{name}`: that name is reserved by the API"
         )));
     }
     state.store.tenant_create(&name).await?;
-    Ok((StatusCode::CREATED, shown(&state, &name, None).await?))
+    Ok((StatusCode::CREATED, get_tenant(&state, &name, None).await?))
 }
 
 pub(super) async fn delete(State(state): State<RestState>, Path(name): Path<String>) -> Result<Json<Object>, ApiError> {
     if name == "default_tenant" {
-        return Err(ApiError::bad("the default tenant cannot be deleted"));
+        return Err(ApiError::bad_request("the default tenant cannot be deleted"));
     }
-    let object = shown(&state, &name, None).await?;
+    let object = get_tenant(&state, &name, None).await?;
     state.store.tenant_delete(&name).await?;
-    // Another one of its name begins with nothing.
+    // The files are removed so that a new tenant with the same name starts empty.
     let areas = [
         "blueprints",
         "uploaded-blueprints",
@@ -96,26 +96,27 @@ pub(super) async fn delete(State(state): State<RestState>, Path(name): Path<Stri
     Ok(object)
 }
 
-/// Who is to have which role where.
+/// The role of a user or group in a tenant.
 struct Membership<'a> {
     tenant: &'a str,
     member: Member<'a>,
     role: Option<&'a str>,
 }
 
-/// Reads a membership for a caller with the permission for its kind, in the tenant that it names.
+/// Parses a membership request and checks that the caller has the permission for that kind of member in the specified
+/// tenant.
 fn membership<'a>(caller: &Caller, body: &'a Body, verb: &str) -> Result<Membership<'a>, ApiError> {
-    let (member, kind) = match (body.text("username")?, body.text("group_name")?) {
+    let (member, kind) = match (body.string("username")?, body.string("group_name")?) {
         (Some(name), None) => (Member::User(name), "user"),
         (None, Some(name)) => (Member::Group(name), "group"),
-        _ => return Err(ApiError::bad("one of username and group_name is expected")),
+        _ => return Err(ApiError::bad_request("one of username and group_name is expected")),
     };
-    let tenant = body.text("tenant_name")?;
-    let tenant = tenant.ok_or_else(|| ApiError::bad("tenant_name is missing"))?;
+    let tenant = body.string("tenant_name")?;
+    let tenant = tenant.ok_or_else(|| ApiError::bad_request("tenant_name is missing"))?;
     caller
         .principal
         .authorize(&format!("tenant_{verb}_{kind}"), Some(tenant))?;
-    let role = body.text("role")?;
+    let role = body.string("role")?;
     if let Some(role) = role {
         check_role(role, "tenant_role")?;
     }
@@ -129,7 +130,7 @@ pub(super) async fn member_add(
 ) -> Result<Json<Object>, ApiError> {
     let Membership { tenant, member, role } = membership(&caller, &body, "add")?;
     state.store.member_add(tenant, member, role.unwrap_or("user")).await?;
-    shown(&state, tenant, None).await
+    get_tenant(&state, tenant, None).await
 }
 
 pub(super) async fn member_update(
@@ -138,9 +139,9 @@ pub(super) async fn member_update(
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
     let Membership { tenant, member, role } = membership(&caller, &body, "update")?;
-    let role = role.ok_or_else(|| ApiError::bad("role is missing"))?;
+    let role = role.ok_or_else(|| ApiError::bad_request("role is missing"))?;
     state.store.member_update(tenant, member, role).await?;
-    shown(&state, tenant, None).await
+    get_tenant(&state, tenant, None).await
 }
 
 pub(super) async fn member_remove(
@@ -150,5 +151,5 @@ pub(super) async fn member_remove(
 ) -> Result<Json<Object>, ApiError> {
     let Membership { tenant, member, .. } = membership(&caller, &body, "remove")?;
     state.store.member_remove(tenant, member).await?;
-    shown(&state, tenant, None).await
+    get_tenant(&state, tenant, None).await
 }

@@ -1,32 +1,32 @@
-//! Users.
+//! Handlers for users.
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use conclave_auth::{Ldap, hash_password};
-use conclave_intake::check_lettered_id;
+use conclave_services::check_id_starts_with_letter;
 use conclave_store::{Resource, StoreError, TenantScope, UserChange, UserRow};
 
-use super::{check_role, named};
+use super::{check_role, get_by_name};
 use crate::body::Body;
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::list::{Asked, whole_if_asked};
+use crate::list::{ListParams, resource_for_get_data};
 use crate::state::{Object, RestState};
 
 fn resource(query: Option<&str>) -> Resource {
-    whole_if_asked(query, Resource::USERS, Resource::USERS_WITH_DATA)
+    resource_for_get_data(query, Resource::USERS, Resource::USERS_WITH_DATA)
 }
 
-async fn shown(state: &RestState, username: &str, query: Option<&str>) -> Result<Json<Object>, ApiError> {
-    Ok(Json(named(state, resource(query), username, query).await?))
+async fn get_user(state: &RestState, username: &str, query: Option<&str>) -> Result<Json<Object>, ApiError> {
+    Ok(Json(get_by_name(state, resource(query), username, query).await?))
 }
 
 pub(super) async fn list(State(state): State<RestState>, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
     let resource = resource(query.as_deref());
-    let asked = Asked::read(resource, TenantScope::All, query.as_deref())?;
-    asked.respond(&state.store, resource).await
+    let params = ListParams::parse(resource, TenantScope::All, query.as_deref())?;
+    params.respond(&state.store, resource).await
 }
 
 pub(super) async fn me(
@@ -34,7 +34,7 @@ pub(super) async fn me(
     caller: Caller,
     RawQuery(query): RawQuery,
 ) -> Result<Json<Object>, ApiError> {
-    shown(&state, &caller.principal.user.username, query.as_deref()).await
+    get_user(&state, &caller.principal.user.username, query.as_deref()).await
 }
 
 pub(super) async fn get(
@@ -43,63 +43,64 @@ pub(super) async fn get(
     Path(name): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<Json<Object>, ApiError> {
-    if !is_own(&caller, &name) {
-        caller.may("user_get")?;
+    if !is_caller(&caller, &name) {
+        caller.authorize("user_get")?;
     }
     let user = find(&state, &name).await?;
-    shown(&state, &user.username, query.as_deref()).await
+    get_user(&state, &user.username, query.as_deref()).await
 }
 
 pub(super) async fn create(State(state): State<RestState>, body: Body) -> Result<(StatusCode, Json<Object>), ApiError> {
-    let needed = |name: &str| {
-        body.text(name)?
-            .ok_or_else(|| ApiError::bad(format!("{name} is missing")))
+    let required = |name: &str| {
+        body.string(name)?
+            .ok_or_else(|| ApiError::bad_request(format!("{name} is missing")))
     };
-    let (name, role) = (needed("username")?, body.text("role")?.unwrap_or("default"));
-    // Nobody logs in by another name.
-    check_lettered_id("username", name)?;
+    let (name, role) = (required("username")?, body.string("role")?.unwrap_or("default"));
+    // Login only accepts names in this format.
+    check_id_starts_with_letter("username", name)?;
     check_role(role, "system_role")?;
-    let hash = hashed(needed("password")?).await?;
+    let hash = validate_and_hash(required("password")?).await?;
     state.store.user_create(name, &hash, role).await?;
-    Ok((StatusCode::CREATED, shown(&state, name, None).await?))
+    Ok((StatusCode::CREATED, get_user(&state, name, None).await?))
 }
 
-/// Changes the password, the role, or what the console shows: one at a time, as clients do.
+/// Changes the password, the role or the console's getting-started setting. Clients change one of them per request, and
+/// only that is accepted.
 pub(super) async fn update(
     State(state): State<RestState>,
     caller: Caller,
     Path(name): Path<String>,
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
-    let (password, role) = (body.text("password")?, body.text("role")?);
-    let own = is_own(&caller, &name);
-    if own && role.is_none() {
-        caller.in_person()?;
+    let (password, role) = (body.string("password")?, body.string("role")?);
+    let is_own_account = is_caller(&caller, &name);
+    if is_own_account && role.is_none() {
+        caller.reject_execution_token()?;
     } else {
-        caller.may("user_update")?;
+        caller.authorize("user_update")?;
     }
     let user = find(&state, &name).await?;
     let change = match (password, role, body.flag("show_getting_started")?) {
-        (Some(_), ..) if Ldap::has_password_of(&user) => {
-            return Err(ApiError::illegal(format!(
+        (Some(_), ..) if Ldap::is_ldap_user(&user) => {
+            return Err(ApiError::illegal_action(format!(
                 "the password of `{name}` is managed by the LDAP server: change it there"
             )));
         }
-        (Some(password), None, None) => UserChange::Password(hashed(password).await?),
+        (Some(password), None, None) => UserChange::Password(validate_and_hash(password).await?),
         (None, Some(role), None) => {
             check_role(role, "system_role")?;
-            not_the_first(&user, "have another role")?;
+            reject_bootstrap_admin(&user, "have another role")?;
             UserChange::Role(role.to_owned())
         }
-        (None, None, Some(shown)) => UserChange::GettingStarted(shown),
+        (None, None, Some(show)) => UserChange::GettingStarted(show),
         _ => {
-            return Err(ApiError::bad(
+            return Err(ApiError::bad_request(
                 "one of password, role and show_getting_started is expected",
             ));
         }
     };
     state.store.user_update(user.id, &change).await?;
-    shown(&state, &user.username, None).await
+    get_user(&state, &user.username, None).await
 }
 
 pub(super) async fn delete(
@@ -108,11 +109,11 @@ pub(super) async fn delete(
     Path(name): Path<String>,
 ) -> Result<Json<Object>, ApiError> {
     let user = find(&state, &name).await?;
-    not_the_first(&user, "be deleted")?;
+    reject_bootstrap_admin(&user, "be deleted")?;
     if user.id == caller.principal.user.id {
-        return Err(ApiError::bad("you can't delete yourself"));
+        return Err(ApiError::bad_request("you can't delete yourself"));
     }
-    let object = shown(&state, &user.username, None).await?;
+    let object = get_user(&state, &user.username, None).await?;
     state.store.user_delete(user.id).await?;
     Ok(object)
 }
@@ -122,20 +123,20 @@ pub(super) async fn activate(
     Path(name): Path<String>,
     body: Body,
 ) -> Result<Json<Object>, ApiError> {
-    let (active, word) = match body.text("action")? {
+    let (active, status_text) = match body.string("action")? {
         Some("activate") => (true, "active"),
         Some("deactivate") => (false, "inactive"),
-        _ => return Err(ApiError::bad("action: activate or deactivate is expected")),
+        _ => return Err(ApiError::bad_request("action: activate or deactivate is expected")),
     };
     let user = find(&state, &name).await?;
-    not_the_first(&user, "be deactivated")?;
+    reject_bootstrap_admin(&user, "be deactivated")?;
     if !state.store.user_activate(user.id, active).await? {
         return Err(ApiError::conflict(format!(
-            "user `{}` is already {word}",
+            "user `{}` is already {status_text}",
             user.username
         )));
     }
-    shown(&state, &user.username, None).await
+    get_user(&state, &user.username, None).await
 }
 
 pub(super) async fn unlock(State(state): State<RestState>, Path(name): Path<String>) -> Result<Json<Object>, ApiError> {
@@ -146,32 +147,32 @@ pub(super) async fn unlock(State(state): State<RestState>, Path(name): Path<Stri
             user.username
         )));
     }
-    shown(&state, &user.username, None).await
+    get_user(&state, &user.username, None).await
 }
 
-fn is_own(caller: &Caller, name: &str) -> bool {
+fn is_caller(caller: &Caller, name: &str) -> bool {
     caller.principal.user.username.to_lowercase() == name.to_lowercase()
 }
 
 async fn find(state: &RestState, name: &str) -> Result<UserRow, ApiError> {
     let user = state.store.user_find(name).await?;
-    Ok(user.ok_or_else(|| StoreError::unknown("User", name))?)
+    Ok(user.ok_or_else(|| StoreError::not_found("User", name))?)
 }
 
-/// There is always one who may do everything.
-fn not_the_first(user: &UserRow, what: &str) -> Result<(), ApiError> {
+/// Rejects an action on the bootstrap administrator, so that one user always has full permissions.
+fn reject_bootstrap_admin(user: &UserRow, action: &str) -> Result<(), ApiError> {
     if user.id == 0 {
-        return Err(ApiError::bad(format!(
-            "`{}`, the first administrator, can't {what}",
+        return Err(ApiError::bad_request(format!(
+            "`{}`, the first administrator, can't {action}",
             user.username
         )));
     }
     Ok(())
 }
 
-async fn hashed(password: &str) -> Result<String, ApiError> {
+async fn validate_and_hash(password: &str) -> Result<String, ApiError> {
     if !(5..=256).contains(&password.chars().count()) {
-        return Err(ApiError::bad("a password must have 5 to 256 characters"));
+        return Err(ApiError::bad_request("a password must have 5 to 256 characters"));
     }
     let password = password.to_owned();
     let hashing = tokio::task::spawn_blocking(move || hash_password(&password));

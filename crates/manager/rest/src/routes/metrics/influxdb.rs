@@ -1,4 +1,4 @@
-//! InfluxDB's API, for reading.
+//! A read-only subset of the InfluxDB HTTP API.
 
 use std::collections::BTreeSet;
 
@@ -7,39 +7,39 @@ use axum::extract::{RawQuery, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
-use conclave_metrics::Whose;
+use conclave_metrics::MetricsScope;
 use conclave_store::{ListQuery, Resource, TenantScope};
 use serde_json::json;
 
 use super::Form;
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::list::pairs;
-use crate::shape::Content;
-use crate::shape::Kind::Text;
+use crate::list::query_pairs;
+use crate::request_schema::BodyKind;
+use crate::request_schema::JsonKind::Text;
+use crate::route_table::{Access, Routes};
 use crate::state::RestState;
-use crate::table::{Access, Routes};
 
 const PERMISSION: &str = "event_list";
-const BY_DATABASE: Access = Access::Handler(PERMISSION, "in the tenant that `db` names");
-/// What the managers' own metrics are called; no tenant is.
-const MANAGERS: &str = "_managers";
-/// The original's one database: here, that of the request's tenant.
-const OWN: &str = "cloudify";
+const DATABASE_ACCESS: Access = Access::Handler(PERMISSION, "in the tenant that `db` names");
+/// Database name for the managers' own metrics. No tenant can have this name.
+const MANAGERS_DATABASE: &str = "_managers";
+/// The name of Cloudify's single database. Here it refers to the database of the request's tenant.
+const DEFAULT_DATABASE: &str = "cloudify";
 
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/metrics/ping", Access::Open, ping)
-        .get("/metrics/query", BY_DATABASE, query)
-        .post("/metrics/query", BY_DATABASE, query)
-        .takes(Text, &["q", "db"])
-        .content(Content::Form)
+        .get("/metrics/query", DATABASE_ACCESS, query)
+        .post("/metrics/query", DATABASE_ACCESS, query)
+        .fields(Text, &["q", "db"])
+        .body_kind(BodyKind::Form)
 }
 
-/// The routes of InfluxDB's own port, where credentials may also be the parameters `u` and `p`.
-pub fn as_influxdb(state: RestState) -> Router {
+/// Returns the router for the InfluxDB port, which also accepts credentials in the `u` and `p` parameters.
+pub fn influxdb_router(state: RestState) -> Router {
     let credentials = async |RawQuery(query): RawQuery, mut request: Request| {
-        let form = Form(pairs(query.as_deref()));
+        let form = Form(query_pairs(query.as_deref()));
         let pair = form
             .get("u")
             .zip(form.get("p"))
@@ -56,9 +56,9 @@ pub fn as_influxdb(state: RestState) -> Router {
     };
     let routes = Routes::default()
         .get("/ping", Access::Open, ping)
-        .get("/query", BY_DATABASE, query)
-        .post("/query", BY_DATABASE, query)
-        .content(Content::Form);
+        .get("/query", DATABASE_ACCESS, query)
+        .post("/query", DATABASE_ACCESS, query)
+        .body_kind(BodyKind::Form);
     routes
         .into_router()
         .layer(axum::middleware::map_request(credentials))
@@ -73,26 +73,28 @@ async fn ping() -> Response {
 
 async fn query(State(state): State<RestState>, caller: Caller, mut form: Form) -> Result<Response, ApiError> {
     form.0.retain(|(name, _)| name != "u" && name != "p");
-    let (status, answer) = ask(&state, &caller, &form).await.map_err(ApiError::also_as_error)?;
+    let (status, body) = run_query(&state, &caller, &form)
+        .await
+        .map_err(ApiError::with_error_field)?;
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
-    Ok((status, HEADERS, answer).into_response())
+    Ok((status, HEADERS, body).into_response())
 }
 
-async fn ask(state: &RestState, caller: &Caller, form: &Form) -> Result<(u16, String), ApiError> {
+async fn run_query(state: &RestState, caller: &Caller, form: &Form) -> Result<(u16, String), ApiError> {
     let query = form.get("q").unwrap_or_default();
     let words = query.trim_end().trim_end_matches(';').split_whitespace();
     let lists_databases = words.map(str::to_lowercase).eq(["show", "databases"]);
-    let whose = match form.get("db") {
-        Some(MANAGERS) => Whose::Managers,
-        None | Some(OWN) => Whose::Tenant(own_tenant(caller)),
-        Some(tenant) => Whose::Tenant(tenant),
+    let owner = match form.get("db") {
+        Some(MANAGERS_DATABASE) => MetricsScope::Managers,
+        None | Some(DEFAULT_DATABASE) => MetricsScope::Tenant(request_tenant(caller)),
+        Some(tenant) => MetricsScope::Tenant(tenant),
     };
-    if let (Whose::Tenant(tenant), false) = (whose, lists_databases) {
+    if let (MetricsScope::Tenant(tenant), false) = (owner, lists_databases) {
         caller.principal.authorize(PERMISSION, Some(tenant))?;
     }
-    form.only(&["q", "db", "rp", "epoch", "pretty", "params", "chunked", "chunk_size"])?;
+    form.reject_unknown(&["q", "db", "rp", "epoch", "pretty", "params", "chunked", "chunk_size"])?;
     if query.is_empty() {
-        return Err(ApiError::bad("q: a query in InfluxQL is expected"));
+        return Err(ApiError::bad_request("q: a query in InfluxQL is expected"));
     }
     if lists_databases {
         let rows: Vec<_> = databases(state, caller).await?.into_iter().map(|name| [name]).collect();
@@ -102,17 +104,22 @@ async fn ask(state: &RestState, caller: &Caller, form: &Form) -> Result<(u16, St
             json!({"results": [{"statement_id": 0, "series": [series]}]}).to_string(),
         ));
     }
-    Ok(state.metrics.query(whose, &form.0).await?)
+    // Every `q` is checked, because InfluxDB reads only one of several parameters with the same name.
+    for (_, query) in form.0.iter().filter(|(name, _)| name == "q") {
+        super::statements::check(query)?;
+    }
+    Ok(state.metrics.query(owner, &form.0).await?)
 }
 
-fn own_tenant(caller: &Caller) -> &str {
-    caller.tenant_named().unwrap_or("default_tenant")
+fn request_tenant(caller: &Caller) -> &str {
+    caller.optional_tenant().unwrap_or("default_tenant")
 }
 
-/// Those that the caller may read. InfluxDB knows one for each of its accounts, and its shell uses none that is not listed.
+/// Returns the databases that the caller may read. InfluxDB itself would list only one per account, and its shell
+/// cannot use a database that is not listed.
 async fn databases(state: &RestState, caller: &Caller) -> Result<BTreeSet<String>, ApiError> {
-    let tenants = match caller.principal.sight(PERMISSION) {
-        TenantScope::Seen { tenants, .. } => tenants,
+    let tenants = match caller.principal.visible_scope(PERMISSION) {
+        TenantScope::VisibleTo { tenants, .. } => tenants,
         TenantScope::All => {
             let all = state
                 .store
@@ -122,10 +129,13 @@ async fn databases(state: &RestState, caller: &Caller) -> Result<BTreeSet<String
             names.map(str::to_owned).collect()
         }
     };
-    let own = tenants.iter().any(|tenant| tenant == own_tenant(caller)).then_some(OWN);
-    Ok(own
+    let default_database = tenants
+        .iter()
+        .any(|tenant| tenant == request_tenant(caller))
+        .then_some(DEFAULT_DATABASE);
+    Ok(default_database
         .into_iter()
-        .chain([MANAGERS])
+        .chain([MANAGERS_DATABASE])
         .map(str::to_owned)
         .chain(tenants)
         .collect())

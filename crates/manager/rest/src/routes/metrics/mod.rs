@@ -1,17 +1,18 @@
-//! Queries of metrics, as InfluxDB and Prometheus take them (docs/metrics.md#queries).
+//! Metrics query routes that are compatible with InfluxDB and Prometheus (docs/metrics.md#queries).
 
 mod influxdb;
 mod prometheus;
+mod statements;
 
 use axum::extract::{FromRequest, Request};
 use conclave_metrics::MetricsError;
 
 use crate::error::ApiError;
-use crate::list::pairs;
+use crate::list::query_pairs;
+use crate::route_table::Routes;
 use crate::state::RestState;
-use crate::table::Routes;
 
-pub use influxdb::as_influxdb;
+pub use influxdb::influxdb_router;
 
 pub(super) fn routes() -> Routes {
     influxdb::routes().merge(prometheus::routes())
@@ -26,21 +27,21 @@ impl From<MetricsError> for ApiError {
     }
 }
 
-/// The parameters of the address and of the body.
+/// The parameters from the query string and the form body.
 struct Form(Vec<(String, String)>);
 
 impl FromRequest<RestState> for Form {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &RestState) -> Result<Self, ApiError> {
-        let given = pairs(request.uri().query());
+        let query_parameters = query_pairs(request.uri().query());
         let body = String::from_request(request, state)
             .await
-            .map_err(|rejection| ApiError::bad(rejection.body_text()))?;
+            .map_err(|rejection| ApiError::bad_request(rejection.body_text()))?;
         Ok(Self(
-            given
+            query_parameters
                 .into_iter()
-                .chain(pairs(Some(&body)))
+                .chain(query_pairs(Some(&body)))
                 .filter(|(_, value)| !value.is_empty())
                 .collect(),
         ))
@@ -55,7 +56,7 @@ impl Form {
             .map(|(_, value)| value.as_str())
     }
 
-    fn only(&self, known: &[&str]) -> Result<(), ApiError> {
-        crate::body::only(&self.0.iter().cloned().collect(), known)
+    fn reject_unknown(&self, known: &[&str]) -> Result<(), ApiError> {
+        crate::body::reject_unknown_fields(&self.0.iter().cloned().collect(), known)
     }
 }

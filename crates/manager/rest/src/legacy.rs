@@ -1,4 +1,4 @@
-//! The shapes of the API's versions 1 and 2 (docs/reference/rest-api.md#versions).
+//! Response formats of the legacy API versions 1 and 2 (docs/reference/rest-api.md#versions).
 
 use axum::Json;
 use axum::body::to_bytes;
@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use crate::error::ApiError;
 
-/// Those of version 1, which have neither an envelope nor pages.
-const LISTS: [&str; 6] = [
+/// The lists of version 1, which have no envelope and no pagination.
+const V1_LISTS: [&str; 6] = [
     "/blueprints",
     "/deployments",
     "/deployment-modifications",
@@ -20,7 +20,7 @@ const LISTS: [&str; 6] = [
     "/node-instances",
 ];
 
-/// The oldest clients ask for these, and for the lists, without a version.
+/// Paths that the oldest clients request without a version prefix, in addition to the lists.
 const UNVERSIONED: [&str; 9] = [
     "/evaluate",
     "/events",
@@ -33,32 +33,38 @@ const UNVERSIONED: [&str; 9] = [
     "/version",
 ];
 
-/// Leads them to version 1.
-pub(crate) async fn without_version(method: Method, uri: Uri) -> Result<Redirect, ApiError> {
-    let is_below = |known: &&str| {
+/// Redirects unversioned requests to version 1.
+pub(crate) async fn redirect_unversioned(method: Method, uri: Uri) -> Result<Redirect, ApiError> {
+    let matches_prefix = |prefix: &&str| {
         uri.path()
-            .strip_prefix(known)
+            .strip_prefix(prefix)
             .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
     match uri.path_and_query() {
-        Some(address) if LISTS.iter().chain(&UNVERSIONED).any(is_below) => {
+        Some(address) if V1_LISTS.iter().chain(&UNVERSIONED).any(matches_prefix) => {
             Ok(Redirect::temporary(&format!("/api/v1{address}")))
         }
-        _ => Err(crate::unserved::unknown_path(&method, &uri)),
+        _ => Err(crate::unsupported::unknown_path(&method, &uri)),
     }
 }
 
-pub(crate) async fn reshape(State(version): State<u8>, mut request: Request, next: Next) -> Result<Response, ApiError> {
-    let shape: fn(Value) -> Value = match request.uri().path() {
+pub(crate) async fn convert_response(
+    State(version): State<u8>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, ApiError> {
+    let convert: fn(Value) -> Value = match request.uri().path() {
         _ if request.method() != Method::GET => return Ok(next.run(request).await),
-        "/status" => status,
-        "/events" => events,
-        path if version == 1 && LISTS.contains(&path) => {
-            let whole = format!(
+        "/status" => legacy_status,
+        "/events" => legacy_events,
+        path if version == 1 && V1_LISTS.contains(&path) => {
+            let unpaginated_uri = format!(
                 "{path}?{}&_get_all_results=true",
                 request.uri().query().unwrap_or_default()
             );
-            *request.uri_mut() = whole.parse().map_err(|_| ApiError::bad("the query is too long"))?;
+            *request.uri_mut() = unpaginated_uri
+                .parse()
+                .map_err(|_| ApiError::bad_request("the query is too long"))?;
             |mut list| list["items"].take()
         }
         _ => return Ok(next.run(request).await),
@@ -70,22 +76,22 @@ pub(crate) async fn reshape(State(version): State<u8>, mut request: Request, nex
     let body = to_bytes(response.into_body(), usize::MAX)
         .await
         .map_err(|error| ApiError::internal(error.to_string()))?;
-    let reshaped = conclave_runtime::compute(move || {
-        serde_json::from_slice(&body).map(|answer| Json(shape(answer)).into_response())
+    let converted = conclave_runtime::compute(move || {
+        serde_json::from_slice(&body).map(|value| Json(convert(value)).into_response())
     });
-    reshaped.await?.map_err(|error| ApiError::internal(error.to_string()))
+    converted.await?.map_err(|error| ApiError::internal(error.to_string()))
 }
 
-/// It is answered with 200 only when all services are well.
-fn status(answer: Value) -> Value {
-    let names = answer["services"]
+/// Converts a status response, which only has status 200 if all services are healthy.
+fn legacy_status(value: Value) -> Value {
+    let names = value["services"]
         .as_object()
         .into_iter()
         .flat_map(|services| services.keys());
     json!({"status": "running", "services": names.map(|name| json!({"display_name": name, "instances": [{"state": "running"}]})).collect::<Value>()})
 }
 
-fn events(mut list: Value) -> Value {
+fn legacy_events(mut list: Value) -> Value {
     for event in list["items"].as_array_mut().into_iter().flatten() {
         let fields = [
             "deployment_id",

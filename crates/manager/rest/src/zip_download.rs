@@ -1,4 +1,4 @@
-//! Downloads that are packed when they are asked for.
+//! Zip archives that are built on demand for download.
 
 use std::fs::File;
 use std::io::Seek;
@@ -14,15 +14,16 @@ use zip::result::ZipResult;
 use crate::error::ApiError;
 use crate::state::RestState;
 
-/// `NAME.zip`, with what `fill` puts into it. It goes through a file, for clients need its length first.
-pub(crate) async fn zipped(
+/// Returns a response with `NAME.zip`, whose contents `fill` writes. The archive is built in a temporary file, because
+/// clients need its length up front.
+pub(crate) async fn zip_response(
     state: &RestState,
     name: &str,
     fill: impl FnOnce(&mut ZipWriter<File>) -> ZipResult<()> + Send + 'static,
 ) -> Result<Response, ApiError> {
-    let folder = state.work_dir.clone();
+    let dir = state.work_dir.clone();
     let packed = compute(move || {
-        let mut zip = ZipWriter::new(tempfile::tempfile_in(folder)?);
+        let mut zip = ZipWriter::new(tempfile::tempfile_in(dir)?);
         fill(&mut zip)?;
         let mut file = zip.finish()?;
         file.rewind()?;

@@ -1,18 +1,18 @@
-//! Lists and single objects that are read as they stand in the record.
+//! Routes for nodes and node instances.
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::response::{IntoResponse, Response};
-use conclave_store::{InstancePatch, Resource, StoreError, patiently};
+use conclave_store::{InstancePatch, Resource, StoreError, retry_on_unavailable};
 use serde_json::Value;
 
-use super::evaluated::Evaluation;
+use super::evaluation::Evaluation;
+use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::guard::Caller;
-use crate::list::{Asked, flag, shown};
-use crate::shape::Kind::{Mapping, Number, Text};
+use crate::list::{ListParams, get_resource, query_flag};
+use crate::request_schema::JsonKind::{Mapping, Number, Text};
+use crate::route_table::Routes;
 use crate::state::{Object, RestState};
-use crate::table::Routes;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
@@ -22,9 +22,9 @@ pub(super) fn routes() -> Routes {
         .lists(Resource::NODE_INSTANCES)
         .get("/node-instances/{id}", "node_instance_get", node_instance)
         .patch("/node-instances/{id}", "node_instance_update", node_instance_update)
-        .takes(Number, &["version"])
-        .takes(Text, &["state"])
-        .takes(Mapping, &["runtime_properties", "system_properties"])
+        .fields(Number, &["version"])
+        .fields(Text, &["state"])
+        .fields(Mapping, &["runtime_properties", "system_properties"])
         .query(&["force"])
 }
 
@@ -51,7 +51,7 @@ async fn node_instances(
     .await
 }
 
-/// A list whose items may have functions in `field`.
+/// Lists resources whose items may contain intrinsic functions in `field`.
 async fn list(
     state: &RestState,
     caller: &Caller,
@@ -59,26 +59,26 @@ async fn list(
     field: &str,
     query: Option<&str>,
 ) -> Result<Response, ApiError> {
-    let asked = Asked::read(resource, caller.scope(), query)?;
-    if !flag(query, "_evaluate_functions") {
-        return asked.respond(&state.store, resource).await;
+    let params = ListParams::parse(resource, caller.scope(), query)?;
+    if !query_flag(query, "_evaluate_functions") {
+        return params.respond(&state.store, resource).await;
     }
-    let answer = asked.answer(&state.store, resource).await?;
-    Ok(with_values(state, caller, field, query, answer).await?.into_response())
+    let page = params.fetch_page(&state.store, resource).await?;
+    Ok(evaluate_list(state, caller, field, query, page).await?.into_response())
 }
 
-/// A list with the functions in one field of its items evaluated, if the request asks for it.
-pub(super) async fn with_values(
+/// Evaluates the functions in one field of each list item, if the request enables evaluation.
+pub(super) async fn evaluate_list(
     state: &RestState,
     caller: &Caller,
     field: &str,
     query: Option<&str>,
-    Json(mut answer): Json<Object>,
+    Json(mut page): Json<Object>,
 ) -> Result<Json<Object>, ApiError> {
-    let items = answer["items"].as_array_mut();
+    let items = page["items"].as_array_mut();
     let items = items.map(Vec::as_mut_slice).unwrap_or_default();
-    Evaluation::asked(query).apply(state, caller, field, items).await?;
-    Ok(Json(answer))
+    Evaluation::from_query(query).apply(state, caller, field, items).await?;
+    Ok(Json(page))
 }
 
 async fn node_instance(
@@ -87,9 +87,9 @@ async fn node_instance(
     Path(id): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<Json<Object>, ApiError> {
-    let Json(found) = shown(&state, &caller, Resource::NODE_INSTANCES, &id, query.as_deref()).await?;
+    let Json(found) = get_resource(&state, &caller, Resource::NODE_INSTANCES, &id, query.as_deref()).await?;
     let mut found = [found];
-    let evaluation = Evaluation::asked(query.as_deref());
+    let evaluation = Evaluation::from_query(query.as_deref());
     evaluation
         .apply(&state, &caller, "runtime_properties", &mut found)
         .await?;
@@ -111,20 +111,20 @@ async fn node_instance_update(
     let object = |key: &str| match &body[key] {
         Value::Null => Ok(None),
         Value::Object(_) => Ok(Some(body[key].clone())),
-        _ => Err(ApiError::bad(format!("{key}: an object is expected"))),
+        _ => Err(ApiError::bad_request(format!("{key}: an object is expected"))),
     };
     let patch = InstancePatch {
-        version: version.ok_or_else(|| ApiError::bad("version: a non-negative integer is required"))?,
+        version: version.ok_or_else(|| ApiError::bad_request("version: a non-negative integer is required"))?,
         state: body["state"].as_str().map(str::to_owned),
         runtime_properties: object("runtime_properties")?,
         system_properties: object("system_properties")?,
-        force: flag(query.as_deref(), "force"),
+        force: query_flag(query.as_deref(), "force"),
     };
-    let own = caller.own(&state, Resource::NODE_INSTANCES, &id).await?;
-    state.store.node_instance_update(own.tenant(), &id, &patch).await?;
-    // It is done: a 503 now would make the client do it again.
+    let target = caller.modifiable(&state, Resource::NODE_INSTANCES, &id).await?;
+    state.store.node_instance_update(target.tenant(), &id, &patch).await?;
+    // The update is committed, so the read is retried. A 503 at this point would make the client repeat the update.
     let scope = caller.scope();
-    let read = patiently(|| state.store.one(Resource::NODE_INSTANCES, &scope, &id));
-    let read = tokio::time::timeout(state.store.patience(), read).await;
+    let read = retry_on_unavailable(|| state.store.resource_get(Resource::NODE_INSTANCES, &scope, &id));
+    let read = tokio::time::timeout(state.store.timeout(), read).await;
     Ok(Json(read.map_err(|_| StoreError::UnknownOutcome)??))
 }

@@ -1,11 +1,12 @@
-//! What Cloudify's API has and this one has not, with what to do instead (docs/decisions/0058-routes-that-are-not-served.md).
+//! Cloudify routes that Conclave does not support, with the alternative for each
+//! (docs/decisions/0058-routes-that-are-not-served.md).
 
 use axum::http::{Method, StatusCode, Uri};
 
 use crate::error::ApiError;
 
-/// Routes, with `*` for a name.
-const UNSERVED: [(&[&str], &str); 9] = [
+/// Unsupported routes and their explanations. `*` matches one path segment.
+const UNSUPPORTED_ROUTES: [(&[&str], &str); 9] = [
     (
         &[
             "POST managers",
@@ -68,15 +69,17 @@ const UNSERVED: [(&[&str], &str); 9] = [
     (&["POST contacts"], "Conclave needs no registration"),
 ];
 
-fn explained(method: &Method, uri: &Uri) -> Option<ApiError> {
-    let asked = format!("{method} {}", uri.path().strip_prefix("/api/")?.split_once('/')?.1);
-    let fits = |route: &&str| {
-        let (parts, given) = (route.split('/'), asked.split('/'));
-        parts.clone().count() == given.clone().count()
-            && parts.zip(given).all(|(part, given)| part == "*" || part == given)
+fn unsupported_route_error(method: &Method, uri: &Uri) -> Option<ApiError> {
+    let requested = format!("{method} {}", uri.path().strip_prefix("/api/")?.split_once('/')?.1);
+    let is_match = |route: &&str| {
+        let (parts, actual) = (route.split('/'), requested.split('/'));
+        parts.clone().count() == actual.clone().count()
+            && parts.zip(actual).all(|(part, actual)| part == "*" || part == actual)
     };
-    let (_, instead) = UNSERVED.iter().find(|(routes, _)| routes.iter().any(fits))?;
-    Some(not_allowed(format!("{asked} is not supported: {instead}")))
+    let (_, alternative) = UNSUPPORTED_ROUTES
+        .iter()
+        .find(|(routes, _)| routes.iter().any(is_match))?;
+    Some(not_allowed(format!("{requested} is not supported: {alternative}")))
 }
 
 fn not_allowed(message: String) -> ApiError {
@@ -84,9 +87,11 @@ fn not_allowed(message: String) -> ApiError {
 }
 
 pub(crate) fn unknown_path(method: &Method, uri: &Uri) -> ApiError {
-    explained(method, uri).unwrap_or_else(|| ApiError::not_found(format!("there is no {} here", uri.path())))
+    unsupported_route_error(method, uri)
+        .unwrap_or_else(|| ApiError::not_found(format!("there is no {} here", uri.path())))
 }
 
 pub(crate) async fn wrong_method(method: Method, uri: Uri) -> ApiError {
-    explained(&method, &uri).unwrap_or_else(|| not_allowed(format!("{} does not support this method", uri.path())))
+    unsupported_route_error(&method, &uri)
+        .unwrap_or_else(|| not_allowed(format!("{} does not support this method", uri.path())))
 }

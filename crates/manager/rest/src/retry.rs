@@ -1,4 +1,5 @@
-//! Reads that lose the database half-way are done again: clients would only ask the same once more, or give up.
+//! Retries read requests that lose their database connection. Clients would otherwise repeat the same request or give
+//! up.
 
 use std::time::{Duration, Instant};
 
@@ -8,15 +9,16 @@ use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::Response;
 
-/// Marks an answer that says only that the database went away.
+/// Marks a response whose only error is that the database became unavailable.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Interrupted;
+pub(crate) struct DatabaseUnavailable;
 
-/// A failover is over by then. Whoever waits for a connection has waited longer already, and gets the answer.
-const PATIENCE: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(50);
+/// Retry timeout, long enough for a failover. A request that had to wait for a connection has already exceeded it and
+/// is not retried.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(crate) async fn read_again(request: Request, next: Next) -> Response {
+pub(crate) async fn retry_reads(request: Request, next: Next) -> Response {
     if !matches!(*request.method(), Method::GET | Method::HEAD) || !request.body().is_end_stream() {
         return next.run(request).await;
     }
@@ -25,14 +27,14 @@ pub(crate) async fn read_again(request: Request, next: Next) -> Response {
     loop {
         let request = Request::from_parts(parts.clone(), Body::empty());
         let response = next.clone().run(request).await;
-        if response.extensions().get::<Interrupted>().is_none() || start.elapsed() > PATIENCE {
+        if response.extensions().get::<DatabaseUnavailable>().is_none() || start.elapsed() > RETRY_TIMEOUT {
             return response;
         }
         tracing::debug!(
             path = parts.uri.path(),
             "the database connection was lost during a read; retrying"
         );
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -52,27 +54,27 @@ mod tests {
     use crate::error::ApiError;
 
     #[tokio::test]
-    async fn reads_outlive_a_failover_and_writes_are_done_once() {
-        let asked = Arc::new(AtomicU32::new(0));
-        let counted = Arc::clone(&asked);
-        let answer = async move || match counted.fetch_add(1, Ordering::Relaxed) % 3 {
+    async fn reads_are_retried_after_a_failover_and_writes_are_not() {
+        let calls = Arc::new(AtomicU32::new(0));
+        let counter = Arc::clone(&calls);
+        let handler = async move || match counter.fetch_add(1, Ordering::Relaxed) % 3 {
             2 => Ok("here"),
             _ => Err(ApiError::from(StoreError::Unavailable("gone".into()))),
         };
         let busy = async || ApiError::unavailable("not the database");
         let app = Router::new()
-            .route("/", get(answer.clone()).post(answer))
+            .route("/", get(handler.clone()).post(handler))
             .route("/busy", get(busy))
-            .layer(from_fn(read_again));
-        let ask = async |method: Method, path: &str| {
+            .layer(from_fn(retry_reads));
+        let send = async |method: Method, path: &str| {
             let request = Request::builder().method(method).uri(path).body(Body::empty());
             let app = app.clone();
             app.oneshot(request.unwrap()).await.unwrap().status()
         };
-        assert_eq!(ask(Method::GET, "/").await, StatusCode::OK);
-        assert_eq!(asked.load(Ordering::Relaxed), 3);
-        assert_eq!(ask(Method::POST, "/").await, StatusCode::SERVICE_UNAVAILABLE);
-        assert_eq!(asked.load(Ordering::Relaxed), 4);
-        assert_eq!(ask(Method::GET, "/busy").await, StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(send(Method::GET, "/").await, StatusCode::OK);
+        assert_eq!(calls.load(Ordering::Relaxed), 3);
+        assert_eq!(send(Method::POST, "/").await, StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(calls.load(Ordering::Relaxed), 4);
+        assert_eq!(send(Method::GET, "/busy").await, StatusCode::SERVICE_UNAVAILABLE);
     }
 }

@@ -1,0 +1,165 @@
+//! Routes for agents, on the internal port (docs/reference/messages.md#agents). Agents are not users, so each route
+//! uses its own kind of credential.
+
+use axum::body::{Body, Bytes};
+use axum::extract::{DefaultBodyLimit, FromRequestParts, Path, RawQuery, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use conclave_agent_manager::AgentManagerError;
+use conclave_agent_protocol::{Heartbeat, HeartbeatResponse, PROGRAM, TaskRequest};
+use conclave_auth::secret_hash;
+use conclave_store::{AgentRow, RemoteTask, StoreError};
+use serde_json::{Value, json};
+use tokio_util::io::ReaderStream;
+
+use crate::body_budget::{Charge, Payer};
+use crate::error::ApiError;
+use crate::list::query_pairs;
+use crate::state::RestState;
+
+/// Maximum size of a task request. The result of an operation can be up to 32 MiB.
+const TASK_BYTES_MAX: usize = 40 << 20;
+const HEARTBEAT_BYTES_MAX: usize = 2048;
+
+/// Returns the routes under `/agent`.
+pub fn agent_router(state: RestState) -> Router {
+    Router::new()
+        .route("/agent/program/{machine}", get(agent_binary))
+        .route("/agent/script", get(install_script))
+        .route("/agent/wagon/{id}", get(wagon))
+        .route("/agent/setup", get(setup))
+        .route(
+            "/agent/heartbeat",
+            post(heartbeat).layer(DefaultBodyLimit::max(HEARTBEAT_BYTES_MAX)),
+        )
+        .route("/agent/task", post(task))
+        .with_state(state)
+}
+
+/// Serves the agent binary, which needs no authentication. A binary in the resource tree takes precedence over this
+/// node's own.
+async fn agent_binary(State(state): State<RestState>, Path(arch): Path<String>) -> Result<Response, ApiError> {
+    let path = format!("cloudify_agent/{PROGRAM}-{arch}");
+    if let Some(found) = state.files.entry(&path) {
+        return Ok(Body::from_stream(state.files.open(&found.path).await?.read_all()).into_response());
+    }
+    if arch != std::env::consts::ARCH {
+        return Err(ApiError::not_found(format!(
+            "there is no agent program for this architecture: add one to the resource files as {path}"
+        )));
+    }
+    let read_error = |error: std::io::Error| ApiError::internal(format!("the agent's program: {error}"));
+    let file = tokio::fs::File::open(state.agent_manager.program())
+        .await
+        .map_err(read_error)?;
+    let length = file.metadata().await.map_err(read_error)?.len();
+    Ok((
+        [(header::CONTENT_LENGTH, length)],
+        Body::from_stream(ReaderStream::with_capacity(file, 256 << 10)),
+    )
+        .into_response())
+}
+
+async fn install_script(State(state): State<RestState>, RawQuery(query): RawQuery) -> Result<String, ApiError> {
+    let (_, token) = query_pairs(query.as_deref())
+        .into_iter()
+        .find(|(name, _)| name == "token")
+        .unwrap_or_default();
+    Ok(state
+        .agent_manager
+        .install_script(&state.agent_manager.setup_by_token(&token).await?.settings))
+}
+
+pub(crate) fn header_str<'h>(headers: &'h HeaderMap, name: &str) -> &'h str {
+    headers
+        .get(name)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default()
+}
+
+async fn setup(State(state): State<RestState>, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
+    Ok(Json(
+        json!({"setup": state.agent_manager.setup_by_token(header_str(&headers, "authentication-token")).await?}),
+    ))
+}
+
+/// Serves the wagon of a plugin that operations in the agent's tenant may use.
+async fn wagon(State(state): State<RestState>, Path(id): Path<String>, headers: HeaderMap) -> Result<Body, ApiError> {
+    let (queue, password) = header_str(&headers, "authentication-token")
+        .split_once(':')
+        .unwrap_or_default();
+    let agent = state.agent_manager.authenticate(queue, password).await?;
+    let usable = state.store.plugins_usable(&agent.tenant, None).await?;
+    let plugin = usable
+        .iter()
+        .find(|plugin| plugin.id.to_string() == id)
+        .ok_or_else(|| StoreError::not_found("Plugin", &id))?;
+    Ok(Body::from_stream(
+        state
+            .files
+            .open(format!("plugins/{id}/{}", plugin.package.archive_name))
+            .await?
+            .read_all(),
+    ))
+}
+
+async fn heartbeat(
+    State(state): State<RestState>,
+    Json(beat): Json<Heartbeat>,
+) -> Result<Json<HeartbeatResponse>, ApiError> {
+    Ok(Json(state.agent_manager.heartbeat(&beat).await?))
+}
+
+/// An agent that is authenticated by the token of one of its tasks.
+pub(crate) struct TaskCaller {
+    pub(crate) agent: AgentRow,
+    pub(crate) task: RemoteTask,
+    token: String,
+}
+
+impl TaskCaller {
+    pub(crate) async fn from_headers(state: &RestState, headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
+        let token = header_str(headers, "execution-token").to_owned();
+        let Some(task) = state.store.remote_task_find(&secret_hash(&token)).await? else {
+            return Ok(None);
+        };
+        Ok(state
+            .store
+            .agent_find(&task.offer.worker)
+            .await?
+            .map(|agent| Self { agent, task, token }))
+    }
+}
+
+impl FromRequestParts<RestState> for TaskCaller {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, state: &RestState) -> Result<Self, ApiError> {
+        Ok(Self::from_headers(state, &parts.headers)
+            .await?
+            .ok_or(AgentManagerError::InvalidCredentials)?)
+    }
+}
+
+async fn task(State(state): State<RestState>, caller: TaskCaller, body: Body) -> Result<Bytes, ApiError> {
+    let (request, _charge) = read_task_request(&state, Payer::Tenant(caller.agent.tenant.clone()), body).await?;
+    Ok(state
+        .executor
+        .serve_task(Some(&caller.agent), &caller.task, &caller.token, request)
+        .await?)
+}
+
+/// Reads the task request of an agent or a management worker.
+pub(crate) async fn read_task_request(
+    state: &RestState,
+    payer: Payer,
+    body: Body,
+) -> Result<(TaskRequest, Charge<'_>), ApiError> {
+    let (bytes, charge) = state.bodies.read(payer, body, TASK_BYTES_MAX).await?;
+    let request = serde_json::from_slice(&bytes)
+        .map_err(|error| ApiError::bad_request(format!("the request is invalid: {error}")))?;
+    Ok((request, charge))
+}
