@@ -1,59 +1,60 @@
-//! What becomes of an occurrence that is due.
+//! Decides what to do with an occurrence that is due.
 
 use jiff::Timestamp;
 
 use crate::Timetable;
 
-/// Seconds that an occurrence may always be late: managers look every few seconds, and a failover takes some.
-const GRACE: i64 = 60;
+/// Seconds by which an occurrence may always be late. Managers poll every few seconds, and a failover also takes
+/// several seconds.
+const GRACE_PERIOD_SECS: i64 = 60;
 
 /// A schedule whose next occurrence is due.
 #[derive(Debug, Clone, Copy)]
-pub struct Look<'t> {
-    /// When it has its occurrences.
+pub struct DueSchedule<'t> {
     pub timetable: &'t Timetable,
-    /// The first one that nothing was decided about yet.
+    /// The first occurrence that has not been handled yet.
     pub due: Timestamp,
-    /// The time.
     pub now: Timestamp,
-    /// Minutes that an occurrence may be late.
+    /// Minutes by which an occurrence may be late.
     pub slip: i32,
-    /// Whether the execution of an earlier one has not ended.
+    /// Whether the execution of an earlier occurrence is still running.
     pub is_busy: bool,
 }
 
-/// What becomes of the last occurrence that is due. Those before it are passed over: a workflow makes up for them by running once.
+/// The action for the latest due occurrence. Earlier ones are skipped, so the workflow runs only once to catch up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Due {
-    /// It begins.
-    Begins(Timestamp),
-    /// No manager was there to begin it in time.
+pub enum DueAction {
+    /// The occurrence starts now.
+    Start(Timestamp),
+    /// The occurrence is skipped, because no manager was available to start it in time.
     TooLate,
-    /// An earlier one still runs.
+    /// The occurrence is skipped, because an earlier execution is still running.
     Busy(Timestamp),
 }
 
-/// What is to be done, and when there is something to be done again.
+/// The action to take now, and the time when the schedule is next due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Decision {
-    /// Now.
-    pub due: Due,
+    /// The action to take now.
+    pub action: DueAction,
     /// The next occurrence, if there is one.
     pub next: Option<Timestamp>,
 }
 
-/// Decides about all occurrences up to now.
-pub fn decide(look: &Look<'_>) -> Decision {
-    let lateness = GRACE + 60 * i64::from(look.slip.max(0));
-    let earliest = look.now.as_second().saturating_sub(lateness);
+/// Decides what to do with all occurrences up to now.
+pub fn decide(schedule: &DueSchedule<'_>) -> Decision {
+    let max_delay = GRACE_PERIOD_SECS + 60 * i64::from(schedule.slip.max(0));
+    let earliest = schedule.now.as_second().saturating_sub(max_delay);
     let earliest = Timestamp::from_second(earliest).unwrap_or(Timestamp::MIN);
-    let last = look.timetable.last(look.due.max(earliest), look.now);
+    let last = schedule
+        .timetable
+        .last_between(schedule.due.max(earliest), schedule.now);
     Decision {
-        due: match last {
-            None => Due::TooLate,
-            Some(at) if look.is_busy => Due::Busy(at),
-            Some(at) => Due::Begins(at),
+        action: match last {
+            None => DueAction::TooLate,
+            Some(at) if schedule.is_busy => DueAction::Busy(at),
+            Some(at) => DueAction::Start(at),
         },
-        next: look.timetable.after(look.now).next(),
+        next: schedule.timetable.after(schedule.now).next(),
     }
 }

@@ -1,9 +1,9 @@
-//! Intervals as people write them: `2 weeks`, `30min`.
+//! Parses human-readable intervals such as `2 weeks` and `30min`.
 
 use jiff::Span;
 use rrule::Frequency;
 
-/// A unit in all of its spellings, which may have an `s` behind them.
+/// The spellings of each unit. Each may be followed by `s`.
 const UNITS: [(&[&str], Frequency); 7] = [
     (&["sec", "second"], Frequency::Secondly),
     (&["min", "minute"], Frequency::Minutely),
@@ -14,7 +14,7 @@ const UNITS: [(&[&str], Frequency); 7] = [
     (&["y", "year"], Frequency::Yearly),
 ];
 
-/// So many of a unit, at least one.
+/// A positive number of time units.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Interval {
     pub(crate) number: u16,
@@ -22,13 +22,13 @@ pub(crate) struct Interval {
 }
 
 impl Interval {
-    pub(crate) fn read(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let text = text.trim();
         let digits = text.bytes().take_while(u8::is_ascii_digit).count();
         let (number, unit) = text.split_at(digits);
         let unit = unit.trim_start();
-        let is = |name: &&str| unit == *name || unit.strip_suffix('s') == Some(*name);
-        let (_, unit) = UNITS.iter().find(|(names, _)| names.iter().any(is))?;
+        let matches_unit = |name: &&str| unit == *name || unit.strip_suffix('s') == Some(*name);
+        let (_, unit) = UNITS.iter().find(|(names, _)| names.iter().any(matches_unit))?;
         let number = number.parse().ok().filter(|number| *number > 0)?;
         Some(Self { number, unit: *unit })
     }
@@ -41,7 +41,7 @@ impl Interval {
             Frequency::Hourly => span.hours(number),
             Frequency::Daily => span.days(number),
             Frequency::Weekly => span.weeks(number),
-            // A span holds so many years only.
+            // A `Span` can hold only a limited number of years.
             Frequency::Monthly => span.months(number),
             Frequency::Yearly => span.years(number.min(9999)),
         }
@@ -53,12 +53,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn intervals_are_read_in_every_spelling() {
-        let read = |text| Interval::read(text).map(|interval| (interval.number, interval.unit));
-        assert_eq!(read("2 weeks"), Some((2, Frequency::Weekly)));
-        assert_eq!(read("30min"), Some((30, Frequency::Minutely)));
-        assert_eq!(read("1 mo"), Some((1, Frequency::Monthly)));
-        assert_eq!(read("10 seconds"), Some((10, Frequency::Secondly)));
+    fn parses_all_unit_spellings() {
+        let parse = |text| Interval::parse(text).map(|interval| (interval.number, interval.unit));
+        assert_eq!(parse("2 weeks"), Some((2, Frequency::Weekly)));
+        assert_eq!(parse("30min"), Some((30, Frequency::Minutely)));
+        assert_eq!(parse("1 mo"), Some((1, Frequency::Monthly)));
+        assert_eq!(parse("10 seconds"), Some((10, Frequency::Secondly)));
         for text in [
             "",
             "2",
@@ -69,7 +69,7 @@ mod tests {
             "1 dayss",
             "70000 days",
         ] {
-            assert_eq!(read(text), None, "{text}");
+            assert_eq!(parse(text), None, "{text}");
         }
     }
 }

@@ -1,17 +1,17 @@
-//! When schedules start workflows.
+//! Computes when schedules start workflows.
 //!
-//! Pure: a [`Timetable`] gives the occurrences of what a user has written, and [`decide`] says what becomes of those that are due. Times are in UTC,
-//! whole seconds.
+//! This crate does no I/O. A [`Timetable`] yields the occurrences of a user's rule, and [`decide`] determines what to
+//! do with those that are due. Times are whole seconds in UTC.
 //!
-//! Invariants: occurrences rise; one that was decided about is never due again.
+//! Invariants: occurrences are strictly increasing, and an occurrence that has been handled is never due again.
 
 mod decision;
 mod interval;
-mod moment;
 mod rule;
+mod time;
 mod timetable;
 
-pub use decision::{Decision, Due, Look, decide};
-pub use moment::moment;
+pub use decision::{Decision, DueAction, DueSchedule, decide};
 pub use rule::{Rule, RuleError};
+pub use time::parse_schedule_time;
 pub use timetable::Timetable;

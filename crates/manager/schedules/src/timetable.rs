@@ -1,23 +1,23 @@
-//! The occurrences of a rule.
+//! Computes the occurrences of a rule.
 
 use chrono::{DateTime, Utc};
 use jiff::Timestamp;
 use rrule::{Frequency, RRule, Tz, Unvalidated};
 
-use crate::rule::{Repeats, Rule, RuleError};
+use crate::rule::{ParsedRule, Rule, RuleError};
 
-/// Occurrences, soonest first.
+/// An iterator over occurrences in ascending order.
 type Occurrences = Box<dyn Iterator<Item = Timestamp> + Send>;
 
-/// When a schedule has its occurrences.
+/// The times at which a schedule occurs.
 #[derive(Debug, Clone)]
 pub struct Timetable {
     since: Timestamp,
     until: Option<Timestamp>,
-    repeats: Repeats,
+    rule: ParsedRule,
 }
 
-/// Whole seconds; what both calendars hold lies within the range of either.
+/// Converts a timestamp to `chrono`, in whole seconds. Every `jiff` timestamp is within the range of `chrono`.
 fn to_chrono(time: Timestamp) -> DateTime<Utc> {
     DateTime::from_timestamp(time.as_second(), 0).unwrap_or_default()
 }
@@ -26,50 +26,54 @@ fn from_chrono(seconds: i64) -> Option<Timestamp> {
     Timestamp::from_second(seconds).ok()
 }
 
-fn shifted(time: Timestamp, seconds: i64) -> Timestamp {
+fn add_seconds(time: Timestamp, seconds: i64) -> Timestamp {
     let moved = time.as_second().saturating_add(seconds);
     from_chrono(moved).unwrap_or(if seconds < 0 { Timestamp::MIN } else { Timestamp::MAX })
 }
 
 impl Timetable {
-    /// The occurrences of a rule from `since` to `until`, both included.
+    /// Creates the timetable of a rule from `since` to `until`, inclusive.
     ///
     /// # Errors
     /// See [`RuleError`].
     pub fn new(rule: &Rule, since: Timestamp, until: Option<Timestamp>) -> Result<Self, RuleError> {
         if until.is_some_and(|until| until < since) {
-            return Err(RuleError::Backwards);
+            return Err(RuleError::UntilBeforeSince);
         }
         let table = Self {
-            since: shifted(since, 0),
+            since: add_seconds(since, 0),
             until,
-            repeats: rule.read()?,
+            rule: rule.parse()?,
         };
-        if let Repeats::Calendar(rule) = &table.repeats {
+        if let ParsedRule::Calendar(rule) = &table.rule {
             let checked = rule.clone().validate(to_chrono(since).with_timezone(&Tz::UTC));
             checked.map_err(|error| RuleError::Calendar(error.to_string()))?;
         }
         Ok(table)
     }
 
-    /// The same of a rule as it is stored.
+    /// Creates the timetable of a rule that is stored as JSON.
     ///
     /// # Errors
     /// See [`RuleError`].
-    pub fn stored(rule: &serde_json::Value, since: Timestamp, until: Option<Timestamp>) -> Result<Self, RuleError> {
+    pub fn from_stored(
+        rule: &serde_json::Value,
+        since: Timestamp,
+        until: Option<Timestamp>,
+    ) -> Result<Self, RuleError> {
         let rule: Rule = serde::Deserialize::deserialize(rule)
-            .map_err(|error: serde_json::Error| RuleError::Unknown(error.to_string()))?;
+            .map_err(|error: serde_json::Error| RuleError::Unsupported(error.to_string()))?;
         Self::new(&rule, since, until)
     }
 
-    /// The occurrences after `time`, soonest first.
+    /// Returns the occurrences after `time` in ascending order.
     pub fn after(&self, time: Timestamp) -> Occurrences {
         let until = self.until;
-        let all: Occurrences = match &self.repeats {
-            Repeats::Once => Box::new(std::iter::once(self.since)),
-            Repeats::Calendar(rule) => self.calendar(rule, time),
-            Repeats::Cron(cron, count) => {
-                // What is counted is counted from the beginning.
+        let all: Occurrences = match &self.rule {
+            ParsedRule::Once => Box::new(std::iter::once(self.since)),
+            ParsedRule::Calendar(rule) => self.rrule_occurrences(rule, time),
+            ParsedRule::Cron(cron, count) => {
+                // A rule with a count must be counted from its start.
                 let begin = if count.is_some() {
                     self.since
                 } else {
@@ -84,9 +88,9 @@ impl Timetable {
         Box::new(all.skip_while(move |at| *at <= time).take_while(move |at| !is_over(at)))
     }
 
-    fn calendar(&self, rule: &RRule<Unvalidated>, time: Timestamp) -> Occurrences {
+    fn rrule_occurrences(&self, rule: &RRule<Unvalidated>, time: Timestamp) -> Occurrences {
         let start = to_chrono(self.start_near(rule, time)).with_timezone(&Tz::UTC);
-        // It was valid from the beginning on: from here on it can only be over.
+        // The rule was valid at `since`, so an error for a later start can only mean that it has ended.
         let Ok(set) = rule.clone().build(start) else {
             return Box::new(std::iter::empty());
         };
@@ -94,7 +98,8 @@ impl Timetable {
         Box::new(found.map_while(|time| from_chrono(time.timestamp())))
     }
 
-    /// A later start with the same occurrences after `time`: to go through years of minutes takes long.
+    /// Returns a later start time that yields the same occurrences after `time`. This avoids iterating over years of
+    /// occurrences of a frequent rule.
     fn start_near(&self, rule: &RRule<Unvalidated>, time: Timestamp) -> Timestamp {
         let unit = match rule.get_freq() {
             Frequency::Secondly => 1,
@@ -108,17 +113,17 @@ impl Timetable {
             return self.since;
         }
         let period = unit * i64::from(rule.get_interval());
-        let passed = (time.as_second() - self.since.as_second()).div_euclid(period);
-        shifted(self.since, (passed - 1).max(0) * period)
+        let elapsed_periods = (time.as_second() - self.since.as_second()).div_euclid(period);
+        add_seconds(self.since, (elapsed_periods - 1).max(0) * period)
     }
 
-    /// The last occurrence between two times, both included.
-    pub(crate) fn last(&self, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
-        // The last one is near the end, and there may be very many before it.
+    /// Returns the last occurrence between `from` and `to`, inclusive.
+    pub(crate) fn last_between(&self, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
+        // There may be very many occurrences, so this searches back from the end and doubles the window each time.
         let mut window = 60;
         loop {
-            let begin = from.max(shifted(to, -window));
-            let found = self.after(shifted(begin, -1)).take_while(|at| *at <= to).last();
+            let begin = from.max(add_seconds(to, -window));
+            let found = self.after(add_seconds(begin, -1)).take_while(|at| *at <= to).last();
             if found.is_some() || begin == from {
                 return found;
             }
