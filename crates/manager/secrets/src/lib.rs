@@ -1,21 +1,21 @@
-//! Secrets: sealed before they are stored, opened for who may have them.
+//! Encrypts secrets before they are stored, and decrypts them for authorized callers.
 //!
-//! The keys are in the cluster's settings, themselves sealed with the cluster's key; the database has the sealed texts alone, so that a
-//! copy of it tells nobody anything. An operator replaces the key whenever it is wanted ([`Secrets::settle`]).
+//! The keys are stored in the cluster settings, encrypted with the cluster key. The database contains only ciphertexts,
+//! so a copy of it reveals no secrets. An operator can rotate the key at any time ([`Secrets::run_key_rotation`]).
 //!
-//! It knows nothing of HTTP, blueprints or who may do what.
+//! This crate is independent of the HTTP API, blueprints and permissions.
 
-mod agreement;
 mod error;
-mod keeper;
+mod key_ring;
+mod key_rotation;
 mod passphrase;
 mod provider;
-mod ring;
 mod secrets;
+mod settings_store;
 
-pub use agreement::Agreement;
 pub use error::SecretError;
-pub use keeper::{ROTATION_SETTING, Rotation};
+pub use key_rotation::{ROTATION_SETTING, Rotation};
 pub use passphrase::Passphrase;
 pub use provider::Provider;
 pub use secrets::Secrets;
+pub use settings_store::SettingsStore;

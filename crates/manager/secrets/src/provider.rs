@@ -1,22 +1,22 @@
-//! Reading secrets from where others keep them: HashiCorp Vault (key-value engine, version 2) and other Cloudify managers.
+//! Fetches secrets from external providers: HashiCorp Vault (key-value engine, version 2) and other Cloudify managers.
 
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use conclave_net::{Authorities, HttpsClient};
+use conclave_net::{CaBundle, HttpsClient};
 use http::{Request, header};
 use http_body_util::Full;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value};
 
-/// For connecting and answering.
-const DEADLINE: Duration = Duration::from_secs(10);
-/// What a part of a path may hold as it is.
-const PART: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+/// Timeout for a request, including the time to connect.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The characters that are percent-encoded in a path segment.
+const PATH_SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// How a provider is reached.
+/// The type and connection settings of a secrets provider.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Provider {
     /// The cluster itself.
@@ -25,34 +25,34 @@ pub enum Provider {
     Vault {
         /// `https://host:port`.
         url: String,
-        /// What opens it.
+        /// The Vault access token.
         token: String,
-        /// The secret's path, or what goes before those of the secrets.
+        /// The secret's path, or a prefix for the paths of the secrets.
         path: Option<String>,
     },
     /// Another manager.
     Manager {
         /// `https://host:port`.
         url: String,
-        /// Its name and content: user and password, or a token.
+        /// The name and value of the authentication header, which contains a user and password or a token.
         credentials: (header::HeaderName, String),
-        /// Whose secrets.
+        /// The tenant whose secrets are read.
         tenant: String,
-        /// PEM, where its certificate is not from an authority that the system trusts.
+        /// The CA certificate (PEM), if the system does not trust the manager's CA.
         certificate: Option<String>,
     },
 }
 
-/// Connection parameters, read one by one; what nobody has read is refused.
+/// A reader for connection parameters. It rejects any parameter that was never read.
 struct Parameters<'p> {
-    given: &'p Map<String, Value>,
+    values: &'p Map<String, Value>,
     read: Vec<&'static str>,
 }
 
 impl Parameters<'_> {
     fn optional(&mut self, name: &'static str) -> Result<Option<String>, String> {
         self.read.push(name);
-        match self.given.get(name) {
+        match self.values.get(name) {
             None | Some(Value::Null) => Ok(None),
             Some(Value::String(text)) => Ok(Some(text.clone()).filter(|text| !text.is_empty())),
             Some(Value::Number(number)) => Ok(Some(number.to_string())),
@@ -60,13 +60,13 @@ impl Parameters<'_> {
         }
     }
 
-    fn needed(&mut self, name: &'static str) -> Result<String, String> {
+    fn required(&mut self, name: &'static str) -> Result<String, String> {
         let found = self.optional(name)?;
         found.ok_or_else(|| format!("connection parameter {name} is missing"))
     }
 
-    fn end(self) -> Result<(), String> {
-        match self.given.keys().find(|name| !self.read.contains(&name.as_str())) {
+    fn reject_unknown(self) -> Result<(), String> {
+        match self.values.keys().find(|name| !self.read.contains(&name.as_str())) {
             None => Ok(()),
             Some(name) if self.read.is_empty() => Err(format!(
                 "connection parameter {name}: this provider type takes no parameters"
@@ -80,37 +80,37 @@ impl Parameters<'_> {
 }
 
 impl Provider {
-    /// Reads a provider's type and connection parameters.
+    /// Parses a provider's type and connection parameters.
     ///
     /// # Errors
-    /// What is wrong with them, without their values.
-    pub fn read(kind: &str, connection: &Map<String, Value>) -> Result<Self, String> {
+    /// Returns a description of the problem that omits the parameters' values.
+    pub fn parse(kind: &str, connection: &Map<String, Value>) -> Result<Self, String> {
         let mut parameters = Parameters {
-            given: connection,
+            values: connection,
             read: Vec::new(),
         };
         let provider = match kind {
             "local" => Self::Local,
             "vault" => Self::Vault {
-                url: address(&parameters.needed("url")?)?,
-                token: parameters.needed("token")?,
+                url: normalize_url(&parameters.required("url")?)?,
+                token: parameters.required("token")?,
                 path: parameters.optional("path")?,
             },
-            "cloudify" => manager(&mut parameters)?,
+            "cloudify" => parse_manager(&mut parameters)?,
             _ => {
                 return Err(format!(
                     "type {kind:?} is unknown; the supported types are local, vault and cloudify"
                 ));
             }
         };
-        parameters.end()?;
+        parameters.reject_unknown()?;
         Ok(provider)
     }
 
-    /// The value of a secret. `options` are the secret's own.
+    /// Fetches the value of a secret. `options` are that secret's provider options.
     ///
     /// # Errors
-    /// Why it cannot be had.
+    /// Returns the reason why the value could not be fetched.
     pub(crate) async fn fetch(&self, key: &str, options: &Map<String, Value>) -> Result<String, String> {
         let option = |name: &str| {
             options
@@ -125,15 +125,15 @@ impl Provider {
                 if parts.is_empty() {
                     return Err("neither the provider nor the secret names a path".into());
                 }
-                let answer = self
-                    .get(&format!("v1/secret/data/{}", escaped(&parts.join("/"))))
+                let response = self
+                    .get(&format!("v1/secret/data/{}", encode_path(&parts.join("/"))?))
                     .await?;
-                answer["data"]["data"].get(key).cloned()
+                response["data"]["data"].get(key).cloned()
             }
             Self::Manager { .. } => {
                 let name = option("name").unwrap_or(key);
-                let answer = self.get(&format!("api/v3.1/secrets/{}", escaped(name))).await?;
-                answer.get("value").cloned()
+                let response = self.get(&format!("api/v3.1/secrets/{}", encode_path(name)?)).await?;
+                response.get("value").cloned()
             }
         };
         match found {
@@ -143,27 +143,28 @@ impl Provider {
         }
     }
 
-    /// Whether it answers, and lets this manager in.
+    /// Checks that the provider responds and accepts the credentials.
     ///
     /// # Errors
-    /// Why not.
+    /// Returns the reason why the check failed.
     pub async fn check(&self) -> Result<(), String> {
         match self {
             Self::Local => Ok(()),
-            Self::Vault { path: Some(path), .. } => {
-                self.get(&format!("v1/secret/data/{}", escaped(path))).await.map(drop)
-            }
+            Self::Vault { path: Some(path), .. } => self
+                .get(&format!("v1/secret/data/{}", encode_path(path)?))
+                .await
+                .map(drop),
             Self::Vault { path: None, .. } => self.get("v1/auth/token/lookup-self").await.map(drop),
             Self::Manager { .. } => self.get("api/v3.1/status").await.map(drop),
         }
     }
 
     async fn get(&self, path: &str) -> Result<Value, String> {
-        let text = |error: &dyn std::fmt::Display| error.to_string();
+        let to_message = |error: &dyn std::fmt::Display| error.to_string();
         let (url, client, headers) = match self {
             Self::Local => return Err("it is not a remote provider".into()),
             Self::Vault { url, token, .. } => {
-                let client = HttpsClient::for_outside(None, true);
+                let client = HttpsClient::for_external(None, true);
                 let name = header::HeaderName::from_static("x-vault-token");
                 (url, client, vec![(name, token.as_str())])
             }
@@ -174,8 +175,8 @@ impl Provider {
                 certificate,
             } => {
                 let client = match certificate {
-                    Some(pem) => Authorities::new(pem).and_then(|authorities| HttpsClient::trusting(&authorities)),
-                    None => HttpsClient::for_outside(None, true),
+                    Some(pem) => CaBundle::new(pem).and_then(|authorities| HttpsClient::trusting(&authorities)),
+                    None => HttpsClient::for_external(None, true),
                 };
                 let tenant = (header::HeaderName::from_static("tenant"), tenant.as_str());
                 (url, client, vec![(name.clone(), value.as_str()), tenant])
@@ -185,19 +186,24 @@ impl Provider {
         for (name, value) in headers {
             request = request.header(name, value);
         }
-        let request = request.body(Full::<Bytes>::default()).map_err(|error| text(&error))?;
-        let client = client.map_err(|error| text(&error))?;
-        let answer = client.send(request, DEADLINE).await.map_err(|error| text(&error))?;
-        if answer.status != 200 {
-            return Err(format!("{url} responded with status {}", answer.status));
+        let request = request
+            .body(Full::<Bytes>::default())
+            .map_err(|error| to_message(&error))?;
+        let client = client.map_err(|error| to_message(&error))?;
+        let response = client
+            .send(request, REQUEST_TIMEOUT)
+            .await
+            .map_err(|error| to_message(&error))?;
+        if response.status != 200 {
+            return Err(format!("{url} responded with status {}", response.status));
         }
-        // What it says is secret: no part of it goes into an error.
-        serde_json::from_slice(&answer.body).map_err(|_| format!("{url} did not respond with JSON"))
+        // The response is secret, so no part of it may appear in an error.
+        serde_json::from_slice(&response.body).map_err(|_| format!("{url} did not respond with JSON"))
     }
 }
 
-fn manager(parameters: &mut Parameters<'_>) -> Result<Provider, String> {
-    let host = parameters.needed("host")?;
+fn parse_manager(parameters: &mut Parameters<'_>) -> Result<Provider, String> {
+    let host = parameters.required("host")?;
     let protocol = parameters.optional("protocol")?.unwrap_or_else(|| "https".into());
     let port = parameters.optional("port")?;
     let port = port.map_or_else(String::new, |port| format!(":{port}"));
@@ -211,7 +217,7 @@ fn manager(parameters: &mut Parameters<'_>) -> Result<Provider, String> {
         _ => return Err("connection parameters token, or username and password, are missing".into()),
     };
     Ok(Provider::Manager {
-        url: address(&format!("{protocol}://{host}{port}"))?,
+        url: normalize_url(&format!("{protocol}://{host}{port}"))?,
         credentials,
         tenant: parameters
             .optional("tenant")?
@@ -220,23 +226,28 @@ fn manager(parameters: &mut Parameters<'_>) -> Result<Provider, String> {
     })
 }
 
-/// `http://host:port` or `https://host:port`, without a slash at the end.
-fn address(url: &str) -> Result<String, String> {
+/// Validates an `http://host:port` or `https://host:port` URL and removes trailing slashes.
+fn normalize_url(url: &str) -> Result<String, String> {
     let url = url.trim_end_matches('/');
     let parsed: Result<http::Uri, _> = url.parse();
     let scheme = parsed.as_ref().ok().and_then(http::Uri::scheme_str);
-    let fits = matches!(scheme, Some("http" | "https")) && !url.contains(['?', '#', '@']);
-    if fits {
+    let is_valid = matches!(scheme, Some("http" | "https")) && !url.contains(['?', '#', '@']);
+    if is_valid {
         Ok(url.to_owned())
     } else {
         Err("the address is not of the form https://host:port".into())
     }
 }
 
-fn escaped(path: &str) -> String {
+fn encode_path(path: &str) -> Result<String, String> {
+    if path.split('/').any(|part| part == "..") {
+        return Err("a path must not contain `..`".into());
+    }
     let parts = path.split('/').filter(|part| !part.is_empty());
-    let parts: Vec<String> = parts.map(|part| utf8_percent_encode(part, PART).to_string()).collect();
-    parts.join("/")
+    let parts: Vec<String> = parts
+        .map(|part| utf8_percent_encode(part, PATH_SEGMENT).to_string())
+        .collect();
+    Ok(parts.join("/"))
 }
 
 #[cfg(test)]
@@ -245,12 +256,22 @@ mod tests {
 
     use super::*;
 
+    #[tokio::test]
+    async fn a_secrets_path_cannot_leave_the_providers_prefix() {
+        let connection = json!({"url": "http://127.0.0.1:1", "token": "t", "path": "team"});
+        let vault = Provider::parse("vault", connection.as_object().unwrap()).unwrap();
+        let options = json!({"path": "a/../../other"});
+        let error = vault.fetch("key", options.as_object().unwrap()).await;
+        assert_eq!(error.unwrap_err(), "a path must not contain `..`");
+        assert_eq!(encode_path("%2e%2e/a b").unwrap(), "%252e%252e/a%20b");
+    }
+
     fn read(kind: &str, connection: Value) -> Result<Provider, String> {
-        Provider::read(kind, connection.as_object().unwrap())
+        Provider::parse(kind, connection.as_object().unwrap())
     }
 
     #[test]
-    fn connections_are_read_or_refused_by_name() {
+    fn invalid_connection_error_names_the_parameter() {
         let vault = read(
             "vault",
             json!({"url": "http://localhost:8200/", "token": "t", "path": "a/b"}),
@@ -263,7 +284,7 @@ mod tests {
         )
         .unwrap();
         assert!(matches!(manager, Provider::Manager { url, .. } if url == "https://m:443"));
-        for (kind, connection, named) in [
+        for (kind, connection, expected) in [
             ("other", json!({}), "other"),
             ("local", json!({"url": "x"}), "url"),
             ("vault", json!({"url": "http://v"}), "token"),
@@ -280,13 +301,13 @@ mod tests {
                 "trust_all",
             ),
         ] {
-            let refused = read(kind, connection).unwrap_err();
-            assert!(refused.contains(named) && !refused.contains("hidden"), "{refused}");
+            let error = read(kind, connection).unwrap_err();
+            assert!(error.contains(expected) && !error.contains("hidden"), "{error}");
         }
     }
 
     #[test]
-    fn paths_stay_paths() {
-        assert_eq!(escaped("/a b/c?d=1/"), "a%20b/c%3Fd%3D1");
+    fn path_segments_are_percent_encoded() {
+        assert_eq!(encode_path("/a b/c?d=1/").unwrap(), "a%20b/c%3Fd%3D1");
     }
 }

@@ -1,74 +1,77 @@
-//! Reading secrets, and sealing and opening what the record keeps of them.
+//! Reads secrets, and encrypts and decrypts the values that are stored in the database.
 
 use std::sync::Arc;
 
 use conclave_net::{ClusterKey, NetError};
-use conclave_store::{ProviderRow, SealedKind, SealedPlace, SecretRow, Store};
+use conclave_store::{EncryptedValueKind, EncryptedValueLocation, ProviderRow, SecretRow, Store};
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 
-use crate::ring::KeyRing;
-use crate::{Agreement, Provider, Rotation, SecretError};
+use crate::key_ring::KeyRing;
+use crate::{Provider, Rotation, SecretError, SettingsStore};
 
-/// The cluster's secrets. Cheap to clone.
+/// The cluster's secrets. It is cheap to clone.
 #[derive(Clone)]
 pub struct Secrets {
     pub(crate) store: Store,
-    pub(crate) agreement: Arc<dyn Agreement>,
+    pub(crate) settings_store: Arc<dyn SettingsStore>,
     pub(crate) cluster_key: ClusterKey,
     pub(crate) progress: watch::Sender<Rotation>,
 }
 
-/// What a text is sealed for: the same sealed text in another row opens nowhere.
-fn place_bytes(place: &SealedPlace) -> Vec<u8> {
-    let kind = match place.kind {
-        SealedKind::Value => "value",
-        SealedKind::ProviderOptions => "provider options",
-        SealedKind::ProviderConnection => "provider connection",
-        SealedKind::IdentityProvider => "identity provider",
-        SealedKind::AgentSettings => "agent",
+/// Returns the associated data for a storage location, so that a ciphertext cannot be decrypted in another row.
+fn associated_data(location: &EncryptedValueLocation) -> Vec<u8> {
+    let kind = match location.kind {
+        EncryptedValueKind::Value => "value",
+        EncryptedValueKind::ProviderOptions => "provider options",
+        EncryptedValueKind::ProviderConnection => "provider connection",
+        EncryptedValueKind::IdentityProvider => "identity provider",
+        EncryptedValueKind::AgentSettings => "agent",
     };
-    // Names of tenants and keys hold no zero byte.
-    [kind, &place.tenant, &place.name].join("\0").into_bytes()
+    // Tenant names and secret keys contain no NUL bytes.
+    [kind, &location.tenant, &location.name].join("\0").into_bytes()
 }
 
-fn describe(place: &SealedPlace) -> String {
-    let (name, tenant) = (&place.name, &place.tenant);
-    match place.kind {
-        SealedKind::Value => format!("the value of the secret `{name}` of tenant `{tenant}`"),
-        SealedKind::ProviderOptions => format!("the provider options of the secret `{name}` of tenant `{tenant}`"),
-        SealedKind::IdentityProvider | SealedKind::AgentSettings => format!("the settings of `{name}`"),
-        SealedKind::ProviderConnection => {
+fn describe(location: &EncryptedValueLocation) -> String {
+    let (name, tenant) = (&location.name, &location.tenant);
+    match location.kind {
+        EncryptedValueKind::Value => format!("the value of the secret `{name}` of tenant `{tenant}`"),
+        EncryptedValueKind::ProviderOptions => {
+            format!("the provider options of the secret `{name}` of tenant `{tenant}`")
+        }
+        EncryptedValueKind::IdentityProvider | EncryptedValueKind::AgentSettings => format!("the settings of `{name}`"),
+        EncryptedValueKind::ProviderConnection => {
             format!("the connection of the secrets provider `{name}` of tenant `{tenant}`")
         }
     }
 }
 
-pub(crate) fn cannot_seal(error: NetError) -> SecretError {
-    SecretError::Seal(error.to_string())
+pub(crate) fn encryption_error(error: NetError) -> SecretError {
+    SecretError::Encryption(error.to_string())
 }
 
 impl Secrets {
-    /// The secrets in this record, with keys that the cluster agrees on.
-    pub fn new(store: Store, agreement: Arc<dyn Agreement>, cluster_key: ClusterKey) -> Self {
+    /// Creates the service for the secrets in `store`, with the keys in the cluster settings.
+    pub fn new(store: Store, settings_store: Arc<dyn SettingsStore>, cluster_key: ClusterKey) -> Self {
         Self {
             store,
-            agreement,
+            settings_store,
             cluster_key,
             progress: watch::Sender::default(),
         }
     }
 
-    /// How far this node has come with replacing the key; it does that while it leads.
+    /// Returns this node's key rotation progress. A node only rotates keys while it is the leader.
     pub fn rotation(&self) -> Rotation {
         self.progress.borrow().clone()
     }
 
-    /// The value of the secret that `key` names in a tenant, as `get_secret` gives it: a text, which is JSON where the secret has a
-    /// schema. `None` when there is none that `username` sees: somebody's private one is for its creator and administrators.
+    /// Returns the value of the secret `key` in a tenant, as `get_secret` does. The string is JSON if the secret has a
+    /// schema. Returns `None` if no such secret is visible to `username`. A private secret is only visible to its
+    /// creator and to administrators.
     ///
     /// # Errors
-    /// When it cannot be had now, or is damaged.
+    /// Fails if the secret is temporarily unavailable or corrupt.
     pub async fn read(&self, tenant: &str, username: &str, key: &str) -> Result<Option<String>, SecretError> {
         match self.store.secret_get(tenant, username, key).await? {
             Some(secret) => self.value(&secret).await,
@@ -76,20 +79,22 @@ impl Secrets {
         }
     }
 
-    /// The value of a stored secret, from its provider if it has one outside.
+    /// Returns the value of a stored secret, fetching it from its external provider if it has one.
     ///
     /// # Errors
-    /// When it cannot be had now, or is damaged.
+    /// Fails if the secret is temporarily unavailable or corrupt.
     pub async fn value(&self, secret: &SecretRow) -> Result<Option<String>, SecretError> {
-        let place = |kind| SealedPlace {
+        let location = |kind| EncryptedValueLocation {
             kind,
             tenant: secret.tenant.clone(),
             name: secret.key.clone(),
         };
         if let Some(row) = secret.provider.as_ref().filter(|row| row.kind != "local") {
             let provider = self.provider(row).await?;
-            let place = place(SealedKind::ProviderOptions);
-            let options = self.open_object(&place, secret.provider_options.as_deref()).await?;
+            let location = location(EncryptedValueKind::ProviderOptions);
+            let options = self
+                .decrypt_object(&location, secret.provider_options.as_deref())
+                .await?;
             let fetched = provider.fetch(&secret.key, &options).await;
             return fetched.map(Some).map_err(|reason| SecretError::Provider {
                 name: row.name.clone(),
@@ -97,74 +102,92 @@ impl Secrets {
             });
         }
         match &secret.value {
-            Some(sealed) => self.open(&place(SealedKind::Value), sealed).await.map(Some),
+            Some(ciphertext) => self
+                .decrypt(&location(EncryptedValueKind::Value), ciphertext)
+                .await
+                .map(Some),
             None => Ok(None),
         }
     }
 
-    /// How a stored provider is reached.
+    /// Returns the connection settings of a stored provider.
     ///
     /// # Errors
-    /// When its connection cannot be opened.
+    /// Fails if the settings cannot be decrypted or parsed.
     pub async fn provider(&self, row: &ProviderRow) -> Result<Provider, SecretError> {
-        let place = SealedPlace {
-            kind: SealedKind::ProviderConnection,
+        let location = EncryptedValueLocation {
+            kind: EncryptedValueKind::ProviderConnection,
             tenant: row.tenant.clone(),
             name: row.name.clone(),
         };
-        let connection = self.open_object(&place, row.connection.as_deref()).await?;
-        Provider::read(&row.kind, &connection).map_err(|reason| SecretError::Provider {
+        let connection = self.decrypt_object(&location, row.connection.as_deref()).await?;
+        Provider::parse(&row.kind, &connection).map_err(|reason| SecretError::Provider {
             name: row.name.clone(),
             reason,
         })
     }
 
-    /// Opens a sealed JSON object; what is absent has no fields.
-    async fn open_object(&self, place: &SealedPlace, sealed: Option<&[u8]>) -> Result<Map<String, Value>, SecretError> {
-        let Some(sealed) = sealed else { return Ok(Map::new()) };
-        let text = self.open(place, sealed).await?;
-        serde_json::from_str(&text).map_err(|_| SecretError::Unreadable(describe(place)))
+    /// Decrypts a JSON object. A missing value is treated as an empty object.
+    async fn decrypt_object(
+        &self,
+        location: &EncryptedValueLocation,
+        ciphertext: Option<&[u8]>,
+    ) -> Result<Map<String, Value>, SecretError> {
+        let Some(ciphertext) = ciphertext else {
+            return Ok(Map::new());
+        };
+        let plaintext = self.decrypt(location, ciphertext).await?;
+        serde_json::from_str(&plaintext).map_err(|_| SecretError::Unreadable(describe(location)))
     }
 
-    /// Seals a text for the place where it is going to be stored. The first one that a cluster seals makes its first key.
+    /// Encrypts a string for the location where it will be stored. A cluster's first encryption creates its first key.
     ///
     /// # Errors
-    /// [`SecretError::Unavailable`] when there is no key yet, and no majority to agree on one.
-    pub async fn seal(&self, place: &SealedPlace, text: &str) -> Result<Vec<u8>, SecretError> {
-        let bytes = place_bytes(place);
-        let mut ring = self.ring(&self.agreement.known())?;
+    /// [`SecretError::Unavailable`] if there is no key yet and no quorum to commit one.
+    pub async fn encrypt(&self, location: &EncryptedValueLocation, plaintext: &str) -> Result<Vec<u8>, SecretError> {
+        let aad = associated_data(location);
+        let mut ring = self.ring(&self.settings_store.local())?;
         if ring.current().is_none() {
-            ring = self.ring(&self.agreement.latest().await?)?;
+            ring = self.ring(&self.settings_store.latest().await?)?;
         }
         if ring.current().is_none() {
-            let (name, value) = ring.next(None, &self.cluster_key).map_err(cannot_seal)?;
-            self.agreement.put(name, value).await?;
-            ring = self.ring(&self.agreement.latest().await?)?;
+            let (name, value) = ring.generate_next(None, &self.cluster_key).map_err(encryption_error)?;
+            self.settings_store.put(name, value).await?;
+            ring = self.ring(&self.settings_store.latest().await?)?;
         }
-        let sealed = ring.seal(text.as_bytes(), &bytes);
-        sealed
+        let ciphertext = ring.encrypt(plaintext.as_bytes(), &aad);
+        ciphertext
             .ok_or_else(|| SecretError::Unavailable("it has no key yet".into()))?
-            .map_err(cannot_seal)
+            .map_err(encryption_error)
     }
 
-    /// Opens a text that was sealed for this place.
+    /// Returns a keyed digest of a string and its location. It reveals nothing about the string without the cluster
+    /// key.
+    pub fn digest(&self, location: &EncryptedValueLocation, plaintext: &str) -> String {
+        let input = [&associated_data(location)[..], plaintext.as_bytes()].join(&0);
+        self.cluster_key.derive(&format!("digest/{}", blake3::hash(&input)))
+    }
+
+    /// Decrypts a string that was encrypted for this location.
     ///
     /// # Errors
-    /// [`SecretError::Unreadable`] when it was not.
-    pub async fn open(&self, place: &SealedPlace, sealed: &[u8]) -> Result<String, SecretError> {
-        let bytes = place_bytes(place);
-        let mut opened = self.ring(&self.agreement.known())?.open_text(sealed, &bytes);
-        if opened.is_none() {
-            // Another node may have sealed it with a key of which this one has not heard yet.
-            opened = self.ring(&self.agreement.latest().await?)?.open_text(sealed, &bytes);
+    /// [`SecretError::Unreadable`] if it was not.
+    pub async fn decrypt(&self, location: &EncryptedValueLocation, ciphertext: &[u8]) -> Result<String, SecretError> {
+        let aad = associated_data(location);
+        let mut decrypted = self.ring(&self.settings_store.local())?.decrypt(ciphertext, &aad);
+        if decrypted.is_none() {
+            // Another node may have encrypted the value with a key that has not been replicated to this node yet.
+            decrypted = self
+                .ring(&self.settings_store.latest().await?)?
+                .decrypt(ciphertext, &aad);
         }
-        let text = opened
+        let plaintext = decrypted
             .and_then(Result::ok)
-            .and_then(|text| String::from_utf8(text).ok());
-        text.ok_or_else(|| SecretError::Unreadable(describe(place)))
+            .and_then(|plaintext| String::from_utf8(plaintext).ok());
+        plaintext.ok_or_else(|| SecretError::Unreadable(describe(location)))
     }
 
-    pub(crate) fn ring(&self, settings: &crate::agreement::Settings) -> Result<KeyRing, SecretError> {
-        KeyRing::open(settings, &self.cluster_key).map_err(SecretError::Seal)
+    pub(crate) fn ring(&self, settings: &crate::settings_store::Settings) -> Result<KeyRing, SecretError> {
+        KeyRing::load(settings, &self.cluster_key).map_err(SecretError::Encryption)
     }
 }

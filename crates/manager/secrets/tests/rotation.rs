@@ -1,13 +1,13 @@
-//! Secrets in a real PostgreSQL, with keys that come and go.
+//! Tests of secret encryption and key rotation against a real PostgreSQL.
 
-#![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use conclave_net::ClusterKey;
-use conclave_secrets::{Agreement, ROTATION_SETTING, SecretError, Secrets};
-use conclave_store::{NewSecret, SealedKind, SealedPlace, Store};
+use conclave_secrets::{ROTATION_SETTING, SecretError, Secrets, SettingsStore};
+use conclave_store::{EncryptedValueKind, EncryptedValueLocation, NewSecret, Store};
 use conclave_testkit::TestDatabase;
 use imbl::OrdMap;
 use serde_json::Value;
@@ -15,32 +15,32 @@ use uuid::Uuid;
 
 const TENANT: &str = "default_tenant";
 
-/// What the cluster has agreed on; a node may know less of it.
+/// The committed cluster settings. A node's local copy may be stale.
 #[derive(Default)]
 struct Cluster(Mutex<OrdMap<String, Value>>);
 
 struct Node {
     cluster: Arc<Cluster>,
-    known: Mutex<OrdMap<String, Value>>,
-    /// How many settings it may store yet.
-    puts: Mutex<usize>,
+    local: Mutex<OrdMap<String, Value>>,
+    /// Number of writes that may still succeed.
+    remaining_puts: Mutex<usize>,
 }
 
 #[async_trait::async_trait]
-impl Agreement for Node {
-    fn known(&self) -> OrdMap<String, Value> {
-        self.known.lock().unwrap().clone()
+impl SettingsStore for Node {
+    fn local(&self) -> OrdMap<String, Value> {
+        self.local.lock().unwrap().clone()
     }
 
     async fn latest(&self) -> Result<OrdMap<String, Value>, SecretError> {
         let latest = self.cluster.0.lock().unwrap().clone();
-        *self.known.lock().unwrap() = latest.clone();
+        *self.local.lock().unwrap() = latest.clone();
         Ok(latest)
     }
 
     async fn put(&self, name: String, value: Value) -> Result<(), SecretError> {
-        let mut puts = self.puts.lock().unwrap();
-        *puts = puts
+        let mut remaining_puts = self.remaining_puts.lock().unwrap();
+        *remaining_puts = remaining_puts
             .checked_sub(1)
             .ok_or_else(|| SecretError::Unavailable("cut off".into()))?;
         self.cluster.0.lock().unwrap().insert(name, value);
@@ -48,39 +48,43 @@ impl Agreement for Node {
     }
 }
 
-struct World {
+struct Fixture {
     server: TestDatabase,
     store: Store,
     cluster: Arc<Cluster>,
     key: ClusterKey,
 }
 
-impl World {
+impl Fixture {
     async fn new() -> Self {
         let server = TestDatabase::create().await;
-        let world = Self {
-            store: open(&server),
+        let fixture = Self {
+            store: open_store(&server),
             server,
             cluster: Arc::default(),
             key: ClusterKey::generate().unwrap(),
         };
-        world.store.migrate().await.unwrap();
-        world.store.admin_bootstrap("hash").await.unwrap();
-        world
+        fixture.store.migrate().await.unwrap();
+        fixture.store.admin_bootstrap("hash").await.unwrap();
+        fixture
     }
 
-    fn node(&self, puts: usize) -> Secrets {
+    fn node(&self, remaining_puts: usize) -> Secrets {
         let node = Node {
             cluster: Arc::clone(&self.cluster),
-            known: Mutex::default(),
-            puts: Mutex::new(puts),
+            local: Mutex::default(),
+            remaining_puts: Mutex::new(remaining_puts),
         };
-        Secrets::new(open(&self.server), Arc::new(node), self.key.clone())
+        Secrets::new(open_store(&self.server), Arc::new(node), self.key.clone())
     }
 
-    fn order(&self) {
-        let order = Value::String(Uuid::new_v4().to_string());
-        self.cluster.0.lock().unwrap().insert(ROTATION_SETTING.into(), order);
+    fn request_rotation(&self) {
+        let request_id = Value::String(Uuid::new_v4().to_string());
+        self.cluster
+            .0
+            .lock()
+            .unwrap()
+            .insert(ROTATION_SETTING.into(), request_id);
     }
 
     fn keys(&self) -> usize {
@@ -89,25 +93,25 @@ impl World {
     }
 }
 
-fn open(server: &TestDatabase) -> Store {
+fn open_store(server: &TestDatabase) -> Store {
     Store::open(&server.store_options()).unwrap()
 }
 
-fn place(key: &str) -> SealedPlace {
-    SealedPlace {
-        kind: SealedKind::Value,
+fn location(key: &str) -> EncryptedValueLocation {
+    EncryptedValueLocation {
+        kind: EncryptedValueKind::Value,
         tenant: TENANT.into(),
         name: key.into(),
     }
 }
 
 async fn create(secrets: &Secrets, store: &Store, key: &str, value: &str) {
-    let sealed = secrets.seal(&place(key), value).await.unwrap();
-    assert!(!String::from_utf8_lossy(&sealed).contains(value));
+    let ciphertext = secrets.encrypt(&location(key), value).await.unwrap();
+    assert!(!String::from_utf8_lossy(&ciphertext).contains(value));
     let new = NewSecret {
         tenant: TENANT.into(),
         key: key.into(),
-        value: Some(sealed),
+        value: Some(ciphertext),
         ..NewSecret::default()
     };
     store.secret_create(&new).await.unwrap();
@@ -118,13 +122,13 @@ async fn read(secrets: &Secrets, key: &str) -> Option<String> {
 }
 
 #[tokio::test]
-async fn the_key_is_replaced_and_nothing_is_lost() {
-    let world = World::new().await;
-    let (one, other) = (world.node(1), world.node(1));
-    // Both make the first key, and neither knows of the other's.
+async fn interrupted_key_rotation_resumes_without_data_loss() {
+    let fixture = Fixture::new().await;
+    let (one, other) = (fixture.node(1), fixture.node(1));
+    // Both nodes create a first key without seeing the other's.
     tokio::join!(
-        create(&one, &world.store, "a", "value-1"),
-        create(&other, &world.store, "b", "value-2")
+        create(&one, &fixture.store, "a", "value-1"),
+        create(&other, &fixture.store, "b", "value-2")
     );
     for secrets in [&one, &other] {
         assert_eq!(read(secrets, "a").await.as_deref(), Some("value-1"));
@@ -134,30 +138,33 @@ async fn the_key_is_replaced_and_nothing_is_lost() {
     for number in 0..450 {
         create(
             &one,
-            &world.store,
+            &fixture.store,
             &format!("many-{number}"),
             &format!("of many {number}"),
         )
         .await;
     }
 
-    // Ordered, and stopped before and after the new key was agreed on.
-    let before = world.keys();
-    world.order();
-    assert!(world.node(0).settle().await.is_err());
-    assert_eq!(world.keys(), before);
-    let leader = world.node(1);
-    let stopped = tokio::time::timeout(Duration::from_millis(60), leader.settle()).await;
+    // A rotation is requested, and is interrupted both before and after the new key is committed.
+    let before = fixture.keys();
+    fixture.request_rotation();
+    assert!(fixture.node(0).run_key_rotation().await.is_err());
+    assert_eq!(fixture.keys(), before);
+    let leader = fixture.node(1);
+    let stopped = tokio::time::timeout(Duration::from_millis(60), leader.run_key_rotation()).await;
     assert_eq!(read(&one, "many-449").await.as_deref(), Some("of many 449"));
-    // The next leader goes on with the same key, and a third finds nothing to do.
-    let next = world.node(usize::from(world.keys() == before));
-    next.settle().await.unwrap();
-    assert_eq!(world.keys(), before + 1);
-    let sealed = next.rotation().sealed_anew;
-    assert!(sealed <= 452 && (stopped.is_ok() || sealed > 0), "{sealed} {stopped:?}");
-    let last = world.node(0);
-    last.settle().await.unwrap();
-    assert_eq!((last.rotation().sealed_anew, last.rotation().generation), (0, 2));
+    // The next leader resumes with the same key, and a third leader has nothing left to do.
+    let next = fixture.node(usize::from(fixture.keys() == before));
+    next.run_key_rotation().await.unwrap();
+    assert_eq!(fixture.keys(), before + 1);
+    let reencrypted = next.rotation().reencrypted;
+    assert!(
+        reencrypted <= 452 && (stopped.is_ok() || reencrypted > 0),
+        "{reencrypted} {stopped:?}"
+    );
+    let last = fixture.node(0);
+    last.run_key_rotation().await.unwrap();
+    assert_eq!((last.rotation().reencrypted, last.rotation().generation), (0, 2));
     for (key, value) in [
         ("a", "value-1"),
         ("b", "value-2"),
@@ -169,30 +176,30 @@ async fn the_key_is_replaced_and_nothing_is_lost() {
 }
 
 #[tokio::test]
-async fn a_text_opens_in_its_own_row_alone() {
-    let world = World::new().await;
-    let secrets = world.node(1);
-    create(&secrets, &world.store, "mine", "value-1").await;
-    create(&secrets, &world.store, "theirs", "value-2").await;
+async fn ciphertext_decrypts_only_in_its_own_row() {
+    let fixture = Fixture::new().await;
+    let secrets = fixture.node(1);
+    create(&secrets, &fixture.store, "mine", "value-1").await;
+    create(&secrets, &fixture.store, "theirs", "value-2").await;
     let rows = [(TENANT.into(), "mine".into()), (TENANT.into(), "theirs".into())];
-    let rows = world.store.secrets_get(&rows).await.unwrap();
+    let rows = fixture.store.secrets_get(&rows).await.unwrap();
     let [mine, theirs] = rows.as_slice() else {
         panic!("{rows:?}")
     };
     let (mine, theirs) = (mine.value.clone().unwrap(), theirs.value.clone().unwrap());
     assert!(
-        world
+        fixture
             .store
-            .sealed_replace(&place("mine"), &mine, &theirs)
+            .encrypted_value_replace(&location("mine"), &mine, &theirs)
             .await
             .unwrap()
     );
-    let refused = secrets.read(TENANT, "admin", "mine").await.unwrap_err().to_string();
-    assert!(refused.contains("`mine`") && !refused.contains("value-"), "{refused}");
-    // What nobody can open does not keep the others from a new key.
-    world.order();
-    let leader = world.node(1);
-    leader.settle().await.unwrap();
-    assert_eq!((leader.rotation().sealed_anew, leader.rotation().unreadable), (1, 1));
+    let error = secrets.read(TENANT, "admin", "mine").await.unwrap_err().to_string();
+    assert!(error.contains("`mine`") && !error.contains("value-"), "{error}");
+    // A value that cannot be decrypted does not prevent the others from being re-encrypted.
+    fixture.request_rotation();
+    let leader = fixture.node(1);
+    leader.run_key_rotation().await.unwrap();
+    assert_eq!((leader.rotation().reencrypted, leader.rotation().unreadable), (1, 1));
     assert_eq!(read(&secrets, "theirs").await.as_deref(), Some("value-2"));
 }
