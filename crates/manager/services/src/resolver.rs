@@ -1,42 +1,44 @@
-//! What a blueprint that is uploaded may import: its own files, the built-in types, and what the manager holds for its tenant.
+//! Resolves the imports of an uploaded blueprint. It may import its own files, the built-in types, and the blueprints
+//! and plugins that are available to its tenant.
 
 use std::collections::HashMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use conclave_blueprint::{
-    FolderResolver, Import, PluginRecord, PluginRule, Resolver, StoredPlugin, Value as PlanValue,
+    DirectoryResolver, Import, PluginMetadata, PluginVersionRule, Resolver, StoredPlugin, Value as PlanValue,
 };
 use conclave_filesync::FileSync;
 use conclave_store::{PluginRow, StoredBlueprint};
 use tokio::runtime::Handle;
 
-/// Before the path of a file in the resource tree.
-const STORED: &str = "stored:";
-/// Folders of the path that belong to one thing: `blueprints/<tenant>/<id>`. Nothing leads out of them.
+/// Prefix that marks a location as a path in the resource tree.
+const STORED_PREFIX: &str = "stored:";
+/// Number of path components in a blueprint's root, `blueprints/<tenant>/<id>`. A relative import cannot escape this
+/// root.
 const ROOT_DEPTH: usize = 3;
 
-/// How long a blueprint may take to read. One of 50,000 templates takes two seconds.
-const TIME: Duration = Duration::from_secs(60);
+/// Timeout for parsing a blueprint. A blueprint with 50,000 templates takes two seconds.
+const PARSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The resource tree, as far as a blueprint's imports need it.
-pub(crate) trait Tree: Send {
-    /// Whether there is a file at the path.
+/// The read access to the resource tree that imports need.
+pub(crate) trait ResourceTree: Send {
+    /// Returns whether a file exists at `path`.
     fn has_file(&self, path: &str) -> bool;
 
-    /// Its content.
+    /// Returns the content of a file.
     fn read(&self, path: &str) -> Result<Vec<u8>, String>;
 }
 
-/// The tree of this node. Its files may have to come from another one: it is read on threads that may wait.
+/// This node's resource tree. A read may fetch the file from another node, so use it only on threads that may block.
 pub(crate) struct ReplicatedTree {
     pub(crate) files: FileSync,
     pub(crate) runtime: Handle,
 }
 
-impl Tree for ReplicatedTree {
+impl ResourceTree for ReplicatedTree {
     fn has_file(&self, path: &str) -> bool {
-        self.files.content_name(path).is_some()
+        self.files.content_hash_hex(path).is_some()
     }
 
     fn read(&self, path: &str) -> Result<Vec<u8>, String> {
@@ -45,20 +47,21 @@ impl Tree for ReplicatedTree {
     }
 }
 
-/// Resolves the imports of one upload. What the tenant holds is looked up once, before the first import.
+/// Resolves the imports of one upload. The tenant's blueprints and plugins are loaded once, before the first import.
 pub(crate) struct ManagerResolver<T> {
-    upload: FolderResolver,
+    upload: DirectoryResolver,
     tree: T,
     blueprints: HashMap<String, StoredBlueprint>,
-    /// The tenant's own before global ones.
+    /// The available plugins, with the tenant's own before global ones.
     plugins: Vec<PluginRow>,
-    /// By package: what is asked of its version besides what the blueprint asks.
+    /// Version constraints by package name, in addition to those in the blueprint.
     constraints: HashMap<String, String>,
-    begun: Instant,
+    started_at: Instant,
 }
 
-impl<T: Tree> ManagerResolver<T> {
-    /// For an upload that was unpacked to `root`. A blueprint of the tenant comes before a global one of the same id.
+impl<T: ResourceTree> ManagerResolver<T> {
+    /// Creates a resolver for an upload that was unpacked to `root`. The tenant's own blueprint takes precedence over a
+    /// global one with the same ID.
     pub(crate) fn new(root: &Path, tree: T, blueprints: Vec<StoredBlueprint>, tenant: &str) -> Self {
         let mut by_id: HashMap<String, StoredBlueprint> = HashMap::new();
         for blueprint in blueprints {
@@ -67,29 +70,30 @@ impl<T: Tree> ManagerResolver<T> {
             }
         }
         Self {
-            upload: FolderResolver::new(root),
+            upload: DirectoryResolver::new(root),
             tree,
             blueprints: by_id,
             plugins: Vec::new(),
             constraints: HashMap::new(),
-            begun: Instant::now(),
+            started_at: Instant::now(),
         }
     }
 
-    /// With the uploaded plugins that the tenant may use.
+    /// Sets the uploaded plugins that the tenant may use.
     #[must_use]
     pub(crate) fn with_plugins(self, plugins: Vec<PluginRow>) -> Self {
         Self { plugins, ..self }
     }
 
-    /// With what is asked of the versions of plugins, by package.
+    /// Sets additional plugin version constraints, keyed by package name.
     #[must_use]
     pub(crate) fn with_constraints(self, constraints: HashMap<String, String>) -> Self {
         Self { constraints, ..self }
     }
 
-    /// A file beside one of the tree, within the same blueprint.
-    fn beside(&self, from: &str, path: &str) -> Option<String> {
+    /// Resolves `path` relative to the stored file `from`. Returns `None` if the file does not exist or is outside that
+    /// blueprint.
+    fn resolve_relative(&self, from: &str, path: &str) -> Option<String> {
         let mut parts: Vec<&str> = from.split('/').collect();
         parts.pop();
         for part in path.split('/') {
@@ -105,45 +109,47 @@ impl<T: Tree> ManagerResolver<T> {
     }
 }
 
-impl<T: Tree> Resolver for ManagerResolver<T> {
+impl<T: ResourceTree> Resolver for ManagerResolver<T> {
     fn locate(&self, import: Import<'_>) -> Option<String> {
         match import {
-            Import::Beside { from, path } if from.starts_with(STORED) => {
-                let found = self.beside(from.strip_prefix(STORED)?, path)?;
-                Some(format!("{STORED}{found}"))
+            Import::Relative { from, path } if from.starts_with(STORED_PREFIX) => {
+                let found = self.resolve_relative(from.strip_prefix(STORED_PREFIX)?, path)?;
+                Some(format!("{STORED_PREFIX}{found}"))
             }
             other => self.upload.locate(other),
         }
     }
 
     fn read(&self, location: &str) -> Result<String, String> {
-        match location.strip_prefix(STORED) {
+        match location.strip_prefix(STORED_PREFIX) {
             Some(path) => conclave_yaml::decode(self.tree.read(path)?).map_err(|error| error.to_string()),
             None => self.upload.read(location),
         }
     }
 
     fn has_script(&self, main: &str, path: &str) -> bool {
-        match main.strip_prefix(STORED) {
-            Some(main) => !path.is_empty() && !path.contains(['\n', '\0']) && self.beside(main, path).is_some(),
+        match main.strip_prefix(STORED_PREFIX) {
+            Some(main) => {
+                !path.is_empty() && !path.contains(['\n', '\0']) && self.resolve_relative(main, path).is_some()
+            }
             None => self.upload.has_script(main, path),
         }
     }
 
     fn plugins(&self, package: &str) -> Vec<StoredPlugin> {
-        let named = self.plugins.iter().filter(|plugin| plugin.package.name == package);
+        let matching = self.plugins.iter().filter(|plugin| plugin.package.name == package);
         let values =
             |values: &Option<serde_json::Value>| values.as_ref().map(PlanValue::from).unwrap_or(PlanValue::Null);
-        named
+        matching
             .map(|plugin| StoredPlugin {
                 version: plugin.package.version.clone(),
                 distribution: plugin.package.distribution.clone(),
                 files: plugin
                     .yaml_files
                     .iter()
-                    .map(|name| format!("{STORED}plugins/{}/{name}", plugin.id))
+                    .map(|name| format!("{STORED_PREFIX}plugins/{}/{name}", plugin.id))
                     .collect(),
-                record: Some(PluginRecord {
+                metadata: Some(PluginMetadata {
                     labels: values(&plugin.labels),
                     blueprint_labels: values(&plugin.blueprint_labels),
                     resource_tags: values(&plugin.resource_tags),
@@ -152,28 +158,28 @@ impl<T: Tree> Resolver for ManagerResolver<T> {
             .collect()
     }
 
-    fn plugin_rule(&self, package: &str) -> PluginRule {
-        PluginRule {
+    fn plugin_rule(&self, package: &str) -> PluginVersionRule {
+        PluginVersionRule {
             constraint: self.constraints.get(package).cloned(),
-            ..PluginRule::default()
+            ..PluginVersionRule::default()
         }
     }
 
     fn blueprint(&self, id: &str) -> Option<String> {
         let found = self.blueprints.get(id)?;
         let root = format!("blueprints/{}/{id}/", found.tenant);
-        let main = self.beside(&root, &found.main_file_name)?;
-        Some(format!("{STORED}{main}"))
+        let main = self.resolve_relative(&root, &found.main_file_name)?;
+        Some(format!("{STORED_PREFIX}{main}"))
     }
 
     fn display_name(&self, location: &str) -> String {
-        let stored = location.strip_prefix(STORED);
-        let shown = stored.and_then(|path| path.splitn(ROOT_DEPTH, '/').last());
-        shown.map_or_else(|| self.upload.display_name(location), str::to_owned)
+        let stored = location.strip_prefix(STORED_PREFIX);
+        let short_name = stored.and_then(|path| path.splitn(ROOT_DEPTH, '/').last());
+        short_name.map_or_else(|| self.upload.display_name(location), str::to_owned)
     }
 
-    fn time_over(&self) -> Option<Duration> {
-        (self.begun.elapsed() > TIME).then_some(TIME)
+    fn expired_timeout(&self) -> Option<Duration> {
+        (self.started_at.elapsed() > PARSE_TIMEOUT).then_some(PARSE_TIMEOUT)
     }
 }
 
@@ -183,7 +189,7 @@ mod tests {
 
     use super::*;
 
-    impl Tree for HashMap<&'static str, &'static str> {
+    impl ResourceTree for HashMap<&'static str, &'static str> {
         fn has_file(&self, path: &str) -> bool {
             self.contains_key(path)
         }
@@ -226,11 +232,11 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_blueprint_is_imported_with_its_own_files() {
-        let folder = tempfile::tempdir().unwrap();
+    fn imports_stored_blueprint_with_its_files() {
+        let dir = tempfile::tempdir().unwrap();
         let main = format!("{HEAD}, s--blueprint:soil]\nnode_templates: {{plant: {{type: cloudify.nodes.Root}}}}");
-        std::fs::write(folder.path().join("blueprint.yaml"), main).unwrap();
-        let plan = parse("blueprint.yaml", &resolver(folder.path())).unwrap().to_json();
+        std::fs::write(dir.path().join("blueprint.yaml"), main).unwrap();
+        let plan = parse("blueprint.yaml", &resolver(dir.path())).unwrap().to_json();
         let names: Vec<&str> = plan["nodes"]
             .as_array()
             .unwrap()
@@ -244,19 +250,19 @@ mod tests {
     }
 
     #[test]
-    fn a_blueprint_that_takes_too_long_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("blueprint.yaml"), format!("{HEAD}]")).unwrap();
-        let mut resolver = resolver(folder.path());
+    fn parsing_times_out() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("blueprint.yaml"), format!("{HEAD}]")).unwrap();
+        let mut resolver = resolver(dir.path());
         assert!(parse("blueprint.yaml", &resolver).is_ok());
-        resolver.begun = Instant::now().checked_sub(TIME * 2).unwrap();
-        let refused = parse("blueprint.yaml", &resolver).unwrap_err().to_string();
-        assert!(refused.contains("timed out after 60 s"), "{refused}");
+        resolver.started_at = Instant::now().checked_sub(PARSE_TIMEOUT * 2).unwrap();
+        let error = parse("blueprint.yaml", &resolver).unwrap_err().to_string();
+        assert!(error.contains("timed out after 60 s"), "{error}");
     }
 
     #[test]
-    fn an_uploaded_plugin_is_imported_by_its_package() {
-        let folder = tempfile::tempdir().unwrap();
+    fn imports_uploaded_plugin_by_package_name() {
+        let dir = tempfile::tempdir().unwrap();
         let id = uuid::Uuid::from_u128(7);
         let path: &'static str = format!("plugins/{id}/plugin.yaml").leak();
         let declared =
@@ -277,12 +283,12 @@ mod tests {
             resource_tags: None,
         };
         let tree = HashMap::from([(path, declared)]);
-        let resolver = ManagerResolver::new(folder.path(), tree, Vec::new(), "ours").with_plugins(vec![plugin]);
-        let import = |wanted: &str| {
+        let resolver = ManagerResolver::new(dir.path(), tree, Vec::new(), "ours").with_plugins(vec![plugin]);
+        let import = |version: &str| {
             let main = format!(
-                "{HEAD}, 'plugin:tools?version={wanted}']\nnode_templates: {{a: {{type: cloudify.nodes.Root, interfaces: {{x: {{y: tool.run}}}}}}}}"
+                "{HEAD}, 'plugin:tools?version={version}']\nnode_templates: {{a: {{type: cloudify.nodes.Root, interfaces: {{x: {{y: tool.run}}}}}}}}"
             );
-            std::fs::write(folder.path().join("blueprint.yaml"), main).unwrap();
+            std::fs::write(dir.path().join("blueprint.yaml"), main).unwrap();
             parse("blueprint.yaml", &resolver).map(|plan| plan.to_json())
         };
         assert_eq!(
@@ -293,20 +299,16 @@ mod tests {
     }
 
     #[test]
-    fn nothing_leads_out_of_a_stored_blueprint_and_what_is_missing_is_named() {
-        let folder = tempfile::tempdir().unwrap();
-        let resolver = resolver(folder.path());
+    fn rejects_import_outside_stored_blueprint_and_reports_missing_blueprint() {
+        let dir = tempfile::tempdir().unwrap();
+        let resolver = resolver(dir.path());
         let main = resolver.blueprint("soil").unwrap();
         assert_eq!(resolver.display_name(&main), "soil/beds/main.yaml");
-        let beside = |path| resolver.locate(Import::Beside { from: &main, path });
-        assert!(beside("../parts.yaml").is_some());
-        assert_eq!(beside("../../other/secret.yaml"), None);
-        std::fs::write(
-            folder.path().join("blueprint.yaml"),
-            format!("{HEAD}, s--blueprint:sand]"),
-        )
-        .unwrap();
-        let refused = parse("blueprint.yaml", &resolver).unwrap_err().to_string();
-        assert!(refused.contains("blueprint import `sand` was not found"), "{refused}");
+        let locate = |path| resolver.locate(Import::Relative { from: &main, path });
+        assert!(locate("../parts.yaml").is_some());
+        assert_eq!(locate("../../other/secret.yaml"), None);
+        std::fs::write(dir.path().join("blueprint.yaml"), format!("{HEAD}, s--blueprint:sand]")).unwrap();
+        let error = parse("blueprint.yaml", &resolver).unwrap_err().to_string();
+        assert!(error.contains("blueprint import `sand` was not found"), "{error}");
     }
 }

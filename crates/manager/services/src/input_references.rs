@@ -1,0 +1,137 @@
+//! Validates inputs whose values refer to a resource, such as another deployment. The lookup covers the resources that
+//! the user can see, like `/searches`.
+
+use conclave_blueprint::{BlueprintError, ErrorClass};
+use conclave_executor::{DeploymentData, InputReference, Section};
+use conclave_store::{FilterRule, ListQuery, NestedItem, Operator, Resource, TenantUser};
+use serde_json::{Map, Value};
+
+use crate::ResourceService;
+use crate::error::ResourceServiceError;
+use crate::rules::{self, SearchCriteria};
+
+/// Rejects an input value if it does not refer to an existing resource that meets the input's constraints.
+pub(crate) async fn check(
+    service: &ResourceService,
+    reader: &TenantUser,
+    references: &[InputReference],
+) -> Result<(), ResourceServiceError> {
+    for references in references {
+        if !resource_exists(service, reader, references).await? {
+            let mut message = format!(
+                "An input of type '{}' has the value {}, but no such resource exists",
+                references.kind, references.value
+            );
+            if !references.constraints.is_empty() {
+                message += &format!(
+                    " that meets its constraints {}",
+                    Value::from(references.constraints.clone())
+                );
+            }
+            return Err(BlueprintError::new(ErrorClass::Constraint, message, "inputs").into());
+        }
+    }
+    Ok(())
+}
+
+async fn resource_exists(
+    service: &ResourceService,
+    reader: &TenantUser,
+    reference: &InputReference,
+) -> Result<bool, ResourceServiceError> {
+    let (target, field) = match reference.kind.as_str() {
+        "blueprint_id" => (&rules::BLUEPRINTS, "id"),
+        "deployment_id" => (&rules::DEPLOYMENTS, "id"),
+        "secret_key" => (&rules::SECRETS, "key"),
+        "node_id" => (&rules::NODES, "id"),
+        "node_type" => (&rules::NODE_TYPES, "type"),
+        "node_instance" => (&rules::NODE_INSTANCES, "id"),
+        "operation_name" => (&rules::OPERATION_NAMES, "operation_name"),
+        "scaling_group" => {
+            let groups = find_nested_items(service, reader, &NestedItem::ScalingGroups, &reference.constraints).await?;
+            return Ok(groups.iter().any(|group| group["name"] == reference.value));
+        }
+        _ => return capability_value_exists(service, reader, reference).await,
+    };
+    let Some(name) = reference.value.as_str() else {
+        return Ok(false);
+    };
+    let SearchCriteria {
+        mut rules,
+        filter,
+        equal,
+    } = target.parse_constraints(&reference.constraints)?;
+    rules.push(FilterRule::Field {
+        field: field.into(),
+        operator: Operator::AnyOf,
+        values: vec![name.into()],
+    });
+    let mut query = ListQuery {
+        size: Some(1),
+        rules,
+        equal,
+        ..ListQuery::all(reader.into())
+    };
+    if let Some(id) = filter {
+        target.apply_filter(&service.store, &id, &mut query).await?;
+    }
+    Ok(service.store.list_unparsed(target.resource(), &query).await?.total > 0)
+}
+
+/// Returns the nested items (capabilities or scaling groups) of the deployment that the constraints select, filtered by
+/// the name constraints.
+async fn find_nested_items(
+    service: &ResourceService,
+    reader: &TenantUser,
+    kind: &NestedItem,
+    constraints: &Map<String, Value>,
+) -> Result<Vec<Value>, ResourceServiceError> {
+    let mut criteria = rules::CAPABILITIES.parse_constraints(constraints)?;
+    let names = criteria.take_name_rules();
+    let query = ListQuery {
+        equal: criteria
+            .equal
+            .into_iter()
+            .map(|(_, ids)| ("id".to_owned(), ids))
+            .collect(),
+        rules: criteria.rules,
+        ..ListQuery::all(reader.into())
+    };
+    Ok(service
+        .store
+        .list_nested(Resource::DEPLOYMENTS, kind, &names, &query)
+        .await?
+        .items)
+}
+
+/// Returns whether the value is that of a matching capability. Here `name_pattern` applies to the capability's name and
+/// `valid_values` to its value.
+async fn capability_value_exists(
+    service: &ResourceService,
+    reader: &TenantUser,
+    reference: &InputReference,
+) -> Result<bool, ResourceServiceError> {
+    let mut constraints = reference.constraints.clone();
+    if let Some(Value::Array(valid)) = constraints.shift_remove("valid_values")
+        && !valid.contains(&reference.value)
+    {
+        return Ok(false);
+    }
+    let Some(found) = find_nested_items(service, reader, &NestedItem::Capabilities, &constraints)
+        .await?
+        .pop()
+    else {
+        return Ok(false);
+    };
+    let deployment = found["deployment_id"].as_str().unwrap_or_default();
+    let data = DeploymentData::load(&service.store, &service.secrets, reader.clone(), deployment).await?;
+    let values = data.section(Section::Capabilities).await?;
+    let allowed = found["capabilities"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_object);
+    Ok(allowed
+        .flat_map(Map::keys)
+        .any(|name| values.get(name) == Some(&reference.value)))
+}
