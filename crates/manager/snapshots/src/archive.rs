@@ -1,33 +1,34 @@
-//! The archive of a snapshot: a zip with `metadata.json`, `record/TABLE` for each table and `files/…` as the resource tree has them.
+//! The snapshot archive format: a zip with `metadata.json`, `record/TABLE` for each database table, and `files/…` laid
+//! out like the resource tree.
 
 use std::fs::File;
 use std::io::{Seek, Write};
 use std::path::Path;
 
-use conclave_store::TableShape;
+use conclave_store::TableSchema;
 use serde::{Deserialize, Serialize};
 use zip::write::SimpleFileOptions;
 use zip::{CompressionMethod, ZipArchive, ZipWriter};
 
 use crate::SnapshotError;
 
-/// What is written. It grows when programs of today could not read what is written then.
-const FORMAT: u32 = 1;
-pub(crate) const METADATA: &str = "metadata.json";
-pub(crate) const RECORD: &str = "record";
-pub(crate) const FILES: &str = "files";
+/// The format version that is written. Increase it when existing releases could not read the new archives.
+const FORMAT_VERSION: u32 = 1;
+pub(crate) const METADATA_FILE: &str = "metadata.json";
+pub(crate) const DATABASE_DIR: &str = "record";
+pub(crate) const FILES_DIR: &str = "files";
 
-/// What an archive says of itself.
+/// The contents of an archive's `metadata.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Metadata {
-    /// The version of the format. Cloudify's managers write none.
+    /// The format version. Cloudify's snapshots do not have this field.
     pub(crate) conclave_snapshot: u32,
-    /// The version of the schema that the rows fit.
+    /// The database schema version of the rows.
     pub(crate) schema: i32,
     pub(crate) tables: Vec<Table>,
 }
 
-/// A table, with the columns in the order in which its rows have them.
+/// A table, with its columns in the order in which they appear in its rows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Table {
     pub(crate) name: String,
@@ -35,56 +36,56 @@ pub(crate) struct Table {
 }
 
 impl Metadata {
-    pub(crate) fn new(schema: i32, tables: &[TableShape]) -> Self {
-        let table = |shape: &TableShape| Table {
+    pub(crate) fn new(schema: i32, tables: &[TableSchema]) -> Self {
+        let table = |shape: &TableSchema| Table {
             name: shape.name.clone(),
             columns: shape.columns.clone(),
         };
         Self {
-            conclave_snapshot: FORMAT,
+            conclave_snapshot: FORMAT_VERSION,
             schema,
             tables: tables.iter().map(table).collect(),
         }
     }
 
-    /// Reads it, if this manager reads the rest too.
-    pub(crate) fn read(text: &[u8]) -> Result<Self, SnapshotError> {
-        let refused = |why: String| SnapshotError::Archive(why);
+    /// Parses the metadata and checks that this manager can read the snapshot's format.
+    pub(crate) fn parse(text: &[u8]) -> Result<Self, SnapshotError> {
+        let invalid = |reason: String| SnapshotError::Archive(reason);
         let value: serde_json::Value = serde_json::from_slice(text)
-            .map_err(|error| refused(format!("the snapshot is damaged: its {METADATA}: {error}")))?;
+            .map_err(|error| invalid(format!("the snapshot is damaged: its {METADATA_FILE}: {error}")))?;
         match value["conclave_snapshot"].as_u64() {
-            Some(version) if version > u64::from(FORMAT) => Err(refused(format!(
-                "Cannot restore a newer manager's snapshot on this manager: it has format {version}, and this manager reads {FORMAT}"
+            Some(version) if version > u64::from(FORMAT_VERSION) => Err(invalid(format!(
+                "Cannot restore a newer manager's snapshot on this manager: it has format {version}, and this manager reads {FORMAT_VERSION}"
             ))),
             Some(_) => {
-                let own: Self = serde_json::from_value(value)
-                    .map_err(|error| refused(format!("the snapshot is damaged: its {METADATA}: {error}")))?;
-                // Each is the name of a file.
-                let is_plain = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
-                match own.tables.iter().find(|table| !is_plain(&table.name)) {
-                    Some(table) => Err(refused(format!("{:?} is not a valid table name", table.name))),
-                    None => Ok(own),
+                let metadata: Self = serde_json::from_value(value)
+                    .map_err(|error| invalid(format!("the snapshot is damaged: its {METADATA_FILE}: {error}")))?;
+                // Table names are used as file names, so they must not contain path characters.
+                let is_safe_name = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+                match metadata.tables.iter().find(|table| !is_safe_name(&table.name)) {
+                    Some(table) => Err(invalid(format!("{:?} is not a valid table name", table.name))),
+                    None => Ok(metadata),
                 }
             }
-            None => Err(refused(format!(
-                "the file is not a snapshot: its {METADATA} has no version"
+            None => Err(invalid(format!(
+                "the file is not a snapshot: its {METADATA_FILE} has no version"
             ))),
         }
     }
 }
 
-/// Opens an archive, and sees that it may be a snapshot of any manager. Blocking.
+/// Opens an archive and checks that it looks like a snapshot from Conclave or Cloudify. This function blocks.
 pub(crate) fn open(archive: File) -> Result<ZipArchive<File>, SnapshotError> {
-    let refused = |why: String| SnapshotError::Archive(format!("the file is not a snapshot: {why}"));
-    let zip = ZipArchive::new(archive).map_err(|error| refused(error.to_string()))?;
-    match zip.index_for_name(METADATA) {
+    let invalid = |reason: String| SnapshotError::Archive(format!("the file is not a snapshot: {reason}"));
+    let zip = ZipArchive::new(archive).map_err(|error| invalid(error.to_string()))?;
+    match zip.index_for_name(METADATA_FILE) {
         Some(_) => Ok(zip),
-        None => Err(refused(format!("it has no {METADATA}"))),
+        None => Err(invalid(format!("it has no {METADATA_FILE}"))),
     }
 }
 
-/// How much an archive unfolds to, by its own words: entries and bytes. Blocking.
-pub(crate) fn measure(archive: File) -> Result<(usize, u64), SnapshotError> {
+/// Returns the number of entries and the uncompressed size that the archive declares. This function blocks.
+pub(crate) fn unpacked_size(archive: File) -> Result<(usize, u64), SnapshotError> {
     let mut zip = open(archive)?;
     let mut bytes = 0u64;
     for index in 0..zip.len() {
@@ -96,61 +97,62 @@ pub(crate) fn measure(archive: File) -> Result<(usize, u64), SnapshotError> {
     Ok((zip.len(), bytes))
 }
 
-/// An archive in the making, in a file without a name: nothing of it is left when this node stops. Blocking.
-pub(crate) struct Writer {
+/// Writes an archive to an anonymous temporary file, so that nothing is left behind if this node stops. Its methods
+/// block.
+pub(crate) struct ArchiveWriter {
     zip: ZipWriter<File>,
-    /// The same file, for its size.
+    /// A second handle to the same file, for reading its size.
     file: File,
 }
 
-fn broken(error: impl Into<std::io::Error>) -> SnapshotError {
+fn write_error(error: impl Into<std::io::Error>) -> SnapshotError {
     SnapshotError::System {
-        what: "write the snapshot".into(),
+        action: "write the snapshot".into(),
         source: error.into(),
     }
 }
 
-impl Writer {
+impl ArchiveWriter {
     pub(crate) fn new(work_dir: &Path) -> Result<Self, SnapshotError> {
-        let file = tempfile::tempfile_in(work_dir).map_err(broken)?;
+        let file = tempfile::tempfile_in(work_dir).map_err(write_error)?;
         Ok(Self {
-            file: file.try_clone().map_err(broken)?,
+            file: file.try_clone().map_err(write_error)?,
             zip: ZipWriter::new(file),
         })
     }
 
-    /// Begins a file; [`Self::write`] fills it. What `is_packed` is not packed again.
-    pub(crate) fn file(&mut self, name: &str, mode: u32, is_packed: bool) -> Result<(), SnapshotError> {
-        let method = if is_packed {
+    /// Starts a file entry, which [`Self::write`] then fills. Content that `is_compressed` is not compressed again.
+    pub(crate) fn file(&mut self, name: &str, mode: u32, is_compressed: bool) -> Result<(), SnapshotError> {
+        let method = if is_compressed {
             CompressionMethod::Stored
         } else {
             CompressionMethod::Deflated
         };
         let options = options(mode).compression_method(method).large_file(true);
-        self.zip.start_file(name, options).map_err(broken)
+        self.zip.start_file(name, options).map_err(write_error)
     }
 
     pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
-        self.zip.write_all(bytes).map_err(broken)
+        self.zip.write_all(bytes).map_err(write_error)
     }
 
-    pub(crate) fn folder(&mut self, name: &str, mode: u32) -> Result<(), SnapshotError> {
-        self.zip.add_directory(name, options(mode)).map_err(broken)
+    pub(crate) fn add_dir(&mut self, name: &str, mode: u32) -> Result<(), SnapshotError> {
+        self.zip.add_directory(name, options(mode)).map_err(write_error)
     }
 
-    pub(crate) fn link(&mut self, name: &str, target: &str) -> Result<(), SnapshotError> {
-        self.zip.add_symlink(name, target, options(0o777)).map_err(broken)
+    pub(crate) fn add_symlink(&mut self, name: &str, target: &str) -> Result<(), SnapshotError> {
+        self.zip.add_symlink(name, target, options(0o777)).map_err(write_error)
     }
 
-    /// How large it is by now.
+    /// Returns the current size of the archive.
     pub(crate) fn size(&self) -> Result<u64, SnapshotError> {
-        Ok(self.file.metadata().map_err(broken)?.len())
+        Ok(self.file.metadata().map_err(write_error)?.len())
     }
 
-    /// The whole archive, to be read from its beginning.
+    /// Completes the archive and returns the file, rewound to its start.
     pub(crate) fn finish(self) -> Result<File, SnapshotError> {
-        let mut file = self.zip.finish().map_err(broken)?;
-        file.rewind().map_err(broken)?;
+        let mut file = self.zip.finish().map_err(write_error)?;
+        file.rewind().map_err(write_error)?;
         Ok(file)
     }
 }
@@ -166,46 +168,46 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_newer_snapshot_is_refused_as_newer_and_a_foreign_one_as_foreign() {
-        let own = Metadata {
-            conclave_snapshot: FORMAT,
+    fn rejects_newer_foreign_and_malformed_metadata() {
+        let metadata = Metadata {
+            conclave_snapshot: FORMAT_VERSION,
             schema: 26,
             tables: vec![Table {
                 name: "tenants".into(),
                 columns: vec!["name".into()],
             }],
         };
-        let read = |value: serde_json::Value| Metadata::read(value.to_string().as_bytes());
-        assert_eq!(read(serde_json::to_value(&own).unwrap()).unwrap(), own);
-        let newer = read(json!({"conclave_snapshot": FORMAT + 1, "other": true})).unwrap_err();
+        let read = |value: serde_json::Value| Metadata::parse(value.to_string().as_bytes());
+        assert_eq!(read(serde_json::to_value(&metadata).unwrap()).unwrap(), metadata);
+        let newer = read(json!({"conclave_snapshot": FORMAT_VERSION + 1, "other": true})).unwrap_err();
         assert!(newer.to_string().contains("newer"), "{newer}");
         let foreign = read(json!({})).unwrap_err();
         assert!(foreign.to_string().contains("has no version"), "{foreign}");
-        assert!(read(json!({"conclave_snapshot": FORMAT})).is_err());
-        let leading_out =
-            json!({"conclave_snapshot": FORMAT, "schema": 26, "tables": [{"name": "../x", "columns": []}]});
-        assert!(read(leading_out).is_err());
+        assert!(read(json!({"conclave_snapshot": FORMAT_VERSION})).is_err());
+        let path_traversal =
+            json!({"conclave_snapshot": FORMAT_VERSION, "schema": 26, "tables": [{"name": "../x", "columns": []}]});
+        assert!(read(path_traversal).is_err());
     }
 
     #[test]
-    fn an_archive_is_read_as_it_was_written() {
+    fn archive_round_trips() {
         let dir = tempfile::tempdir().unwrap();
-        let mut writer = Writer::new(dir.path()).unwrap();
-        writer.file(METADATA, 0o600, false).unwrap();
+        let mut writer = ArchiveWriter::new(dir.path()).unwrap();
+        writer.file(METADATA_FILE, 0o600, false).unwrap();
         writer.write(b"{}").unwrap();
-        writer.folder("files/blueprints", 0o755).unwrap();
+        writer.add_dir("files/blueprints", 0o755).unwrap();
         writer.file("files/blueprints/a.sh", 0o755, true).unwrap();
         writer.write(b"true").unwrap();
-        writer.link("files/blueprints/b.sh", "a.sh").unwrap();
+        writer.add_symlink("files/blueprints/b.sh", "a.sh").unwrap();
         let mut archive = writer.finish().unwrap();
-        assert_eq!(measure(archive.try_clone().unwrap()).unwrap(), (4, 10));
-        let (packed, into) = (dir.path().join("s.zip"), dir.path().join("s"));
+        assert_eq!(unpacked_size(archive.try_clone().unwrap()).unwrap(), (4, 10));
+        let (zip_path, target_dir) = (dir.path().join("s.zip"), dir.path().join("s"));
         archive.rewind().unwrap();
-        std::io::copy(&mut archive, &mut File::create(&packed).unwrap()).unwrap();
-        conclave_archive::unpack(&packed, &into, &conclave_archive::Limits::default()).unwrap();
-        let linked = std::fs::read_to_string(into.join("files/blueprints/b.sh")).unwrap();
+        std::io::copy(&mut archive, &mut File::create(&zip_path).unwrap()).unwrap();
+        conclave_archive::unpack(&zip_path, &target_dir, &conclave_archive::Limits::default()).unwrap();
+        let linked = std::fs::read_to_string(target_dir.join("files/blueprints/b.sh")).unwrap();
         assert_eq!(linked, "true");
-        std::fs::write(&packed, "PK").unwrap();
-        assert!(measure(File::open(&packed).unwrap()).is_err());
+        std::fs::write(&zip_path, "PK").unwrap();
+        assert!(unpacked_size(File::open(&zip_path).unwrap()).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Makes the archive: one moment of the record, and the files that it names.
+//! Creates a snapshot archive from a consistent view of the database and the files that it refers to.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -6,140 +6,148 @@ use std::pin::pin;
 use std::time::Duration;
 
 use conclave_filesync::{Entry, FileSyncError, Listing};
-use conclave_store::{RecordReader, RecordedThing, SnapshotJob};
+use conclave_store::{DumpReader, FileOwner, SnapshotJob};
 use futures::TryStreamExt;
 
-use crate::archive::{FILES, METADATA, Metadata, RECORD, Writer};
-use crate::snapshots::{Inner, Wishes};
-use crate::{SnapshotError, place};
+use crate::archive::{ArchiveWriter, DATABASE_DIR, FILES_DIR, METADATA_FILE, Metadata};
+use crate::snapshots::{Inner, SnapshotContents};
+use crate::{SnapshotError, paths};
 
-/// After so many bytes it is looked at whether the disk takes more.
-const LOOK_BYTES: u64 = 64 << 20;
-/// How long this node may be behind with files that others have put.
-const BEHIND: Duration = Duration::from_secs(60);
-/// Only administrators have to do with it.
-const MODE: u32 = 0o600;
+/// Number of bytes written between two checks of the free disk space.
+const SPACE_CHECK_INTERVAL_BYTES: u64 = 64 << 20;
+/// Timeout for this node to catch up with files that other nodes have written.
+const FILE_SYNC_TIMEOUT: Duration = Duration::from_secs(60);
+/// File mode of the archive and its database entries. Only administrators need access.
+const FILE_MODE: u32 = 0o600;
 
-/// How much has been written since the disk was looked at.
-struct Filling<'i> {
+/// An archive writer that periodically checks the free disk space.
+struct SpaceCheckedWriter<'i> {
     inner: &'i Inner,
-    writer: Writer,
-    unseen: u64,
+    writer: ArchiveWriter,
+    unchecked_bytes: u64,
 }
 
-impl Filling<'_> {
+impl SpaceCheckedWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         self.writer.write(bytes)?;
-        self.unseen += bytes.len() as u64;
-        if self.unseen > LOOK_BYTES {
-            self.unseen = 0;
-            // It comes to the tree after this, and to the chunks.
-            self.inner.files.check_room(self.writer.size()?)?;
+        self.unchecked_bytes += bytes.len() as u64;
+        if self.unchecked_bytes > SPACE_CHECK_INTERVAL_BYTES {
+            self.unchecked_bytes = 0;
+            // The finished archive needs more space, because it is copied to the resource tree and the chunk store.
+            self.inner.files.check_file_space(self.writer.size()?)?;
         }
         Ok(())
     }
 }
 
 impl Inner {
-    /// Makes a snapshot and gives it to all nodes. It blocks.
+    /// Creates a snapshot and replicates it to all nodes. This function blocks.
     pub(crate) async fn create(&self, job: &SnapshotJob) -> Result<(), SnapshotError> {
-        let archive = self.collect(job).await?;
-        let path = place::archive(&job.snapshot);
-        // Whoever does not own the job any more replaces nothing that its next owner has put there.
-        let expected = place::present(&self.files, &path);
-        self.go_on(job).await?;
-        self.files.put_file(path, archive, MODE, None, expected).await?;
+        let archive = self.build_archive(job).await?;
+        let path = paths::archive_path(&job.snapshot);
+        // The version is read before the ownership check, so a manager that has lost the job cannot overwrite the next
+        // owner's archive.
+        let expected = paths::expect_current_version(&self.files, &path);
+        self.check_job_active(job).await?;
+        self.files.put_file(path, archive, FILE_MODE, None, expected).await?;
         Ok(())
     }
 
-    /// Whether this manager still owns the job, and somebody wants it.
-    async fn go_on(&self, job: &SnapshotJob) -> Result<(), SnapshotError> {
+    /// Fails if this manager no longer owns the job or if the job is being cancelled.
+    async fn check_job_active(&self, job: &SnapshotJob) -> Result<(), SnapshotError> {
         if self.store.snapshot_job_status(job).await?.is_cancelling() {
             return Err(SnapshotError::Cancelled);
         }
         Ok(())
     }
 
-    async fn collect(&self, job: &SnapshotJob) -> Result<File, SnapshotError> {
-        let wishes = Wishes::stored(&job.parameters);
-        let record = self.store.record_read().await?;
-        let found = self.find(&record).await?;
-        let mut filling = Filling {
+    async fn build_archive(&self, job: &SnapshotJob) -> Result<File, SnapshotError> {
+        let contents = SnapshotContents::from_parameters(&job.parameters);
+        let database = self.store.database_dump().await?;
+        let listings = self.list_files(&database).await?;
+        let mut output = SpaceCheckedWriter {
             inner: self,
-            writer: Writer::new(&self.work_dir)?,
-            unseen: 0,
+            writer: ArchiveWriter::new(&self.work_dir)?,
+            unchecked_bytes: 0,
         };
-        let tables = record.tables().await?;
-        let metadata = serde_json::to_vec_pretty(&Metadata::new(record.schema(), &tables)).unwrap_or_default();
-        filling.writer.file(METADATA, MODE, false)?;
-        filling.write(&metadata)?;
+        let tables = database.tables().await?;
+        let metadata = serde_json::to_vec_pretty(&Metadata::new(database.schema(), &tables)).unwrap_or_default();
+        output.writer.file(METADATA_FILE, FILE_MODE, false)?;
+        output.write(&metadata)?;
         for table in &tables {
-            self.go_on(job).await?;
-            filling.writer.file(&format!("{RECORD}/{}", table.name), MODE, false)?;
-            let mut rows = pin!(record.rows(table, &wishes.left_out()).await?);
-            while let Some(piece) = rows.try_next().await? {
-                filling.write(&piece)?;
+            self.check_job_active(job).await?;
+            output
+                .writer
+                .file(&format!("{DATABASE_DIR}/{}", table.name), FILE_MODE, false)?;
+            let mut rows = pin!(database.rows(table, &contents.excluded_event_types()).await?);
+            while let Some(chunk) = rows.try_next().await? {
+                output.write(&chunk)?;
             }
         }
-        drop(record);
+        drop(database);
         // This entry tells a restore that the snapshot includes working directories, even if there are none.
-        filling
+        output
             .writer
-            .folder(&format!("{FILES}/{}", conclave_workdirs::AREA), 0o755)?;
-        for listing in &found {
-            self.copy(&mut filling, listing).await?;
+            .add_dir(&format!("{FILES_DIR}/{}", conclave_workdirs::AREA), 0o755)?;
+        for listing in &listings {
+            self.add_entry(&mut output, listing).await?;
         }
-        filling.writer.finish()
+        output.writer.finish()
     }
 
-    /// The files of everything in the record, and those that belong to nothing in it. What is deleted after this can still be read.
-    async fn find(&self, record: &RecordReader) -> Result<Vec<Listing>, SnapshotError> {
-        let things = record.things().await?;
-        // They were put by any node before the record named them.
-        self.files.barrier(BEHIND).await?;
-        let mut found = Vec::new();
-        let folders = things.iter().flat_map(place::of);
-        for folder in folders.chain(place::OF_NOTHING.map(str::to_owned)) {
-            self.walk(&folder, &mut found);
+    /// Lists the files of all resources in the database, and the tenant and global resource files. Files that are
+    /// deleted after this call can still be read.
+    async fn list_files(&self, database: &DumpReader) -> Result<Vec<Listing>, SnapshotError> {
+        let resources = database.file_owners().await?;
+        // Any node may have written the files before the rows were committed, so this node must catch up first.
+        self.files.barrier(FILE_SYNC_TIMEOUT).await?;
+        let mut listings = Vec::new();
+        let dirs = resources.iter().flat_map(paths::resource_dirs);
+        for dir in dirs.chain(paths::UNOWNED_ROOTS.map(str::to_owned)) {
+            self.walk(&dir, &mut listings);
         }
-        // Files go after the record: what is still in it had all of them just now.
-        let now: HashSet<RecordedThing> = self.store.recorded_things().await?.into_iter().collect();
-        match things.into_iter().find(|thing| !now.contains(thing)) {
-            Some(gone) => Err(SnapshotError::Moving(format!("{} of {}", gone.id, gone.kind))),
-            None => Ok(found),
+        // Files are deleted after their rows, so a resource that is still in the database had all of its files during
+        // the walk.
+        let current: HashSet<FileOwner> = self.store.file_owners_list().await?.into_iter().collect();
+        match resources.into_iter().find(|resource| !current.contains(resource)) {
+            Some(deleted) => Err(SnapshotError::ConcurrentDeletion(format!(
+                "{} of {}",
+                deleted.id, deleted.kind
+            ))),
+            None => Ok(listings),
         }
     }
 
-    fn walk(&self, folder: &str, found: &mut Vec<Listing>) {
-        let mut open: Vec<Listing> = self.files.entry(folder).into_iter().collect();
-        while let Some(listing) = open.pop() {
+    fn walk(&self, dir: &str, listings: &mut Vec<Listing>) {
+        let mut stack: Vec<Listing> = self.files.entry(dir).into_iter().collect();
+        while let Some(listing) = stack.pop() {
             if listing.entry.is_directory() {
-                open.extend(self.files.list(listing.path.as_bytes()).unwrap_or_default());
+                stack.extend(self.files.list(listing.path.as_bytes()).unwrap_or_default());
             }
-            found.push(listing);
+            listings.push(listing);
         }
     }
 
-    async fn copy(&self, filling: &mut Filling<'_>, listing: &Listing) -> Result<(), SnapshotError> {
-        let text = |bytes: &[u8]| {
+    async fn add_entry(&self, output: &mut SpaceCheckedWriter<'_>, listing: &Listing) -> Result<(), SnapshotError> {
+        let to_utf8 = |bytes: &[u8]| {
             String::from_utf8(bytes.to_vec()).map_err(|_| {
-                let why = "its name or link target is not valid UTF-8, which snapshots require: rename it";
-                FileSyncError::Refused(listing.path.to_string(), why)
+                let reason = "its name or link target is not valid UTF-8, which snapshots require: rename it";
+                FileSyncError::Rejected(listing.path.to_string(), reason)
             })
         };
-        let name = format!("{FILES}/{}", text(listing.path.as_bytes())?);
+        let name = format!("{FILES_DIR}/{}", to_utf8(listing.path.as_bytes())?);
         match &listing.entry {
-            Entry::Directory { mode } => filling.writer.folder(&name, *mode),
-            Entry::Symlink { target } => filling.writer.link(&name, &text(target.as_bytes())?),
+            Entry::Directory { mode } => output.writer.add_dir(&name, *mode),
+            Entry::Symlink { target } => output.writer.add_symlink(&name, &to_utf8(target.as_bytes())?),
             Entry::File(file) => {
                 let reader = self.files.open_entry(&listing.path, file, listing.version).await?;
-                let is_packed = [".zip", ".gz", ".bz2", ".wgn", ".tgz"]
+                let is_compressed = [".zip", ".gz", ".bz2", ".wgn", ".tgz"]
                     .iter()
-                    .any(|end| name.ends_with(end));
-                filling.writer.file(&name, file.mode, is_packed)?;
-                let mut pieces = pin!(reader.read_all());
-                while let Some(piece) = pieces.try_next().await? {
-                    filling.write(&piece)?;
+                    .any(|extension| name.ends_with(extension));
+                output.writer.file(&name, file.mode, is_compressed)?;
+                let mut chunks = pin!(reader.read_all());
+                while let Some(chunk) = chunks.try_next().await? {
+                    output.write(&chunk)?;
                 }
                 Ok(())
             }

@@ -1,4 +1,4 @@
-//! What can go wrong.
+//! The error type for snapshots.
 
 use std::path::Path;
 
@@ -6,57 +6,56 @@ use conclave_archive::ArchiveError;
 use conclave_filesync::FileSyncError;
 use conclave_store::StoreError;
 
-/// Why a snapshot was not made, taken or restored.
+/// An error from creating, uploading or restoring a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// The archive is none that this manager reads; says why.
+    /// This manager cannot read the archive. The message gives the reason.
     #[error("{0}")]
     Archive(String),
-    /// What was to be copied was deleted at that moment.
+    /// A resource was deleted while the snapshot was being created.
     #[error("{0} was deleted while the snapshot was being created; try again")]
-    Moving(String),
-    /// A user has ended it.
+    ConcurrentDeletion(String),
+    /// A user cancelled the execution.
     #[error("it was cancelled")]
     Cancelled,
-    /// The record.
+    /// A database error.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Secrets cannot be sealed.
+    /// Secrets cannot be encrypted.
     #[error(transparent)]
     Secret(#[from] conclave_secrets::SecretError),
-    /// The resource files.
+    /// An error from the replicated resource files.
     #[error(transparent)]
     Files(#[from] FileSyncError),
-    /// This node's disk.
-    #[error("{what}: {source}")]
+    /// An I/O error on this node's disk.
+    #[error("{action}: {source}")]
     System {
-        /// What was tried.
-        what: String,
-        /// Its answer.
+        /// The action that failed.
+        action: String,
         source: std::io::Error,
     },
 }
 
 impl SnapshotError {
-    pub(crate) fn system(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Self {
-        let what = format!("{what} {}", path.display());
-        move |source| Self::System { what, source }
+    pub(crate) fn system(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Self {
+        let action = format!("{action} {}", path.display());
+        move |source| Self::System { action, source }
     }
 
-    /// Whether the same may succeed a little later, and cannot do harm.
-    pub(crate) fn is_passing(&self) -> bool {
+    /// Returns whether the error is transient, so that a retry may succeed and is safe.
+    pub(crate) fn is_transient(&self) -> bool {
         match self {
-            Self::Moving(_) => true,
+            Self::ConcurrentDeletion(_) => true,
             Self::Store(error) => error.is_unavailable() || matches!(error, StoreError::UnknownOutcome),
             Self::Files(error) => !matches!(
                 error,
-                FileSyncError::Refused(..) | FileSyncError::Path { .. } | FileSyncError::DiskFull { .. }
+                FileSyncError::Rejected(..) | FileSyncError::Path { .. } | FileSyncError::DiskFull { .. }
             ),
             Self::Archive(_) | Self::Secret(_) | Self::Cancelled | Self::System { .. } => false,
         }
     }
 
-    /// Whether another manager goes on with it.
+    /// Returns whether another manager has taken over the job.
     pub(crate) fn is_fenced(&self) -> bool {
         matches!(self, Self::Store(StoreError::Fenced(_)))
     }

@@ -1,18 +1,19 @@
-//! Snapshots of the manager: what its users have made, in one archive, and back (docs/snapshots.md).
+//! Creates and restores snapshots, which are archives of all user data on the manager (docs/snapshots.md).
 //!
-//! One is made of a single moment of the record, and of the files that the record names at that moment, while everybody goes on working. Restoring is
-//! whole or absent: the record changes in one transaction, and until the files have followed, which any manager sees to, nobody is let in.
+//! A snapshot contains the database at one point in time and the files that it refers to at that time. Users can keep
+//! working while it is created. A restore is atomic: the database is replaced in one transaction, and requests are
+//! rejected until the files are restored too, which any manager can complete.
 //!
-//! It knows nothing of HTTP, or of who may do what.
+//! This crate knows nothing about HTTP or permissions.
 
 mod archive;
 mod cloudify;
 mod create;
 mod error;
-mod place;
+mod paths;
 mod restore;
 mod snapshots;
 mod worker;
 
 pub use error::SnapshotError;
-pub use snapshots::{SnapshotOptions, Snapshots, Wishes};
+pub use snapshots::{SnapshotContents, SnapshotOptions, Snapshots};

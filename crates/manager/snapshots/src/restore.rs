@@ -1,7 +1,7 @@
-//! Restores a snapshot: the record first, in one transaction, then the files, in one change.
+//! Restores a snapshot: first the database in one transaction, then the files in one atomic change.
 //!
-//! Until the record has changed, whatever fails leaves everything as it was. From then on it only goes forward: the archive is on all nodes, so that any
-//! manager can put its files in place, and nobody is let in before that.
+//! A failure before the database commit changes nothing. After the commit, the restore can only roll forward. The
+//! archive is on all nodes, so any manager can restore the files, and requests are rejected until one has done so.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -13,35 +13,37 @@ use futures::{StreamExt, TryStreamExt};
 use tokio::io::AsyncWriteExt;
 use tokio_util::io::ReaderStream;
 
-use crate::archive::{self, FILES, METADATA, Metadata, RECORD};
+use crate::archive::{self, DATABASE_DIR, FILES_DIR, METADATA_FILE, Metadata};
 use crate::snapshots::Inner;
-use crate::{SnapshotError, cloudify, place};
+use crate::{SnapshotError, cloudify, paths};
 
-/// What COPY is given at once.
-const PIECE_BYTES: usize = 256 << 10;
+/// Size of the chunks that are sent to `COPY`.
+const COPY_CHUNK_BYTES: usize = 256 << 10;
 
 impl Inner {
-    /// Restores a snapshot, from where it was left. It blocks.
+    /// Restores a snapshot, or resumes an interrupted restore if the database `is_loaded`. This function blocks.
     pub(crate) async fn restore(&self, job: &SnapshotJob, is_loaded: bool) -> Result<(), SnapshotError> {
-        let work = tempfile::tempdir_in(&self.work_dir).map_err(SnapshotError::system("use", &self.work_dir))?;
-        let unpacked = self.unpack(&job.snapshot, work.path()).await?;
-        if cloudify::has_made(&unpacked)? {
-            return self.import(job, is_loaded, &unpacked, work.path()).await;
+        let work_dir = tempfile::tempdir_in(&self.work_dir).map_err(SnapshotError::system("use", &self.work_dir))?;
+        let unpacked = self.unpack(&job.snapshot, work_dir.path()).await?;
+        if cloudify::is_cloudify_snapshot(&unpacked)? {
+            return self
+                .import_from_cloudify(job, is_loaded, &unpacked, work_dir.path())
+                .await;
         }
         if !is_loaded {
-            self.load(job, &unpacked).await?;
+            self.load_database(job, &unpacked).await?;
         }
-        self.put_files(job, &unpacked.join(FILES)).await
+        self.restore_files(job, &unpacked.join(FILES_DIR)).await
     }
 
-    async fn import(
+    async fn import_from_cloudify(
         &self,
         job: &SnapshotJob,
         is_loaded: bool,
         unpacked: &Path,
-        work: &Path,
+        work_dir: &Path,
     ) -> Result<(), SnapshotError> {
-        let (files, objects) = (work.join(FILES), work.join(RECORD));
+        let (files, objects) = (work_dir.join(FILES_DIR), work_dir.join(DATABASE_DIR));
         let plugins = cloudify::arrange(unpacked, &files)?;
         if !is_loaded {
             let notes = cloudify::convert(unpacked, &plugins, &self.secrets, &objects).await?;
@@ -53,71 +55,73 @@ impl Inner {
                 .await
                 .map_err(SnapshotError::system("read", &objects))?;
             self.store
-                .record_import(job, ReaderStream::with_capacity(file, PIECE_BYTES).boxed(), &notes)
+                .database_import_cloudify(job, ReaderStream::with_capacity(file, COPY_CHUNK_BYTES).boxed(), &notes)
                 .await?;
         }
-        self.put_files(job, &files).await
+        self.restore_files(job, &files).await
     }
 
-    /// Unpacks the archive of a snapshot on this node: where it is then.
-    async fn unpack(&self, id: &str, work: &Path) -> Result<PathBuf, SnapshotError> {
-        let (packed, into) = (work.join("packed"), work.join("unpacked"));
-        let reader = self.files.open(place::archive(id)).await?;
-        self.files.check_room(reader.size())?;
-        let failed = || SnapshotError::system("write", &packed);
-        let mut file = tokio::fs::File::create(&packed).await.map_err(failed())?;
-        let mut pieces = pin!(reader.read_all());
-        while let Some(piece) = pieces.try_next().await? {
-            file.write_all(&piece).await.map_err(failed())?;
+    /// Unpacks a snapshot's archive on this node and returns the directory with its contents.
+    async fn unpack(&self, id: &str, work_dir: &Path) -> Result<PathBuf, SnapshotError> {
+        let (zip_path, target_dir) = (work_dir.join("packed"), work_dir.join("unpacked"));
+        let reader = self.files.open(paths::archive_path(id)).await?;
+        self.files.check_file_space(reader.size())?;
+        let write_error = || SnapshotError::system("write", &zip_path);
+        let mut file = tokio::fs::File::create(&zip_path).await.map_err(write_error())?;
+        let mut chunks = pin!(reader.read_all());
+        while let Some(chunk) = chunks.try_next().await? {
+            file.write_all(&chunk).await.map_err(write_error())?;
         }
-        file.flush().await.map_err(failed())?;
-        let (entries, bytes) = archive::measure(std::fs::File::open(&packed).map_err(failed())?)?;
-        // Once as they are unpacked, and once more as chunks and in the tree.
-        self.files.check_upload(bytes)?;
+        file.flush().await.map_err(write_error())?;
+        let (entries, bytes) = archive::unpacked_size(std::fs::File::open(&zip_path).map_err(write_error())?)?;
+        // The files need space once when they are unpacked, and again in the chunk store and the resource tree.
+        self.files.check_upload_space(bytes)?;
         let limits = Limits {
             entries,
             bytes,
             ..Limits::default()
         };
-        unpack(&packed, &into, &limits)?;
-        std::fs::remove_file(&packed).map_err(failed())?;
-        Ok(into)
+        unpack(&zip_path, &target_dir, &limits)?;
+        std::fs::remove_file(&zip_path).map_err(write_error())?;
+        Ok(target_dir)
     }
 
-    async fn load(&self, job: &SnapshotJob, unpacked: &Path) -> Result<(), SnapshotError> {
-        let metadata = unpacked.join(METADATA);
+    async fn load_database(&self, job: &SnapshotJob, unpacked: &Path) -> Result<(), SnapshotError> {
+        let metadata = unpacked.join(METADATA_FILE);
         let text = std::fs::read(&metadata).map_err(SnapshotError::system("read", &metadata))?;
-        let metadata = Metadata::read(&text)?;
-        let mut copy = Vec::new();
+        let metadata = Metadata::parse(&text)?;
+        let mut tables = Vec::new();
         for table in metadata.tables {
-            let path = unpacked.join(RECORD).join(&table.name);
+            let path = unpacked.join(DATABASE_DIR).join(&table.name);
             let file = tokio::fs::File::open(&path).await.map_err(|error| {
                 SnapshotError::Archive(format!("the snapshot is damaged: the rows of {}: {error}", table.name))
             })?;
-            copy.push(TableRows {
+            tables.push(TableRows {
                 name: table.name,
                 columns: table.columns,
-                rows: ReaderStream::with_capacity(file, PIECE_BYTES).boxed(),
+                rows: ReaderStream::with_capacity(file, COPY_CHUNK_BYTES).boxed(),
             });
         }
-        Ok(self.store.record_replace(job, metadata.schema, copy).await?)
+        Ok(self.store.database_restore(job, metadata.schema, tables).await?)
     }
 
-    /// Makes the resource files those of the snapshot. A repetition changes nothing.
-    async fn put_files(&self, job: &SnapshotJob, from: &Path) -> Result<(), SnapshotError> {
+    /// Replaces the resource files with those of the snapshot. This is idempotent.
+    async fn restore_files(&self, job: &SnapshotJob, from: &Path) -> Result<(), SnapshotError> {
         let tree = |root: &str| -> Result<(Vec<u8>, PathBuf, Expected), SnapshotError> {
-            let folder = from.join(root);
-            std::fs::create_dir_all(&folder).map_err(SnapshotError::system("make", &folder))?;
-            Ok((root.into(), folder, place::present(&self.files, root)))
+            let dir = from.join(root);
+            std::fs::create_dir_all(&dir).map_err(SnapshotError::system("create", &dir))?;
+            Ok((root.into(), dir, paths::expect_current_version(&self.files, root)))
         };
-        // Snapshots of earlier releases have no working directories, and must not delete the present ones.
+        // Snapshots from earlier releases have no working directories, and restoring one must not delete the existing
+        // ones.
         let is_included = |root: &&str| *root != conclave_workdirs::AREA || from.join(root).exists();
-        let trees = place::ROOTS
+        let trees = paths::ROOTS
             .into_iter()
             .filter(is_included)
             .map(tree)
             .collect::<Result<Vec<_>, _>>()?;
-        // In this order: whoever does not own the job any more replaces nothing that has come since its next owner has done it.
+        // The versions are read before this ownership check, so a manager that has lost the job cannot overwrite
+        // changes made after the next owner finished it.
         self.store.snapshot_job_status(job).await?;
         self.files.put_trees(trees).await?;
         Ok(())

@@ -1,4 +1,4 @@
-//! The handle: what others ask of snapshots.
+//! The `Snapshots` handle, which is the public API of this crate.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -7,124 +7,129 @@ use std::time::Duration;
 use conclave_filesync::{Expected, FileReader, FileSync, FileSyncError};
 use conclave_runtime::{Tasks, compute};
 use conclave_secrets::Secrets;
-use conclave_store::{NewSnapshot, NewSnapshotJob, Own, Store, StoreError};
+use conclave_store::{NewSnapshot, NewSnapshotJob, Store, StoreError, WritableResource};
 use conclave_types::ExecutionId;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
 use uuid::Uuid;
 
-use crate::{SnapshotError, archive, place};
+use crate::{SnapshotError, archive, paths};
 
-/// How long somebody waits for an archive that this node does not know yet.
-const BEHIND: Duration = Duration::from_secs(10);
+/// Maximum time to wait for an archive that has not been replicated to this node yet.
+const FILE_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What snapshots need.
+/// Configuration and dependencies of the snapshot service.
 pub struct SnapshotOptions {
     /// This manager's name.
-    pub me: String,
-    /// The record.
+    pub node_name: String,
     pub store: Store,
-    /// The resource files.
+    /// The replicated resource files.
     pub files: FileSync,
-    /// Looks whether restored secrets can be opened.
+    /// The secrets service, which checks whether restored secrets can be decrypted.
     pub secrets: Secrets,
-    /// Where archives are packed and unpacked.
+    /// The directory in which archives are built and unpacked.
     pub work_dir: PathBuf,
-    /// Names of the managers that are alive, this one among them.
+    /// Names of the live managers, including this one.
     pub live: watch::Receiver<Vec<String>>,
 }
 
-/// What a snapshot is to have besides what it always has.
+/// The optional contents of a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Wishes {
-    /// Lines of logs.
+pub struct SnapshotContents {
+    /// Whether to include execution logs.
     pub logs: bool,
-    /// Events.
+    /// Whether to include events.
     pub events: bool,
 }
 
-impl Wishes {
-    pub(crate) fn stored(parameters: &Value) -> Self {
-        let wanted = |name: &str| parameters[name].as_bool().unwrap_or(true);
+impl SnapshotContents {
+    pub(crate) fn from_parameters(parameters: &Value) -> Self {
+        let is_included = |name: &str| parameters[name].as_bool().unwrap_or(true);
         Self {
-            logs: wanted("include_logs"),
-            events: wanted("include_events"),
+            logs: is_included("include_logs"),
+            events: is_included("include_events"),
         }
     }
 
-    /// The types of events that it does not have.
-    pub(crate) fn left_out(self) -> Vec<&'static str> {
+    /// Returns the event types that the snapshot excludes.
+    pub(crate) fn excluded_event_types(self) -> Vec<&'static str> {
         let types = [("cloudify_log", self.logs), ("cloudify_event", self.events)];
-        let out = types.into_iter().filter(|(_, wanted)| !wanted);
-        out.map(|(name, _)| name).collect()
+        let excluded = types.into_iter().filter(|(_, is_included)| !is_included);
+        excluded.map(|(name, _)| name).collect()
     }
 }
 
-/// Snapshots on this node. Cheap to clone.
+/// This node's snapshot service. Cheap to clone.
 #[derive(Clone)]
 pub struct Snapshots {
     pub(crate) inner: Arc<Inner>,
 }
 
 pub(crate) struct Inner {
-    pub(crate) me: String,
+    pub(crate) node_name: String,
     pub(crate) store: Store,
     pub(crate) files: FileSync,
     pub(crate) secrets: Secrets,
     pub(crate) work_dir: PathBuf,
     pub(crate) live: watch::Receiver<Vec<String>>,
-    /// Something is to be done.
-    pub(crate) news: Notify,
+    /// Wakes the worker when a job has been created.
+    pub(crate) job_created: Notify,
 }
 
 impl Snapshots {
-    /// Starts looking for snapshots to make or restore.
+    /// Starts the worker that polls for snapshots to create or restore.
     pub fn start(options: SnapshotOptions, tasks: &Tasks) -> Self {
         let snapshots = Self {
             inner: Arc::new(Inner {
-                me: options.me,
+                node_name: options.node_name,
                 store: options.store,
                 files: options.files,
                 secrets: options.secrets,
                 work_dir: options.work_dir,
                 live: options.live,
-                news: Notify::new(),
+                job_created: Notify::new(),
             }),
         };
-        tasks.spawn("snapshots", Arc::clone(&snapshots.inner).work(tasks.shutdown()));
+        tasks.spawn("snapshots", Arc::clone(&snapshots.inner).run_worker(tasks.shutdown()));
         snapshots
     }
 
-    /// Orders a snapshot. The execution that makes it; `creator` is the user's row.
+    /// Queues the creation of a snapshot and returns the ID of its execution. `creator` is the user's row ID.
     ///
     /// # Errors
-    /// When the id is taken.
-    pub async fn create(&self, new: &NewSnapshot, creator: i32, wishes: Wishes) -> Result<ExecutionId, SnapshotError> {
-        let parameters = json!({"snapshot_id": new.id, "include_logs": wishes.logs, "include_events": wishes.events});
-        let job = order(creator, parameters);
+    /// Fails if the snapshot ID is already in use.
+    pub async fn create(
+        &self,
+        new: &NewSnapshot,
+        creator: i32,
+        contents: SnapshotContents,
+    ) -> Result<ExecutionId, SnapshotError> {
+        let parameters =
+            json!({"snapshot_id": new.id, "include_logs": contents.logs, "include_events": contents.events});
+        let job = new_job(creator, parameters);
         self.inner.store.snapshot_create(new, Some(&job)).await?;
-        self.inner.news.notify_one();
+        self.inner.job_created.notify_one();
         Ok(job.execution)
     }
 
-    /// Takes an archive that lies in a file.
+    /// Stores an uploaded archive as a snapshot.
     ///
     /// # Errors
-    /// When the id is taken, or the file is no snapshot.
-    pub async fn take(&self, new: &NewSnapshot, packed: &Path) -> Result<(), SnapshotError> {
-        let open = || std::fs::File::open(packed).map_err(SnapshotError::system("read", packed));
-        let (looked_at, archive) = (open()?, open()?);
-        let is_snapshot = compute(move || archive::open(looked_at).map(drop)).await;
-        is_snapshot.map_err(|failed| SnapshotError::Archive(failed.to_string()))??;
+    /// Fails if the snapshot ID is already in use or the file is not a snapshot.
+    pub async fn upload(&self, new: &NewSnapshot, zip_path: &Path) -> Result<(), SnapshotError> {
+        let open = || std::fs::File::open(zip_path).map_err(SnapshotError::system("read", zip_path));
+        let (to_check, archive) = (open()?, open()?);
+        let is_snapshot = compute(move || archive::open(to_check).map(drop)).await;
+        is_snapshot.map_err(|task_error| SnapshotError::Archive(task_error.to_string()))??;
         if self.inner.store.snapshot_exists(&new.id).await? {
             return Err(StoreError::Conflict(format!("Snapshot with id={} already exists", new.id)).into());
         }
-        let path = place::archive(&new.id);
-        let expected = place::present(&self.inner.files, &path);
+        let path = paths::archive_path(&new.id);
+        let expected = paths::expect_current_version(&self.inner.files, &path);
         let version = self.inner.files.put_file(&path, archive, 0o600, None, expected).await?;
         let stored = self.inner.store.snapshot_create(new, None).await;
         if let Err(StoreError::Conflict(_)) = &stored {
-            // Somebody was faster, who may have put another one there by now.
+            // A concurrent upload won and may have replaced the archive, so only this upload's version is removed.
             let ours = Expected::Version(version);
             if let Err(error) = self.inner.files.remove_if(&path, ours).await {
                 tracing::debug!(snapshot = new.id, %error, "failed to remove an unused snapshot archive");
@@ -136,13 +141,13 @@ impl Snapshots {
     /// Opens the archive of a snapshot.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if the archive does not exist.
     pub async fn open(&self, id: &str) -> Result<FileReader, SnapshotError> {
-        let (files, path) = (&self.inner.files, place::archive(id));
+        let (files, path) = (&self.inner.files, paths::archive_path(id));
         match files.open(&path).await {
-            // Another node has just put it there.
-            Err(FileSyncError::NotFound(_)) => files.barrier(BEHIND).await?,
-            found => return Ok(found?),
+            // Another node may have just written the archive, so this node catches up and retries.
+            Err(FileSyncError::NotFound(_)) => files.barrier(FILE_SYNC_TIMEOUT).await?,
+            result => return Ok(result?),
         }
         Ok(files.open(&path).await?)
     }
@@ -150,29 +155,29 @@ impl Snapshots {
     /// Deletes a snapshot.
     ///
     /// # Errors
-    /// While it is made or restored.
-    pub async fn delete(&self, own: &Own) -> Result<(), SnapshotError> {
+    /// Fails while the snapshot is being created or restored.
+    pub async fn delete(&self, own: &WritableResource) -> Result<(), SnapshotError> {
         self.inner.store.snapshot_delete(own).await?;
-        if let Err(error) = self.inner.files.remove(place::folder(own.id())).await {
-            // The next snapshot of this id takes its place.
+        if let Err(error) = self.inner.files.remove(paths::snapshot_dir(own.id())).await {
+            // The next snapshot with this ID overwrites the leftover archive.
             tracing::warn!(snapshot = own.id(), %error, "failed to remove the archive of a deleted snapshot");
         }
         Ok(())
     }
 
-    /// Orders that a snapshot is restored: the execution that does it. `creator` is the user's row.
+    /// Queues the restore of a snapshot and returns the ID of its execution. `creator` is the user's row ID.
     ///
     /// # Errors
-    /// When it cannot be restored now; says why.
+    /// Fails if the snapshot cannot be restored now. The error gives the reason.
     pub async fn restore(&self, id: &str, force: bool, creator: i32) -> Result<ExecutionId, SnapshotError> {
-        let job = order(creator, json!({"snapshot_id": id, "force": force}));
+        let job = new_job(creator, json!({"snapshot_id": id, "force": force}));
         self.inner.store.snapshot_restore(id, force, &job).await?;
-        self.inner.news.notify_one();
+        self.inner.job_created.notify_one();
         Ok(job.execution)
     }
 }
 
-fn order(creator: i32, parameters: Value) -> NewSnapshotJob {
+fn new_job(creator: i32, parameters: Value) -> NewSnapshotJob {
     NewSnapshotJob {
         execution: ExecutionId(Uuid::now_v7()),
         creator,

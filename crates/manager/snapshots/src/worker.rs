@@ -1,11 +1,12 @@
-//! Finds what is to be done with snapshots, and does one thing at a time.
+//! The background worker that claims snapshot jobs and runs them one at a time.
 //!
-//! Any manager may; the claim in the record, with its epoch, makes it one. What a manager that died has left is begun anew by another.
+//! Any manager may run a job. The claim in the database, with its epoch, ensures that only one does. If that manager
+//! fails, another one restarts the job.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_runtime::{Backoff, Shutdown, aside, clock};
+use conclave_runtime::{Backoff, Shutdown, clock, spawn_blocking_future};
 use conclave_store::{SnapshotJob, SnapshotTask, StoreError};
 use conclave_types::{EventKind, EventRecord, ExecutionStatus};
 use uuid::Uuid;
@@ -13,20 +14,20 @@ use uuid::Uuid;
 use crate::SnapshotError;
 use crate::snapshots::Inner;
 
-/// Catches what was ordered on another node that is gone.
-const POLL: Duration = Duration::from_secs(5);
-/// What may pass is tried so often.
-const TRIES: u32 = 10;
+/// Interval between polls for jobs. Polling picks up jobs that were created on a node that has since failed.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of attempts for transient errors.
+const MAX_ATTEMPTS: u32 = 10;
 
 impl Inner {
-    pub(crate) async fn work(self: Arc<Self>, shutdown: Shutdown) {
+    pub(crate) async fn run_worker(self: Arc<Self>, shutdown: Shutdown) {
         while !shutdown.is_requested() {
             match shutdown.run_until(self.claim()).await {
                 None => return,
                 Some(Ok(Some(job))) => {
                     let (inner, stop) = (Arc::clone(&self), shutdown.clone());
-                    // It packs and unpacks, and waits in between.
-                    let done = aside(async move { stop.run_until(inner.carry_out(&job)).await }).await;
+                    // The job mixes blocking compression work with async I/O, so it runs on the blocking pool.
+                    let done = spawn_blocking_future(async move { stop.run_until(inner.run_job(&job)).await }).await;
                     if done.is_ok() {
                         continue;
                     }
@@ -36,8 +37,8 @@ impl Inner {
             }
             tokio::select! {
                 () = shutdown.requested() => return,
-                () = self.news.notified() => {}
-                () = tokio::time::sleep(POLL) => {}
+                () = self.job_created.notified() => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         }
     }
@@ -45,24 +46,24 @@ impl Inner {
     async fn claim(&self) -> Result<Option<SnapshotJob>, StoreError> {
         let others: Vec<String> = {
             let live = self.live.borrow();
-            if !live.contains(&self.me) {
-                // This node is cut off, or not sure of it.
+            if !live.contains(&self.node_name) {
+                // This node is partitioned from the cluster, or does not know whether it is.
                 return Ok(None);
             }
-            live.iter().filter(|name| **name != self.me).cloned().collect()
+            live.iter().filter(|name| **name != self.node_name).cloned().collect()
         };
-        self.store.snapshot_job_claim(&self.me, &others).await
+        self.store.snapshot_job_claim(&self.node_name, &others).await
     }
 
-    async fn carry_out(&self, job: &SnapshotJob) {
-        let begin = self.event(
+    async fn run_job(&self, job: &SnapshotJob) {
+        let start_event = self.event(
             job,
             "workflow_started",
             format!("Starting '{}' workflow execution", job.task.workflow()),
         );
-        tracing::info!(execution = %job.execution, snapshot = job.snapshot, workflow = job.task.workflow(), "begun");
+        tracing::info!(execution = %job.execution, snapshot = job.snapshot, workflow = job.task.workflow(), "snapshot execution started");
         let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
-        let mut tries = 0;
+        let mut attempts = 0;
         let outcome = loop {
             let Err(error) = self.attempt(job).await else {
                 break Ok(());
@@ -71,15 +72,15 @@ impl Inner {
                 tracing::info!(execution = %job.execution, "another manager will continue the snapshot execution");
                 return;
             }
-            tries += 1;
-            let may_pass = error.is_passing() && tries < TRIES;
-            if !may_pass && !self.has_to_go_on(job).await {
+            attempts += 1;
+            let should_retry = error.is_transient() && attempts < MAX_ATTEMPTS;
+            if !should_retry && !self.must_roll_forward(job).await {
                 break Err(error);
             }
             tracing::warn!(execution = %job.execution, %error, "a snapshot step failed; retrying");
             tokio::time::sleep(backoff.next_delay()).await;
         };
-        self.end(job, begin, outcome).await;
+        self.finish_job(job, start_event, outcome).await;
     }
 
     async fn attempt(&self, job: &SnapshotJob) -> Result<(), SnapshotError> {
@@ -89,12 +90,13 @@ impl Inner {
         }
     }
 
-    /// Whether there is no way back: the record is that of the snapshot, or may be.
-    async fn has_to_go_on(&self, job: &SnapshotJob) -> bool {
+    /// Returns whether a restore must roll forward because the database has been, or may have been, replaced by the
+    /// snapshot.
+    async fn must_roll_forward(&self, job: &SnapshotJob) -> bool {
         job.task == SnapshotTask::Restore && self.store.snapshot_is_loaded(job).await.unwrap_or(true)
     }
 
-    async fn end(&self, job: &SnapshotJob, begin: EventRecord, outcome: Result<(), SnapshotError>) {
+    async fn finish_job(&self, job: &SnapshotJob, start_event: EventRecord, outcome: Result<(), SnapshotError>) {
         let workflow = job.task.workflow();
         let (status, kind, how) = match &outcome {
             Ok(()) => (
@@ -105,19 +107,19 @@ impl Inner {
             Err(SnapshotError::Cancelled) => (ExecutionStatus::Cancelled, "workflow_cancelled", "cancelled".to_owned()),
             Err(error) => (ExecutionStatus::Failed, "workflow_failed", format!("failed: {error}")),
         };
-        let mut events = vec![begin];
+        let mut events = vec![start_event];
         if outcome.is_ok() && job.task == SnapshotTask::Restore {
-            let text = self.look_at_secrets().await;
+            let text = self.check_secrets().await;
             events.extend(text.map(|text| self.event(job, "workflow_stage", text)));
         }
         events.push(self.event(job, kind, format!("'{workflow}' workflow execution {how}")));
         let error = outcome.err().map(|error| error.to_string());
-        tracing::info!(execution = %job.execution, snapshot = job.snapshot, workflow, how, "ended");
+        tracing::info!(execution = %job.execution, snapshot = job.snapshot, workflow, how, "snapshot execution finished");
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
         loop {
             let ended = self.store.snapshot_job_end(job, status, error.as_deref(), &events);
             match ended.await {
-                // Another one owns it by now, and ends it.
+                // If the job is fenced, another manager owns it now and finishes it.
                 Ok(()) | Err(StoreError::Fenced(_)) => return,
                 Err(error) => tracing::debug!(%error, "failed to record the end of an execution; retrying"),
             }
@@ -125,10 +127,10 @@ impl Inner {
         }
     }
 
-    /// What to say of restored secrets that no key of this cluster opens.
-    async fn look_at_secrets(&self) -> Option<String> {
-        // It seals anew what older keys of this cluster open, and counts the rest.
-        if let Err(error) = self.secrets.settle().await {
+    /// Returns a warning if restored secrets cannot be decrypted with any of this cluster's keys.
+    async fn check_secrets(&self) -> Option<String> {
+        // This re-encrypts the secrets that use older keys of this cluster, and counts those that cannot be decrypted.
+        if let Err(error) = self.secrets.run_key_rotation().await {
             return Some(format!("Failed to check whether all secrets can be decrypted: {error}"));
         }
         let unreadable = self.secrets.rotation().unreadable;
@@ -146,7 +148,7 @@ impl Inner {
         };
         EventRecord {
             message,
-            manager_name: Some(self.me.clone()),
+            manager_name: Some(self.node_name.clone()),
             ..EventRecord::new(Uuid::now_v7(), job.execution, kind, clock::now())
         }
     }

@@ -1,21 +1,21 @@
-//! Passwords and secrets, from Cloudify's keys to this cluster's.
+//! Converts passwords and secrets from Cloudify's keys to this cluster's keys.
 
 use std::path::Path;
 
 use conclave_secrets::{Passphrase, Secrets};
-use conclave_store::{SealedKind, SealedPlace};
+use conclave_store::{EncryptedValueKind, EncryptedValueLocation};
 use serde_json::Value;
 
-use super::{damaged, json};
+use super::{damaged, read_json};
 use crate::SnapshotError;
 
-const SECURITY: &str = "rest-security.conf";
-/// Before 4.4.
-const SALT: &str = "hash_salt.json";
-/// What every Fernet token begins with.
-const TOKEN: &str = "gAAAAA";
+const SECURITY_FILE: &str = "rest-security.conf";
+/// The file that holds the password salt before Cloudify 4.4.
+const SALT_FILE: &str = "hash_salt.json";
+/// The prefix of every Fernet token.
+const FERNET_PREFIX: &str = "gAAAAA";
 
-/// As far as the snapshot has them.
+/// Cloudify's password salt and encryption key, if the snapshot includes them.
 pub(super) struct Keys {
     salt: Option<String>,
     encryption: Option<Passphrase>,
@@ -26,18 +26,22 @@ impl Keys {
         let read = |name| {
             Some(unpacked.join(name))
                 .filter(|file| file.exists())
-                .map_or(Ok(Value::Null), |file| json(&file))
+                .map_or(Ok(Value::Null), |file| read_json(&file))
         };
-        let (security, salt) = (read(SECURITY)?, read(SALT)?);
-        let key = |text| Passphrase::of_key(text).ok_or_else(|| damaged(SECURITY, "encryption_key is not a valid key"));
+        let (security, salt) = (read(SECURITY_FILE)?, read(SALT_FILE)?);
+        let key = |text| {
+            Passphrase::from_cloudify_key(text)
+                .ok_or_else(|| damaged(SECURITY_FILE, "encryption_key is not a valid key"))
+        };
         Ok(Self {
             salt: security["hash_salt"].as_str().or(salt.as_str()).map(str::to_owned),
             encryption: security["encryption_key"].as_str().map(key).transpose()?,
         })
     }
 
-    /// As it is stored. Without the salt no password fits.
-    pub(super) fn password(&self, user: &Value) -> String {
+    /// Returns a user's password hash in the form that is stored. Without the salt it is empty, so that no password
+    /// matches.
+    pub(super) fn password_hash(&self, user: &Value) -> String {
         let hash = user["password"].as_str().or(user["password_hash"].as_str());
         self.salt
             .as_ref()
@@ -46,7 +50,7 @@ impl Keys {
             .unwrap_or_default()
     }
 
-    pub(super) fn advice(&self) -> &'static str {
+    pub(super) fn password_note(&self) -> &'static str {
         match self.salt {
             Some(_) => {
                 "The first administrator keeps the password of this cluster; other users keep their own passwords"
@@ -58,37 +62,47 @@ impl Keys {
         }
     }
 
-    /// Replaces what is secret in a secret or a provider by sealed texts, as PostgreSQL reads bytes.
-    pub(super) async fn reseal(&self, kind: &str, object: &mut Value, secrets: &Secrets) -> Result<(), SnapshotError> {
+    /// Re-encrypts the sensitive fields of a secret or secrets provider with this cluster's key. The results are in
+    /// PostgreSQL's hex format for `bytea`.
+    pub(super) async fn reencrypt(
+        &self,
+        kind: &str,
+        object: &mut Value,
+        secrets: &Secrets,
+    ) -> Result<(), SnapshotError> {
         let text = |field: &str| object[field].as_str().map(str::to_owned);
         let (tenant, name) = (
             text("tenant_name").unwrap_or_default(),
             ["key", "name", "id"].into_iter().find_map(text).unwrap_or_default(),
         );
-        for (field, sealed) in [
-            ("value", SealedKind::Value),
-            ("provider_options", SealedKind::ProviderOptions),
-            ("connection_parameters", SealedKind::ProviderConnection),
+        for (field, field_kind) in [
+            ("value", EncryptedValueKind::Value),
+            ("provider_options", EncryptedValueKind::ProviderOptions),
+            ("connection_parameters", EncryptedValueKind::ProviderConnection),
         ] {
-            let plain = match (object[field].take(), &self.encryption) {
+            let plaintext = match (object[field].take(), &self.encryption) {
                 (Value::Null, _) => continue,
-                (Value::String(token), Some(key)) if token.starts_with(TOKEN) => {
+                (Value::String(token), Some(key)) if token.starts_with(FERNET_PREFIX) => {
                     key.decrypt(&token).ok_or_else(|| {
                         damaged(
                             format!("{kind}, {name}"),
-                            format!("the key in {SECURITY} cannot decrypt it"),
+                            format!("the key in {SECURITY_FILE} cannot decrypt it"),
                         )
                     })?
                 }
                 (Value::String(text), _) => text,
                 (other, _) => other.to_string(),
             };
-            let place = SealedPlace {
-                kind: sealed,
+            let associated_data = EncryptedValueLocation {
+                kind: field_kind,
                 tenant: tenant.clone(),
                 name: name.clone(),
             };
-            object[field] = format!("\\x{}", hex::encode(secrets.seal(&place, &plain).await?)).into();
+            object[field] = format!(
+                "\\x{}",
+                hex::encode(secrets.encrypt(&associated_data, &plaintext).await?)
+            )
+            .into();
         }
         object["id"] = name.into();
         Ok(())

@@ -1,4 +1,5 @@
-//! The format of 4.x to 7.0: what `pg_dump` writes of Cloudify's tables. Its rows are read; its statements are not.
+//! Reads the snapshot format of Cloudify 4.x to 7.0, which is `pg_dump` output. Only the rows are read; the SQL
+//! statements are ignored.
 
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader};
@@ -6,11 +7,12 @@ use std::path::Path;
 
 use serde_json::{Map, Value};
 
-use super::{DUMP, LEFT_OUT, Sink, damaged, pickle};
+use super::{DUMP_FILE, SKIPPED_KINDS, Sink, damaged, pickle};
 use crate::SnapshotError;
 
-/// A column that holds the number of a row, that row's table, and the field that gets its name.
-const LINKS: [(&str, &str, &str); 25] = [
+/// The foreign keys: the column that holds a row ID, the table that it refers to, and the field that receives the
+/// referenced row's name.
+const FOREIGN_KEYS: [(&str, &str, &str); 25] = [
     ("_tenant_id", "tenants", "tenant_name"),
     ("tenant_id", "tenants", "tenant_name"),
     ("_creator_id", "users", "created_by"),
@@ -49,32 +51,32 @@ const LINKS: [(&str, &str, &str); 25] = [
     ("deployment_groups_labels._labeled_model_fk", "deployment_groups", "of"),
     ("_upload_execution_fk", "executions", "upload_execution_id"),
 ];
-/// No dump has their table. They are numbered in this order, from 1 on.
+/// Cloudify's roles, whose table is not in any dump. They are numbered in this order, starting at 1.
 const ROLES: [&str; 6] = ["sys_admin", "manager", "user", "operations", "viewer", "default"];
-/// Columns that hold a pickle, or from some version on JSON.
-const STRUCTURED: &str = "blueprint_labels capabilities default_inputs error_causes excluded_wheels execution_arguments external_source external_target \
+/// The columns that hold a pickle or, in later versions, JSON.
+const STRUCTURED_COLUMNS: &str = "blueprint_labels capabilities default_inputs error_causes excluded_wheels execution_arguments external_source external_target \
     groups inputs labels operations outputs parameters plan plugins plugins_to_install policy_triggers policy_types properties relationships \
     resource_tags rule runtime_properties scaling_groups schema supported_platform supported_py_versions system_properties \
     target_deployment_func type_hierarchy wheels workflows";
-/// What a row has of the row that it belongs to, unless it says so itself.
-const INHERITED: [&str; 3] = ["tenant_name", "created_by", "deployment_id"];
+/// The fields that a row inherits from the rows that it refers to, unless it has its own value.
+const INHERITED_FIELDS: [&str; 3] = ["tenant_name", "created_by", "deployment_id"];
 
 type Row = Map<String, Value>;
 
-/// Of the rows that others refer to: their names and their own references, by table and number.
+/// The names and foreign keys of the rows that other rows refer to, by table and row ID.
 #[derive(Default)]
-struct Names(HashMap<(&'static str, String), Row>);
+struct ReferencedRows(HashMap<(&'static str, String), Row>);
 
 pub(super) fn read(dump: &Path, sink: Sink<'_>) -> Result<(), SnapshotError> {
-    let mut names = Names::default();
+    let mut referenced = ReferencedRows::default();
     for (number, role) in (1..).zip(ROLES) {
-        names.0.insert(
+        referenced.0.insert(
             ("roles", format!("{number}")),
             Row::from_iter([("name".into(), role.into())]),
         );
     }
-    rows(dump, |table, mut row| {
-        if let Some((_, table, _)) = LINKS.iter().find(|link| link.1 == table) {
+    for_each_row(dump, |table, mut row| {
+        if let Some((_, table, _)) = FOREIGN_KEYS.iter().find(|link| link.1 == table) {
             row.retain(|column, _| {
                 [
                     "id",
@@ -88,39 +90,40 @@ pub(super) fn read(dump: &Path, sink: Sink<'_>) -> Result<(), SnapshotError> {
                 ]
                 .contains(&column.as_str())
             });
-            names
+            referenced
                 .0
-                .insert((table, first(&row, &["_storage_id", "id"]).to_owned()), row);
+                .insert((table, first_value(&row, &["_storage_id", "id"]).to_owned()), row);
         }
         Ok(())
     })?;
-    if names.0.keys().all(|(table, _)| *table == "roles") {
-        return Err(damaged(DUMP, "it has no rows"));
+    if referenced.0.keys().all(|(table, _)| *table == "roles") {
+        return Err(damaged(DUMP_FILE, "it has no rows"));
     }
-    rows(dump, |table, mut row| {
-        if !LEFT_OUT.contains(&table) {
-            decode(table, &mut row).map_err(|why| damaged(format!("{table}, {}", first(&row, &["id"])), why))?;
-            names.resolve(table, &mut row, 0);
+    for_each_row(dump, |table, mut row| {
+        if !SKIPPED_KINDS.contains(&table) {
+            decode(table, &mut row)
+                .map_err(|reason| damaged(format!("{table}, {}", first_value(&row, &["id"])), reason))?;
+            referenced.resolve(table, &mut row, 0);
             row.entry("tenant_name").or_insert_with(|| "default_tenant".into());
         }
         sink(if table == "groups" { "user_groups" } else { table }, row.into())
     })
 }
 
-fn first<'r>(row: &'r Row, columns: &[&str]) -> &'r str {
+fn first_value<'r>(row: &'r Row, columns: &[&str]) -> &'r str {
     columns
         .iter()
         .find_map(|column| row.get(*column)?.as_str())
         .unwrap_or_default()
 }
 
-impl Names {
+impl ReferencedRows {
     fn resolve(&self, table: &str, row: &mut Row, depth: u8) {
-        for (place, target, field) in LINKS {
-            let (_, column) = place
+        for (foreign_key, target, field) in FOREIGN_KEYS {
+            let (_, column) = foreign_key
                 .split_once('.')
-                .filter(|(only, _)| *only == table)
-                .unwrap_or(("", place));
+                .filter(|(key_table, _)| *key_table == table)
+                .unwrap_or(("", foreign_key));
             let Some(mut other) = row
                 .get(column)
                 .and_then(|number| self.0.get(&(target, number.as_str()?.to_owned())))
@@ -128,14 +131,14 @@ impl Names {
             else {
                 continue;
             };
-            row.insert(field.into(), first(&other, &["username", "name", "id"]).into());
-            // From an event to its blueprint's tenant at most.
+            row.insert(field.into(), first_value(&other, &["username", "name", "id"]).into());
+            // The longest chain leads from an event to the tenant of its blueprint.
             if depth < 3 {
                 self.resolve(target, &mut other, depth + 1);
             }
             for (field, value) in other
                 .into_iter()
-                .filter(|(field, _)| INHERITED.contains(&field.as_str()))
+                .filter(|(field, _)| INHERITED_FIELDS.contains(&field.as_str()))
             {
                 row.entry(field).or_insert(value);
             }
@@ -144,45 +147,48 @@ impl Names {
 }
 
 fn decode(table: &str, row: &mut Row) -> Result<(), String> {
-    for column in STRUCTURED
+    for column in STRUCTURED_COLUMNS
         .split(' ')
         .chain(table.ends_with("filters").then_some("value"))
     {
-        // 7.0 has the pickles of earlier versions beside its JSON.
-        let former = row.swap_remove(&format!("{column}_p"));
-        let Some(Value::String(text)) = row.swap_remove(column).or(former) else {
+        // Cloudify 7.0 keeps the pickle columns of earlier versions next to its JSON columns.
+        let pickled = row.swap_remove(&format!("{column}_p"));
+        let Some(Value::String(text)) = row.swap_remove(column).or(pickled) else {
             continue;
         };
         let value = match text.strip_prefix("\\x") {
             Some(digits) => hex::decode(digits)
-                .map_err(|why| why.to_string())
+                .map_err(|reason| reason.to_string())
                 .and_then(|bytes| pickle::read(&bytes)),
-            None => serde_json::from_str(&text).map_err(|why| why.to_string()),
+            None => serde_json::from_str(&text).map_err(|reason| reason.to_string()),
         };
-        row.insert(column.into(), value.map_err(|why| format!("{column}: {why}"))?);
+        row.insert(column.into(), value.map_err(|reason| format!("{column}: {reason}"))?);
     }
     Ok(())
 }
 
-/// Each row with its table, as texts; what is null is absent.
-fn rows(dump: &Path, mut take: impl FnMut(&str, Row) -> Result<(), SnapshotError>) -> Result<(), SnapshotError> {
+/// Calls `visit` with each row and its table name. Values are strings, and null columns are omitted.
+fn for_each_row(
+    dump: &Path,
+    mut visit: impl FnMut(&str, Row) -> Result<(), SnapshotError>,
+) -> Result<(), SnapshotError> {
     let mut block: Option<(String, Vec<String>)> = None;
     for (number, line) in
         (1_u64..).zip(BufReader::new(std::fs::File::open(dump).map_err(SnapshotError::system("read", dump))?).lines())
     {
-        let here = |why: &dyn std::fmt::Display| damaged(format!("{DUMP}, line {number}"), why);
-        let line = line.map_err(|why| here(&why))?;
+        let line_error = |reason: &dyn std::fmt::Display| damaged(format!("{DUMP_FILE}, line {number}"), reason);
+        let line = line.map_err(|reason| line_error(&reason))?;
         match &block {
             Some(_) if line == "\\." => block = None,
             Some((_, columns)) if line.split('\t').count() != columns.len() => {
-                return Err(here(&format!("{} columns are expected", columns.len())));
+                return Err(line_error(&format!("{} columns are expected", columns.len())));
             }
             Some((table, columns)) => {
-                let given = columns.iter().zip(line.split('\t')).filter(|(_, text)| *text != "\\N");
-                take(
+                let non_null = columns.iter().zip(line.split('\t')).filter(|(_, text)| *text != "\\N");
+                visit(
                     table,
-                    given
-                        .map(|(column, text)| (column.clone(), unescaped(text).into()))
+                    non_null
+                        .map(|(column, text)| (column.clone(), unescape(text).into()))
                         .collect(),
                 )?;
             }
@@ -201,17 +207,22 @@ fn rows(dump: &Path, mut take: impl FnMut(&str, Row) -> Result<(), SnapshotError
         }
     }
     block.map_or(Ok(()), |(table, _)| {
-        Err(damaged(DUMP, format!("it ends in the middle of the rows of {table}")))
+        Err(damaged(
+            DUMP_FILE,
+            format!("it ends in the middle of the rows of {table}"),
+        ))
     })
 }
 
-fn unescaped(text: &str) -> String {
-    let mut letters = text.chars();
-    let next = || match letters.next()? {
-        '\\' => letters
-            .next()
-            .map(|letter| "btnvfr".find(letter).map_or(letter, |at| char::from(8 + at as u8))),
-        letter => Some(letter),
+fn unescape(text: &str) -> String {
+    let mut characters = text.chars();
+    let next = || match characters.next()? {
+        '\\' => characters.next().map(|character| {
+            "btnvfr"
+                .find(character)
+                .map_or(character, |at| char::from(8 + at as u8))
+        }),
+        character => Some(character),
     };
     std::iter::from_fn(next).collect()
 }

@@ -1,24 +1,27 @@
-//! Python's pickles of plain data, protocols 2 to 5, as JSON (docs/decisions/0056-snapshots-of-cloudify.md). Pure.
+//! Converts Python pickles of plain data, in protocols 2 to 5, to JSON (docs/decisions/0056-snapshots-of-cloudify.md).
+//! This module does no I/O.
 
 use std::collections::HashMap;
 
 use serde_json::Value;
 
-const DEPTH_MAX: usize = 100;
-/// What is shared is written once, and may unfold to about so many bytes.
-const UNFOLDED_MAX: usize = 512 << 20;
+const MAX_DEPTH: usize = 100;
+/// Approximate limit on the expanded size in bytes. A pickle stores a shared object only once, so a small one can
+/// expand enormously.
+const MAX_EXPANDED_BYTES: usize = 512 << 20;
 
-/// Containers hold places in the heap: they are filled after they are shared.
+/// An object on the unpickler's heap. Containers hold heap indexes, because a pickle can fill a container after it has
+/// been shared.
 enum Object {
     Plain(Value),
     List(Vec<usize>),
-    /// Keys and values in turns.
+    /// Alternating keys and values.
     Dict(Vec<usize>),
 }
 
 #[derive(Default)]
-struct Machine<'a> {
-    left: &'a [u8],
+struct Unpickler<'a> {
+    remaining: &'a [u8],
     heap: Vec<Object>,
     stack: Vec<usize>,
     marks: Vec<usize>,
@@ -26,26 +29,26 @@ struct Machine<'a> {
 }
 
 pub(super) fn read(bytes: &[u8]) -> Result<Value, String> {
-    let mut machine = Machine {
-        left: bytes,
-        ..Machine::default()
+    let mut unpickler = Unpickler {
+        remaining: bytes,
+        ..Unpickler::default()
     };
-    while machine.left != b"." {
-        let at = bytes.len() - machine.left.len();
-        machine
+    while unpickler.remaining != b"." {
+        let at = bytes.len() - unpickler.remaining.len();
+        unpickler
             .step()
             .ok_or_else(|| format!("byte {at} of the pickle is not plain data"))?;
     }
-    let value = machine
+    let value = unpickler
         .stack
         .last()
-        .and_then(|top| machine.unfold(*top, 0, &mut { UNFOLDED_MAX }));
+        .and_then(|top| unpickler.to_json(*top, 0, &mut { MAX_EXPANDED_BYTES }));
     value.ok_or_else(|| "the pickle is empty, recursive or too large".into())
 }
 
-impl<'a> Machine<'a> {
+impl<'a> Unpickler<'a> {
     fn bytes(&mut self, count: usize) -> Option<&'a [u8]> {
-        self.left.split_off(..count)
+        self.remaining.split_off(..count)
     }
 
     fn number(&mut self, width: usize) -> Option<usize> {
@@ -56,19 +59,19 @@ impl<'a> Machine<'a> {
         )
     }
 
-    fn counted(&mut self, width: usize) -> Option<&'a [u8]> {
+    fn length_prefixed(&mut self, width: usize) -> Option<&'a [u8]> {
         self.number(width).and_then(|count| self.bytes(count))
     }
 
     fn line(&mut self) -> Option<&'a str> {
         Some(
-            str::from_utf8(self.bytes(self.left.iter().position(|byte| *byte == b'\n')? + 1)?)
+            str::from_utf8(self.bytes(self.remaining.iter().position(|byte| *byte == b'\n')? + 1)?)
                 .ok()?
                 .trim_end(),
         )
     }
 
-    /// So many from the stack, or all above the last mark.
+    /// Pops `count` items from the stack, or all items above the last mark if `count` is `None`.
     fn pop(&mut self, count: Option<usize>) -> Option<Vec<usize>> {
         let from = count.map_or_else(|| self.marks.pop(), |count| self.stack.len().checked_sub(count))?;
         (from <= self.stack.len()).then(|| self.stack.split_off(from))
@@ -78,7 +81,7 @@ impl<'a> Machine<'a> {
         let code = self.bytes(1)?[0];
         let width = if b"qhUC\x8c".contains(&code) { 1 } else { 4 };
         match code {
-            // The protocol, and frames.
+            // The `PROTO` and `FRAME` opcodes are skipped.
             0x80 | 0x95 => drop(self.number(if code == 0x80 { 1 } else { 8 })?),
             b'(' => self.marks.push(self.stack.len()),
             b'q' | b'r' | 0x94 => {
@@ -100,10 +103,10 @@ impl<'a> Machine<'a> {
                 };
                 items.extend(more);
             }
-            // The attributes of a class of dictionaries are none of its content.
+            // `BUILD` sets the attributes of a `dict` subclass, which are not part of its content.
             b'b' => drop(self.stack.pop()?),
             _ => {
-                let object = self.make(code, width)?;
+                let object = self.build_object(code, width)?;
                 self.stack.push(self.heap.len());
                 self.heap.push(object);
             }
@@ -111,24 +114,24 @@ impl<'a> Machine<'a> {
         Some(())
     }
 
-    fn make(&mut self, code: u8, width: usize) -> Option<Object> {
+    fn build_object(&mut self, code: u8, width: usize) -> Option<Object> {
         Some(Object::Plain(match code {
             b'N' => Value::Null,
             0x88 | 0x89 => (code == 0x88).into(),
             b'K' => self.number(1)?.into(),
             b'M' => self.number(2)?.into(),
-            b'J' => signed(self.bytes(4)?)?,
-            0x8a => signed(self.counted(1)?)?,
+            b'J' => decode_signed(self.bytes(4)?)?,
+            0x8a => decode_signed(self.length_prefixed(1)?)?,
             b'I' => self.line()?.parse::<i64>().ok()?.into(),
             b'G' => f64::from_be_bytes(self.bytes(8)?.try_into().ok()?).into(),
-            b'U' | b'T' | b'X' | b'C' | b'B' | 0x8c => String::from_utf8_lossy(self.counted(width)?)
+            b'U' | b'T' | b'X' | b'C' | b'B' | 0x8c => String::from_utf8_lossy(self.length_prefixed(width)?)
                 .replace('\0', "<NUL>")
                 .into(),
-            // A class, by its name.
+            // A class is represented by its name.
             b'c' => self.line().and(self.line())?.into(),
             0x93 => self
                 .pop(Some(2))
-                .and_then(|names| self.unfold(names[1], DEPTH_MAX, &mut 1024))?,
+                .and_then(|names| self.to_json(names[1], MAX_DEPTH, &mut 1024))?,
             b'}' => return Some(Object::Dict(Vec::new())),
             b']' | b')' | 0x8f => return Some(Object::List(Vec::new())),
             b't' | 0x85..=0x87 => return self.pop(code.checked_sub(0x84).map(usize::from)).map(Object::List),
@@ -141,15 +144,15 @@ impl<'a> Machine<'a> {
         }))
     }
 
-    fn items(&self, place: usize) -> Option<Vec<usize>> {
-        if let Object::List(items) = &self.heap[place] {
+    fn items(&self, index: usize) -> Option<Vec<usize>> {
+        if let Object::List(items) = &self.heap[index] {
             Some(items.clone())
         } else {
             None
         }
     }
 
-    /// Classes of dictionaries begin empty, named tuples with their items.
+    /// Builds an instance of a class. A `dict` subclass starts empty, and a named tuple starts with its items.
     fn instance(&self, class: usize, arguments: usize, is_new: bool) -> Option<Object> {
         let Object::Plain(Value::String(class)) = &self.heap[class] else {
             return None;
@@ -169,18 +172,18 @@ impl<'a> Machine<'a> {
         })
     }
 
-    fn unfold(&self, place: usize, depth: usize, room: &mut usize) -> Option<Value> {
-        let text = if let Object::Plain(Value::String(text)) = &self.heap[place] {
+    fn to_json(&self, index: usize, depth: usize, budget: &mut usize) -> Option<Value> {
+        let text = if let Object::Plain(Value::String(text)) = &self.heap[index] {
             text.len()
         } else {
             0
         };
-        *room = room
+        *budget = budget
             .checked_sub(size_of::<Value>() + text)
-            .filter(|_| depth <= DEPTH_MAX)?;
-        let mut inner = |place: &usize| self.unfold(*place, depth + 1, room);
+            .filter(|_| depth <= MAX_DEPTH)?;
+        let mut inner = |index: &usize| self.to_json(*index, depth + 1, budget);
         let key = |key: Value| key.as_str().map_or_else(|| key.to_string(), str::to_owned);
-        match &self.heap[place] {
+        match &self.heap[index] {
             Object::Plain(value) => Some(value.clone()),
             Object::List(items) => items.iter().map(inner).collect(),
             Object::Dict(items) => items
@@ -191,8 +194,9 @@ impl<'a> Machine<'a> {
     }
 }
 
-/// Beyond 64 bits, as the record keeps such numbers.
-fn signed(bytes: &[u8]) -> Option<Value> {
+/// Decodes a signed little-endian integer. One that needs more than 64 bits becomes `{"$int": …}`, which is how the
+/// database stores it.
+fn decode_signed(bytes: &[u8]) -> Option<Value> {
     let mut all = [if bytes.last().is_some_and(|last| *last >= 0x80) {
         0xff
     } else {
@@ -210,7 +214,7 @@ fn signed(bytes: &[u8]) -> Option<Value> {
 mod tests {
     use super::*;
 
-    /// What Python makes of the same data by each protocol.
+    /// Returns Python's pickles of the same data in each protocol.
     fn pickles() -> Vec<Vec<u8>> {
         let program = "import pickle, collections
 class Plan(dict): pass
@@ -230,7 +234,7 @@ for protocol in range(2, 6): print(pickle.dumps(plan, protocol).hex())";
     }
 
     #[test]
-    fn plain_data_is_read_and_nothing_else() {
+    fn reads_plain_data_and_rejects_code() {
         let shared = serde_json::json!([1.5, null, true, -7, 300, 1_u64 << 40, "ü"]);
         let expected = serde_json::json!({"a": shared, "b": shared, "c": [1, 2], "d": {"80": [3]}, "e": {"$int": "-1180591620717411303424"}});
         assert_eq!(
@@ -245,7 +249,7 @@ for protocol in range(2, 6): print(pickle.dumps(plan, protocol).hex())";
     }
 
     #[test]
-    fn no_other_byte_at_any_place_crashes_it() {
+    fn corrupt_or_truncated_pickle_does_not_panic() {
         let pickle = pickles().remove(0);
         for at in 0..pickle.len() {
             assert!(read(&pickle[..at]).is_err());
