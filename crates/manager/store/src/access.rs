@@ -1,21 +1,23 @@
-//! Who sees what belongs to tenants, and who changes it: every query about such things takes its condition from here.
+//! Access control for resources that belong to tenants. Every query on such resources gets its SQL condition from this
+//! module.
 //!
-//! Whoever has a role in a tenant sees what is in it. What is `private` is seen by its owner and by those who manage the tenant alone, what is
-//! `global` by everybody. A thing is changed from within its own tenant only, by those who see it. What belongs to a deployment, such as its
-//! nodes and executions, is seen by those who see the deployment; what was done with it is not for other tenants.
+//! A user with a role in a tenant can see the tenant's resources. A `private` resource is visible only to its owner and
+//! to the tenant's managers. A `global` resource is visible to all users. A resource can only be changed from its own
+//! tenant, and only by users who can see it. The parts of a deployment, such as its nodes and executions, are visible
+//! to users who can see the deployment, except that other tenants never see its execution history.
 
 use serde_json::Value;
 
 use crate::connection::Transaction;
 use crate::list::{ListQuery, conditions};
-use crate::{Reader, Resource, Store, StoreError};
+use crate::{Resource, Store, StoreError, TenantUser};
 
-/// How widely something is seen; from narrow to wide.
+/// The visibility of a resource, ordered from narrowest to widest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Visibility(Width);
+pub struct Visibility(VisibilityLevel);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum Width {
+enum VisibilityLevel {
     Private,
     #[default]
     Tenant,
@@ -23,38 +25,39 @@ enum Width {
 }
 
 impl Visibility {
-    /// By its owner, and by those who manage the tenant.
-    pub const PRIVATE: Self = Self(Width::Private);
-    /// By all of the tenant.
-    pub const TENANT: Self = Self(Width::Tenant);
+    /// Visible to the owner and to the tenant's managers.
+    pub const PRIVATE: Self = Self(VisibilityLevel::Private);
+    /// Visible to all users of the tenant.
+    pub const TENANT: Self = Self(VisibilityLevel::Tenant);
 
-    /// By all tenants. Few may make such things: a `Principal` asks that and alone calls this, which `clippy.toml` sees to.
+    /// Returns the visibility for all tenants. Creating global resources needs a permission, so only `Principal`, which
+    /// checks it, may call this function. `clippy.toml` enforces that.
     #[must_use]
     pub const fn global() -> Self {
-        Self(Width::Global)
+        Self(VisibilityLevel::Global)
     }
 
-    /// Whether all tenants see it.
+    /// Returns whether the resource is visible to all tenants.
     #[must_use]
     pub fn is_global(self) -> bool {
-        self.0 == Width::Global
+        self.0 == VisibilityLevel::Global
     }
 
-    /// As the API names it.
+    /// Returns the name that the API uses.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self.0 {
-            Width::Private => "private",
-            Width::Tenant => "tenant",
-            Width::Global => "global",
+            VisibilityLevel::Private => "private",
+            VisibilityLevel::Tenant => "tenant",
+            VisibilityLevel::Global => "global",
         }
     }
 
-    pub(crate) fn stored(text: &str) -> Self {
+    pub(crate) fn from_stored(text: &str) -> Self {
         match text {
-            "tenant" => Self(Width::Tenant),
-            "global" => Self(Width::Global),
-            _ => Self(Width::Private),
+            "tenant" => Self(VisibilityLevel::Tenant),
+            "global" => Self(VisibilityLevel::Global),
+            _ => Self(VisibilityLevel::Private),
         }
     }
 }
@@ -65,117 +68,119 @@ impl std::fmt::Display for Visibility {
     }
 }
 
-/// Whose objects somebody looks at.
+/// The set of objects that a query may return.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TenantScope {
-    /// Everybody's. For who manages all tenants, and for what belongs to none.
+    /// Objects of all tenants. Used for users who manage all tenants, and for objects that belong to no tenant.
     All,
-    /// What this user sees from these tenants.
-    Seen {
-        /// By name.
+    /// Objects that this user can see from these tenants.
+    VisibleTo {
+        /// Tenant names.
         tenants: Vec<String>,
-        /// By name.
+        /// User name.
         user: String,
     },
 }
 
-impl From<&Reader> for TenantScope {
-    fn from(reader: &Reader) -> Self {
-        Self::Seen {
+impl From<&TenantUser> for TenantScope {
+    fn from(reader: &TenantUser) -> Self {
+        Self::VisibleTo {
             tenants: vec![reader.tenant.clone()],
             user: reader.user.clone(),
         }
     }
 }
 
-/// Whose visibility decides about the objects of a view.
+/// The object whose visibility determines which users can see the rows of a view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Guard {
-    /// Nobody's: they belong to no tenant.
+pub(crate) enum VisibilitySource {
+    /// No check, because the rows belong to no tenant.
     None,
-    /// Their own.
-    Own,
-    /// That of the deployment which this column names.
+    /// The row itself.
+    Itself,
+    /// The deployment that this column refers to.
     Deployment(&'static str),
-    /// That of the blueprint which this column names.
+    /// The blueprint that this column refers to.
     Blueprint(&'static str),
-    /// That of what the execution was about which this column names. Other tenants never see them.
+    /// The deployment or blueprint of the execution that this column refers to. Other tenants never see these rows.
     Execution(&'static str),
 }
 
-impl Guard {
-    /// The condition that somebody sees a row of a view. `tenants` and `user` are the SQL of what the name of a tenant of his equals, and of his name.
+impl VisibilitySource {
+    /// Returns the SQL condition under which a user can see a row of `view`. `tenants` is the SQL expression that the
+    /// row's tenant name is compared with, and `user` is the SQL expression for the user name.
     pub(crate) fn condition(self, view: &str, tenants: &str, user: &str) -> String {
-        let within = format!("{view}.tenant_name = {tenants}");
+        let in_tenant = format!("{view}.tenant_name = {tenants}");
         let unless_hidden = |table: &str, column: &str| {
             format!(
-                "({view}.visibility = 'global' OR {within})
+                "({view}.visibility = 'global' OR {in_tenant})
                 AND ({view}.tenant_name, coalesce({view}.{column}, '')) NOT IN (SELECT h.tenant_name, h.id FROM {} h)",
-                hidden(table, user)
+                hidden_rows_sql(table, user)
             )
         };
         match self {
             Self::None => "true".to_owned(),
-            Self::Own => seen(view, &format!("{view}.created_by"), tenants, user),
+            Self::Itself => visible_condition(view, &format!("{view}.created_by"), tenants, user),
             Self::Deployment(column) => unless_hidden("deployments", column),
             Self::Blueprint(column) => unless_hidden("blueprints", column),
             Self::Execution(column) => format!(
-                "{within} AND {view}.{column}_uuid NOT IN (
+                "{in_tenant} AND {view}.{column}_uuid NOT IN (
                     SELECT x.id FROM {} h JOIN executions x ON x.deployment_row_id = h.row_id
                     UNION ALL SELECT x.id FROM {} h JOIN executions x
                         ON x.deployment_row_id IS NULL AND x.tenant_name = h.tenant_name AND x.blueprint_id = h.id)",
-                hidden("deployments", user),
-                hidden("blueprints", user)
+                hidden_rows_sql("deployments", user),
+                hidden_rows_sql("blueprints", user)
             ),
         }
     }
 }
 
-/// The condition that somebody sees a row. `owner` is the SQL of its owner's name; see [`Guard::condition`] for the others.
-fn seen(row: &str, owner: &str, tenants: &str, user: &str) -> String {
+/// Returns the SQL condition under which a user can see a row. `owner` is the SQL expression for the owner's name. See
+/// [`VisibilitySource::condition`] for the other parameters.
+fn visible_condition(row: &str, owner: &str, tenants: &str, user: &str) -> String {
     format!(
         "({row}.visibility = 'global' OR {row}.tenant_name = {tenants} AND ({row}.visibility <> 'private' OR {owner} = {user}
             OR {row}.tenant_name = ANY{}))",
-        managed(user)
+        managed_tenants_sql(user)
     )
 }
 
-/// The same for a row of a table, by somebody who is in one tenant.
-pub(crate) fn seen_row(row: &str, tenant: &str, user: &str) -> String {
+/// Returns the SQL condition under which a user in a single tenant can see a table row.
+pub(crate) fn row_visible_condition(row: &str, tenant: &str, user: &str) -> String {
     let owner = format!("(SELECT o.username FROM users o WHERE o.id = {row}.created_by)");
-    seen(row, &owner, &format!("{tenant}::text"), user)
+    visible_condition(row, &owner, &format!("{tenant}::text"), user)
 }
 
-/// The tenants whose private things somebody sees, as an array that is made when it is first needed.
-fn managed(user: &str) -> String {
+/// Returns SQL for the array of tenants whose private resources the user can see. PostgreSQL evaluates it on first use.
+fn managed_tenants_sql(user: &str) -> String {
     format!("((SELECT tenants_managed_by({user}))::text[])")
 }
 
-/// The rows of a table that somebody does not see, although he may be in their tenant.
-fn hidden(table: &str, user: &str) -> String {
+/// Returns SQL for the rows of a table that the user cannot see, even as a member of their tenant.
+fn hidden_rows_sql(table: &str, user: &str) -> String {
     format!(
         "(SELECT t.row_id, t.tenant_name, t.id FROM {table} t JOIN users o ON o.id = t.created_by
             WHERE t.visibility = 'private' AND o.username <> {user} AND t.tenant_name <> ALL{})",
-        managed(user)
+        managed_tenants_sql(user)
     )
 }
 
-/// An object that somebody may change: it belongs to the tenant that he works in, and he sees it. [`Store::own`] alone makes them.
+/// An object that a user may change: it belongs to the user's current tenant and is visible to the user. Only
+/// [`Store::writable_resource`] creates this type.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Own {
+pub struct WritableResource {
     resource: Resource,
     tenant: String,
     id: String,
 }
 
-impl Own {
-    /// Its tenant.
+impl WritableResource {
     #[must_use]
     pub fn tenant(&self) -> &str {
         &self.tenant
     }
 
-    /// What names it in its tenant.
+    /// Returns the ID that identifies the object within its tenant.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
@@ -185,27 +190,36 @@ impl Own {
         self.resource
     }
 
-    pub(crate) fn unknown(&self) -> StoreError {
-        StoreError::unknown(self.resource.name(), &self.id)
+    pub(crate) fn not_found(&self) -> StoreError {
+        StoreError::not_found(self.resource.name(), &self.id)
     }
 }
 
 impl Store {
-    /// The object of this id, whole. One of the scope's tenants comes before a global one of the same id.
+    /// Returns the complete object with this ID. An object of one of the scope's tenants takes precedence over a global
+    /// object with the same ID.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], also for what is not seen.
-    pub async fn one(&self, resource: Resource, scope: &TenantScope, id: &str) -> Result<Value, StoreError> {
-        let found = self.find(resource, scope, id, "object").await?;
+    /// [`StoreError::NotFound`] if the object does not exist or is not visible.
+    pub async fn resource_get(&self, resource: Resource, scope: &TenantScope, id: &str) -> Result<Value, StoreError> {
+        let found = self.find_visible_row(resource, scope, id, "object").await?;
         Ok(found.get(0))
     }
 
-    /// An object that the reader is about to change, or to have changed.
+    /// Checks that the user may change an object, directly or indirectly, and returns a handle for it.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], also for what he does not see; [`StoreError::Illegal`] for a global one of another tenant.
-    pub async fn own(&self, reader: &Reader, resource: Resource, id: &str) -> Result<Own, StoreError> {
-        let found = self.find(resource, &reader.into(), id, "tenant_name").await?;
+    /// [`StoreError::NotFound`] if the object does not exist or is not visible to the user; [`StoreError::Illegal`] if
+    /// it is a global object of another tenant.
+    pub async fn writable_resource(
+        &self,
+        reader: &TenantUser,
+        resource: Resource,
+        id: &str,
+    ) -> Result<WritableResource, StoreError> {
+        let found = self
+            .find_visible_row(resource, &reader.into(), id, "tenant_name")
+            .await?;
         let tenant: String = found.get(0);
         if tenant != reader.tenant {
             let name = resource.name();
@@ -213,14 +227,14 @@ impl Store {
                 "Can't change the global `{name}` with ID `{id}` from another tenant than its own, `{tenant}`"
             )));
         }
-        Ok(Own {
+        Ok(WritableResource {
             resource,
             tenant,
             id: id.to_owned(),
         })
     }
 
-    async fn find(
+    async fn find_visible_row(
         &self,
         resource: Resource,
         scope: &TenantScope,
@@ -232,20 +246,21 @@ impl Store {
         let sql = format!(
             "SELECT {column} FROM {}{}{} LIMIT 1",
             resource.view(),
-            conditions.text(),
-            conditions.nearest()
+            conditions.where_clause(),
+            conditions.order_own_tenants_first()
         );
         let client = self.client().await?;
         let row = client.query_opt(&sql, &conditions.parameters()).await;
-        row.map_err(StoreError::reading)?
-            .ok_or_else(|| StoreError::unknown(resource.name(), id))
+        row.map_err(StoreError::from_read)?
+            .ok_or_else(|| StoreError::not_found(resource.name(), id))
     }
 
-    /// Which things of a tenant the reader sees, by id; of all there are, or of the one that is named.
+    /// Returns, for each object ID, whether the object is visible in `scope`. If `tenant` or `id` is set, only matching
+    /// objects are included.
     ///
     /// # Errors
-    /// When the database cannot be read.
-    pub async fn sights(
+    /// Fails if the database cannot be read.
+    pub async fn visibility_by_id(
         &self,
         resource: Resource,
         scope: &TenantScope,
@@ -254,11 +269,11 @@ impl Store {
     ) -> Result<std::collections::HashMap<String, bool>, StoreError> {
         let condition = match scope {
             TenantScope::All => "$3::text[] IS NULL AND $4::text IS NULL".to_owned(),
-            TenantScope::Seen { .. } => resource.guard().condition(resource.view(), "ANY($3)", "$4"),
+            TenantScope::VisibleTo { .. } => resource.guard().condition(resource.view(), "ANY($3)", "$4"),
         };
         let (tenants, user) = match scope {
             TenantScope::All => (None, None),
-            TenantScope::Seen { tenants, user } => (Some(tenants), Some(user)),
+            TenantScope::VisibleTo { tenants, user } => (Some(tenants), Some(user)),
         };
         let sql = format!(
             "SELECT {key}, {condition} FROM {} WHERE ($1::text IS NULL OR tenant_name = $1) AND ($2::text IS NULL OR {key} = $2)",
@@ -268,37 +283,42 @@ impl Store {
         let client = self.client().await?;
         let rows = client.query(&sql, &[&tenant, &id, &tenants, &user]).await;
         Ok(rows
-            .map_err(StoreError::reading)?
+            .map_err(StoreError::from_read)?
             .iter()
             .map(|row| (row.get(0), row.get(1)))
             .collect())
     }
 
-    /// Makes an object seen more widely. Whoever has seen it goes on seeing it.
+    /// Widens the visibility of an object. Users who can already see the object never lose access.
     ///
     /// # Errors
-    /// [`StoreError::Illegal`] when it would be seen less widely, or a deployment more widely than its blueprint or its site; [`StoreError::Conflict`] when
-    /// it is to be global and another tenant has one of the same id.
-    pub async fn visibility_set(&self, own: &Own, to: Visibility) -> Result<(), StoreError> {
+    /// [`StoreError::Illegal`] if the visibility would become narrower, or if a deployment would be more visible than
+    /// its blueprint or site; [`StoreError::Conflict`] if the object would become global and another tenant has one
+    /// with the same ID.
+    pub async fn visibility_set(&self, target: &WritableResource, to: Visibility) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
-        widen(&transaction, own, to).await?;
-        transaction.commit().await.map_err(StoreError::writing)
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        widen_visibility(&transaction, target, to).await?;
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 }
 
-/// See [`Store::visibility_set`].
-pub(crate) async fn widen(transaction: &Transaction<'_>, own: &Own, to: Visibility) -> Result<(), StoreError> {
-    let (resource, table) = (own.resource, own.resource.table());
-    let place = format!("tenant_name = $1 AND {}::text = $2", resource.key());
-    let find = format!("SELECT visibility FROM {table} WHERE {place} FOR UPDATE");
-    let row = transaction.query_opt(&find, &[&own.tenant, &own.id]).await;
-    let row = row.map_err(StoreError::reading)?.ok_or_else(|| own.unknown())?;
-    let from = Visibility::stored(row.get(0));
+/// Implements [`Store::visibility_set`] within a transaction.
+pub(crate) async fn widen_visibility(
+    transaction: &Transaction<'_>,
+    target: &WritableResource,
+    to: Visibility,
+) -> Result<(), StoreError> {
+    let (resource, table) = (target.resource, target.resource.table());
+    let row_condition = format!("tenant_name = $1 AND {}::text = $2", resource.key());
+    let find = format!("SELECT visibility FROM {table} WHERE {row_condition} FOR UPDATE");
+    let row = transaction.query_opt(&find, &[&target.tenant, &target.id]).await;
+    let row = row.map_err(StoreError::from_read)?.ok_or_else(|| target.not_found())?;
+    let from = Visibility::from_stored(row.get(0));
     if to < from {
         return Err(StoreError::Illegal(format!(
             "Can't set the visibility of `{}` to {to} because it already has wider visibility: {from}",
-            own.id
+            target.id
         )));
     }
     if resource == Resource::DEPLOYMENTS {
@@ -306,21 +326,27 @@ pub(crate) async fn widen(transaction: &Transaction<'_>, own: &Own, to: Visibili
                 WHERE d.tenant_name = $1 AND d.id = $2
             UNION ALL SELECT 'site', s.name, s.visibility FROM deployments d
                 JOIN sites s ON s.tenant_name = d.site_tenant AND s.name = d.site_name WHERE d.tenant_name = $1 AND d.id = $2";
-        let rows = transaction.query(needed, &[&own.tenant, &own.id]).await;
-        for row in rows.map_err(StoreError::reading)? {
-            fit(&own.id, to, (row.get(0), row.get(1)), Visibility::stored(row.get(2)))?;
+        let rows = transaction.query(needed, &[&target.tenant, &target.id]).await;
+        for row in rows.map_err(StoreError::from_read)? {
+            check_visibility_not_wider(
+                &target.id,
+                to,
+                (row.get(0), row.get(1)),
+                Visibility::from_stored(row.get(2)),
+            )?;
         }
     }
-    claim(transaction, resource, &own.tenant, &own.id, to).await?;
-    let change = format!("UPDATE {table} SET visibility = $3 WHERE {place}");
+    reserve_id(transaction, resource, &target.tenant, &target.id, to).await?;
+    let change = format!("UPDATE {table} SET visibility = $3 WHERE {row_condition}");
     let changed = transaction
-        .execute(&change, &[&own.tenant, &own.id, &to.as_str()])
+        .execute(&change, &[&target.tenant, &target.id, &to.as_str()])
         .await;
-    changed.map(drop).map_err(StoreError::writing)
+    changed.map(drop).map_err(StoreError::from_write)
 }
 
-/// Whoever sees a deployment sees its blueprint and its site: `kind` and `name` tell which of them has the other visibility.
-pub(crate) fn fit(
+/// Checks that a deployment is not more visible than its blueprint or site. `kind` and `name` identify the blueprint or
+/// site, and `other` is its visibility.
+pub(crate) fn check_visibility_not_wider(
     deployment: &str,
     visibility: Visibility,
     (kind, name): (&str, &str),
@@ -334,9 +360,10 @@ pub(crate) fn fit(
     Ok(())
 }
 
-/// Refuses an id that a global object of another tenant has, and to a global object one that any other tenant has: one would hide the other.
-/// Holds others with the same id back until the transaction ends.
-pub(crate) async fn claim(
+/// Checks that an ID does not clash with another tenant's, which would make one object shadow the other. The ID must
+/// not belong to a global object of another tenant, and a global object's ID must not be used by any other tenant.
+/// Holds an advisory lock on the ID until the transaction ends.
+pub(crate) async fn reserve_id(
     transaction: &Transaction<'_>,
     resource: Resource,
     tenant: &str,
@@ -346,15 +373,15 @@ pub(crate) async fn claim(
     let (table, key, is_global) = (resource.table(), resource.key(), visibility.is_global());
     let lock = "SELECT pg_advisory_xact_lock(hashtextextended($1 || '/' || $2, 0))";
     let locked = transaction.execute(lock, &[&table, &id]).await;
-    locked.map_err(StoreError::reading)?;
-    // Through the tenants, of which there are few: ids are indexed within them.
+    locked.map_err(StoreError::from_read)?;
+    // The query joins through the small `tenants` table, because IDs are indexed per tenant.
     let others = format!(
         "SELECT FROM tenants t JOIN {table} x ON x.tenant_name = t.name
         WHERE t.name <> $1 AND x.{key}::text = $2 AND ($3 OR x.visibility = 'global') LIMIT 1"
     );
     let taken = transaction.query_opt(&others, &[&tenant, &id, &is_global]).await;
     let name = resource.name();
-    match taken.map_err(StoreError::reading)? {
+    match taken.map_err(StoreError::from_read)? {
         None => Ok(()),
         Some(_) if is_global => Err(StoreError::Conflict(format!(
             "`{name}` with ID `{id}` cannot be global: another tenant has one with that ID"
@@ -370,11 +397,11 @@ mod tests {
     use super::*;
 
     #[test]
-    #[allow(clippy::disallowed_methods, reason = "nobody is shown anything")]
-    fn visibility_goes_from_narrow_to_wide() {
+    #[allow(clippy::disallowed_methods, reason = "the test does not expose any resource")]
+    fn visibility_is_ordered_from_narrow_to_wide() {
         let all = [Visibility::PRIVATE, Visibility::TENANT, Visibility::global()];
         assert!(all.is_sorted());
-        assert!(all.iter().all(|one| Visibility::stored(one.as_str()) == *one));
-        assert_eq!(Visibility::stored("?"), Visibility::PRIVATE);
+        assert!(all.iter().all(|one| Visibility::from_stored(one.as_str()) == *one));
+        assert_eq!(Visibility::from_stored("?"), Visibility::PRIVATE);
     }
 }

@@ -1,4 +1,4 @@
-//! The agents of hosts.
+//! Agents that run on deployment hosts.
 
 use std::time::Duration;
 
@@ -6,51 +6,50 @@ use tokio_postgres::Row;
 
 use crate::{Store, StoreError};
 
-/// An agent.
+/// A row of the `agents` table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AgentRow {
-    /// Its tenant.
     pub tenant: String,
-    /// Unique there.
+    /// Agent name, unique within the tenant.
     pub name: String,
-    /// Its host, a node instance.
+    /// ID of the node instance that is the agent's host.
     pub host: String,
-    /// Its account and its exchange on brokers.
+    /// Name of the agent's broker account and exchange.
     pub queue: String,
-    /// As brokers keep them.
+    /// Password hash, in the format that brokers use.
     pub password_hash: String,
-    /// Sealed.
+    /// Encrypted agent settings.
     pub settings: Vec<u8>,
-    /// As clients know them.
+    /// Agent state, as shown to clients.
     pub state: String,
-    /// How it comes to its host.
+    /// Method by which the agent is installed on its host.
     pub install_method: String,
-    /// Seconds between two of its heartbeats.
+    /// Heartbeat interval in seconds.
     pub heartbeat: i32,
-    /// The fingerprint that its host's SSH server has shown.
+    /// Fingerprint of the host's SSH server key.
     pub host_key: Option<String>,
-    /// Another one with each of its starts; Python agents tell none.
-    pub life: Option<String>,
-    /// Since it was last seen, if it ever was.
-    pub silence: Option<Duration>,
+    /// Incarnation ID, which changes each time the agent starts. Python agents do not report one.
+    pub incarnation: Option<String>,
+    /// Time since the agent was last seen, or `None` if it has never been seen.
+    pub since_last_seen: Option<Duration>,
 }
 
-/// What changes of an agent; absent parts stay.
+/// Changes to an agent. Fields that are `None` are left unchanged.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct AgentChange<'a> {
-    /// Its state.
     pub state: Option<&'a str>,
-    /// Its host's address.
+    /// IP address of the host.
     pub ip: Option<&'a str>,
     /// See [`AgentRow::host_key`].
     pub host_key: Option<&'a str>,
-    /// Its host's operating system.
+    /// Operating system of the host.
     pub system: Option<&'a str>,
-    /// Its program's version.
+    /// Version of the agent program.
     pub version: Option<&'a str>,
-    /// See [`AgentRow::life`].
-    pub life: Option<&'a str>,
-    /// Whether it has just been heard of. One that was waited for, was elsewhere or has another life, has started by that.
+    /// See [`AgentRow::incarnation`].
+    pub incarnation: Option<&'a str>,
+    /// Whether the agent has just reported in. Unless `state` is set, this marks the agent as started if it was never
+    /// seen before, has a new incarnation ID, or is in state `restored` or `upgraded`.
     pub is_seen: bool,
 }
 
@@ -58,8 +57,8 @@ const SELECT: &str =
     "SELECT tenant_name, name, node_instance_id, queue, password_hash, settings, state, install_method, heartbeat,
     host_key, life, extract(epoch FROM now() - last_seen)::float8 FROM agents WHERE state <> 'deleted'";
 
-fn agent(row: &Row) -> AgentRow {
-    let silence: Option<f64> = row.get(11);
+fn agent_from_row(row: &Row) -> AgentRow {
+    let since_last_seen: Option<f64> = row.get(11);
     AgentRow {
         tenant: row.get(0),
         name: row.get(1),
@@ -71,41 +70,41 @@ fn agent(row: &Row) -> AgentRow {
         install_method: row.get(7),
         heartbeat: row.get(8),
         host_key: row.get(9),
-        life: row.get(10),
-        silence: silence.map(|seconds| Duration::from_secs_f64(seconds.max(0.0))),
+        incarnation: row.get(10),
+        since_last_seen: since_last_seen.map(|seconds| Duration::from_secs_f64(seconds.max(0.0))),
     }
 }
 
 impl Store {
-    /// The agent of a host, or the one of that name. Deleted ones are none.
+    /// Returns the agent of the given host, or else the agent with the given name. Deleted agents are ignored.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn agent_get(&self, tenant: &str, host_or_name: &str) -> Result<Option<AgentRow>, StoreError> {
         let sql = format!(
             "{SELECT} AND tenant_name = $1 AND (node_instance_id = $2 OR name = $2) ORDER BY node_instance_id <> $2 LIMIT 1"
         );
         let row = self.client().await?.query_opt(&sql, &[&tenant, &host_or_name]).await;
-        Ok(row.map_err(StoreError::reading)?.as_ref().map(agent))
+        Ok(row.map_err(StoreError::from_read)?.as_ref().map(agent_from_row))
     }
 
-    /// The agent with this queue.
+    /// Returns the agent with this queue.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn agent_find(&self, queue: &str) -> Result<Option<AgentRow>, StoreError> {
         let row = self
             .client()
             .await?
             .query_opt(&format!("{SELECT} AND queue = $1"), &[&queue])
             .await;
-        Ok(row.map_err(StoreError::reading)?.as_ref().map(agent))
+        Ok(row.map_err(StoreError::from_read)?.as_ref().map(agent_from_row))
     }
 
-    /// Stores an agent that has not been seen yet, in the place of the one that its host had.
+    /// Stores an agent that has not been seen yet, replacing the host's previous agent.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] when another host's has its name.
+    /// [`StoreError::Conflict`] if the agent of another host has the same name.
     pub async fn agent_put(&self, new: &AgentRow) -> Result<(), StoreError> {
         let sql = "INSERT INTO agents (tenant_name, name, node_instance_id, queue, password_hash, settings, state, install_method,
                 heartbeat, host_key) VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)
@@ -129,13 +128,13 @@ impl Store {
                 ],
             )
             .await;
-        stored.map(drop).map_err(StoreError::writing)
+        stored.map(drop).map_err(StoreError::from_write)
     }
 
-    /// Changes the agent with this queue, unless it is deleted.
+    /// Updates the agent with this queue, unless it is deleted.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn agent_update(&self, queue: &str, change: AgentChange<'_>) -> Result<(), StoreError> {
         let sql = "UPDATE agents SET ip = coalesce($3, ip), host_key = coalesce($4, host_key), system = coalesce($5, system),
                 version = coalesce($6, version), life = coalesce($7, life), last_seen = CASE WHEN $8 THEN now() ELSE last_seen END,
@@ -148,23 +147,32 @@ impl Store {
             host_key,
             system,
             version,
-            life,
+            incarnation,
             is_seen,
         } = change;
         let client = self.client().await?;
         let changed = client
             .execute(
                 sql,
-                &[&queue, &state, &ip, &host_key, &system, &version, &life, &is_seen],
+                &[
+                    &queue,
+                    &state,
+                    &ip,
+                    &host_key,
+                    &system,
+                    &version,
+                    &incarnation,
+                    &is_seen,
+                ],
             )
             .await;
-        changed.map(drop).map_err(StoreError::writing)
+        changed.map(drop).map_err(StoreError::from_write)
     }
 
-    /// Who may use brokers: queue, hash of the password, and deployment of each agent.
+    /// Returns the broker accounts: the queue, password hash and deployment ID of each agent.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn agent_accounts(&self) -> Result<Vec<[String; 3]>, StoreError> {
         let sql = "SELECT a.queue, a.password_hash, d.id FROM agents a
             JOIN node_instances i ON i.tenant_name = a.tenant_name AND i.id = a.node_instance_id
@@ -174,7 +182,7 @@ impl Store {
             .await?
             .query(sql, &[])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         Ok(rows.iter().map(|row| [row.get(0), row.get(1), row.get(2)]).collect())
     }
 }

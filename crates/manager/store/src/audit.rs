@@ -1,4 +1,4 @@
-//! Who has changed what through the API.
+//! The audit log of changes made through the API.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
@@ -6,91 +6,91 @@ use std::time::{Duration, SystemTime};
 use conclave_types::ExecutionId;
 use serde_json::Value;
 
-use crate::list::bad_value;
+use crate::list::classify_query_error;
 use crate::{Store, StoreError};
 
-/// A request that changes something, or tries to.
+/// A request that changed a resource or attempted to.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AuditRecord {
-    /// Whose request it is, by name.
+    /// Name of the user who made the request.
     pub creator: String,
-    /// The execution that has sent it for him.
+    /// The execution that sent the request on the user's behalf.
     pub execution: Option<ExecutionId>,
     /// `create`, `update` or `delete`.
     pub operation: &'static str,
-    /// What the thing is, such as `deployments`.
+    /// Resource type, such as `deployments`.
     pub kind: String,
-    /// Which one: its `id` and `tenant_name`, where they are known.
+    /// The resource's `id` and `tenant_name`, if known.
     pub identifier: Value,
-    /// Method and path.
+    /// HTTP method and path.
     pub request: String,
-    /// The status of the answer.
+    /// HTTP status code of the response.
     pub status: u16,
-    /// Where it comes from.
+    /// Client address.
     pub source: IpAddr,
 }
 
-/// Records are not committed in the order of their times: one may turn up so much behind a later one.
-const LATENESS: Duration = Duration::from_secs(30);
+/// Maximum time by which a record may appear late. Records are not committed in timestamp order.
+const MAX_COMMIT_DELAY: Duration = Duration::from_secs(30);
 
-/// How far somebody has followed the records.
+/// A client's position in the audit log stream.
 #[derive(Debug)]
 pub struct AuditCursor {
-    /// Those of this user alone.
+    /// Returns only the records of this user, if set.
     pub creator: Option<String>,
-    /// Those of this execution alone.
+    /// Returns only the records of this execution, if set.
     pub execution: Option<String>,
     since: SystemTime,
-    /// What he has had from `since` on.
-    had: Vec<(SystemTime, i64)>,
+    /// Timestamps and IDs of the records at or after `since` that were already returned.
+    delivered: Vec<(SystemTime, i64)>,
 }
 
 impl Store {
-    /// A cursor at a time, or at the present.
+    /// Creates a cursor that starts at `since`, or at the current time.
     ///
     /// # Errors
-    /// When that is no time, or the database cannot be read.
+    /// Fails if `since` is not a valid timestamp or the database cannot be read.
     pub async fn audit_cursor(&self, since: Option<&str>) -> Result<AuditCursor, StoreError> {
         let sql = "SELECT greatest(least(coalesce($1::text::timestamptz, now()), '9999-01-01'), 'epoch')";
         let row = self.client().await?.query_one(sql, &[&since]).await;
         Ok(AuditCursor {
             creator: None,
             execution: None,
-            since: row.map_err(bad_value)?.get(0),
-            had: Vec::new(),
+            since: row.map_err(classify_query_error)?.get(0),
+            delivered: Vec::new(),
         })
     }
 
-    /// Up to 1,000 records that the cursor has not had, as JSON.
+    /// Returns, as JSON, up to 1,000 records that the cursor has not returned yet.
     ///
     /// # Errors
-    /// When the database cannot be read. The cursor stays where it was.
+    /// Fails if the database cannot be read. The cursor does not advance in that case.
     pub async fn audit_next(&self, cursor: &mut AuditCursor) -> Result<Vec<String>, StoreError> {
         let sql = "SELECT created_at, id, object::text FROM api_audit_log
             WHERE created_at >= $1 AND id NOT IN (SELECT unnest($2::bigint[]))
                 AND ($3::text IS NULL OR creator_name = $3) AND ($4::text IS NULL OR execution_id = $4)
             ORDER BY created_at, id LIMIT 1000";
-        let had: Vec<i64> = cursor.had.iter().map(|(_, id)| *id).collect();
+        let delivered: Vec<i64> = cursor.delivered.iter().map(|(_, id)| *id).collect();
         let client = self.client().await?;
         let rows = client
-            .query(sql, &[&cursor.since, &had, &cursor.creator, &cursor.execution])
+            .query(sql, &[&cursor.since, &delivered, &cursor.creator, &cursor.execution])
             .await;
-        let rows = rows.map_err(StoreError::reading)?;
-        cursor.had.extend(
+        let rows = rows.map_err(StoreError::from_read)?;
+        cursor.delivered.extend(
             rows.iter()
                 .map(|row| (row.get::<_, SystemTime>(0), row.get::<_, i64>(1))),
         );
-        if let Some((last, _)) = cursor.had.last() {
-            cursor.since = cursor.since.max(*last - LATENESS);
+        if let Some((last, _)) = cursor.delivered.last() {
+            cursor.since = cursor.since.max(*last - MAX_COMMIT_DELAY);
         }
-        cursor.had.retain(|(at, _)| *at >= cursor.since);
+        cursor.delivered.retain(|(at, _)| *at >= cursor.since);
         Ok(rows.iter().map(|row| row.get(2)).collect())
     }
 
-    /// Keeps a record.
+    /// Appends a record to the audit log.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn audit_add(&self, record: &AuditRecord) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "INSERT INTO audit_log (creator_name, execution_id, operation, ref_table, ref_identifier, request, status, source)
@@ -111,6 +111,6 @@ impl Store {
                 ],
             )
             .await;
-        added.map(drop).map_err(StoreError::writing)
+        added.map(drop).map_err(StoreError::from_write)
     }
 }

@@ -4,68 +4,63 @@ use conclave_types::ExecutionId;
 use serde_json::Value;
 use tokio_postgres::types::FromSqlOwned;
 
-use crate::access::{claim, seen_row, widen};
+use crate::access::{reserve_id, row_visible_condition, widen_visibility};
 use crate::events::insert_system_execution;
-use crate::{JsonText, Own, Reader, Resource, Store, StoreError, Visibility};
+use crate::{JsonText, Resource, Store, StoreError, TenantUser, Visibility, WritableResource};
 
-/// A blueprint whose files are in place and whose plan is known.
+/// A blueprint to insert. Its files are already stored and its plan is parsed.
 #[derive(Debug, Clone)]
 pub struct NewBlueprint {
-    /// Its tenant.
     pub tenant: String,
-    /// Its id, unique in the tenant.
+    /// Blueprint ID, unique within the tenant.
     pub id: String,
-    /// Who sees it.
     pub visibility: Visibility,
-    /// The user's row.
+    /// Row ID of the user who uploaded the blueprint.
     pub creator: i32,
     /// The YAML file that was parsed.
     pub main_file_name: String,
-    /// From the blueprint.
+    /// Description from the blueprint.
     pub description: Option<String>,
     /// The parsed plan.
     pub plan: Value,
-    /// As the API shows them.
+    /// Labels in API format.
     pub labels: Value,
-    /// The execution that clients follow the upload by.
+    /// The execution that clients use to track the upload.
     pub upload_execution: ExecutionId,
 }
 
-/// A blueprint that others may import.
+/// A blueprint that other blueprints may import.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredBlueprint {
-    /// Its tenant.
     pub tenant: String,
-    /// Its id.
     pub id: String,
-    /// The YAML file that was parsed, below its folder.
+    /// Path of the parsed YAML file, relative to the blueprint's directory.
     pub main_file_name: String,
 }
 
-/// What people change of a blueprint that is there; what is `None` stays.
+/// Changes to an existing blueprint. Fields that are `None` are left unchanged.
 #[derive(Debug, Clone, Default)]
 pub struct BlueprintChange {
-    /// As the API shows them.
+    /// Labels in API format.
     pub labels: Option<Value>,
-    /// For people.
     pub description: Option<String>,
-    /// The row of its owner.
+    /// Row ID of the new owner.
     pub creator: Option<i32>,
-    /// Who sees it: not fewer than before.
+    /// New visibility, which must not be narrower than the current one.
     pub visibility: Option<Visibility>,
 }
 
 impl Store {
-    /// The blueprints that those of the reader may import: what he sees.
+    /// Returns the blueprints that the user's blueprints may import, which are those visible to the user.
     ///
     /// # Errors
-    /// When the database cannot be read.
-    pub async fn blueprints_importable(&self, reader: &Reader) -> Result<Vec<StoredBlueprint>, StoreError> {
+    /// Fails if the database cannot be read.
+    pub async fn blueprints_importable(&self, reader: &TenantUser) -> Result<Vec<StoredBlueprint>, StoreError> {
         let client = self.client().await?;
         let sql = format!(
             "SELECT tenant_name, id, main_file_name FROM blueprints b
             WHERE state = 'uploaded' AND main_file_name IS NOT NULL AND {}",
-            seen_row("b", "$1", "$2")
+            row_visible_condition("b", "$1", "$2")
         );
         let rows = client.query(&sql, &[&reader.tenant, &reader.user]).await;
         let blueprint = |row: tokio_postgres::Row| StoredBlueprint {
@@ -73,20 +68,26 @@ impl Store {
             id: row.get(1),
             main_file_name: row.get(2),
         };
-        Ok(rows.map_err(StoreError::reading)?.into_iter().map(blueprint).collect())
+        Ok(rows
+            .map_err(StoreError::from_read)?
+            .into_iter()
+            .map(blueprint)
+            .collect())
     }
 
-    /// A blueprint that a name space of another one stands for; `None` when the name space is no blueprint's.
+    /// Returns the blueprint that `importer` imports under `namespace`, or `None` if the namespace does not refer to a
+    /// blueprint.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn blueprint_imported(
         &self,
         importer: &StoredBlueprint,
         namespace: &str,
     ) -> Result<Option<StoredBlueprint>, StoreError> {
         let client = self.client().await?;
-        // Parts of a blueprint that are in name spaces of their own lie in its folder: the longest name that fits is meant.
+        // The files of a blueprint's nested namespaces are stored in that blueprint's directory, so the longest
+        // matching prefix wins.
         let sql = "WITH imported AS (
                 SELECT value AS id FROM blueprints b, jsonb_each_text(b.plan -> 'namespaces_mapping')
                 WHERE b.tenant_name = $1 AND b.id = $2 AND starts_with($3 || '--', key || '--') ORDER BY length(key) DESC LIMIT 1)
@@ -95,17 +96,17 @@ impl Store {
         let found = client
             .query_opt(sql, &[&importer.tenant, &importer.id, &namespace])
             .await;
-        Ok(found.map_err(StoreError::reading)?.map(|row| StoredBlueprint {
+        Ok(found.map_err(StoreError::from_read)?.map(|row| StoredBlueprint {
             tenant: row.get(0),
             id: row.get(1),
             main_file_name: row.get(2),
         }))
     }
 
-    /// Whether a blueprint of this id is in the way of another one of the tenant.
+    /// Returns whether this ID is taken by a blueprint of the tenant or by a global blueprint.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn blueprint_exists(&self, tenant: &str, id: &str) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql =
@@ -113,18 +114,18 @@ impl Store {
         Ok(client
             .query_one(sql, &[&tenant, &id])
             .await
-            .map_err(StoreError::reading)?
+            .map_err(StoreError::from_read)?
             .get(0))
     }
 
-    /// Stores a blueprint in state `uploaded`, with the ended execution of its upload: whole or not at all.
+    /// Atomically stores a blueprint in state `uploaded` and the finished execution that represents its upload.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] when the id is taken.
+    /// [`StoreError::Conflict`] if the ID is taken.
     pub async fn blueprint_create(&self, new: &NewBlueprint) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
-        claim(&transaction, Resource::BLUEPRINTS, &new.tenant, &new.id, new.visibility).await?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        reserve_id(&transaction, Resource::BLUEPRINTS, &new.tenant, &new.id, new.visibility).await?;
         insert_system_execution(
             &transaction,
             new.upload_execution,
@@ -138,7 +139,7 @@ impl Store {
         let sql =
             "INSERT INTO blueprints (tenant_name, id, visibility, created_by, main_file_name, description, plan, state,
                 labels, upload_execution_id) VALUES ($1, $2, $3, $4, $5, $6, $7, 'uploaded', $8, $9)";
-        let exists = |error: tokio_postgres::Error| match StoreError::writing(error) {
+        let describe_conflict = |error: tokio_postgres::Error| match StoreError::from_write(error) {
             StoreError::Conflict(_) => StoreError::Conflict(format!(
                 "blueprint with id={} already exists on tenant `{}`",
                 new.id, new.tenant
@@ -161,47 +162,52 @@ impl Store {
                 ],
             )
             .await
-            .map_err(exists)?;
-        transaction.commit().await.map_err(StoreError::writing)
+            .map_err(describe_conflict)?;
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// The plan of a blueprint, as it is stored.
+    /// Returns the stored plan of a blueprint.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] when there is no such blueprint.
+    /// [`StoreError::NotFound`] if the blueprint does not exist.
     pub async fn blueprint_plan_get(&self, tenant: &str, id: &str) -> Result<Value, StoreError> {
-        self.plan(tenant, id).await
+        self.stored_plan(tenant, id).await
     }
 
-    /// The same as a text, for who reads it elsewhere than on this thread.
+    /// Returns the stored plan as a JSON string, so that the caller can parse it on another thread.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] when there is no such blueprint.
+    /// [`StoreError::NotFound`] if the blueprint does not exist.
     pub async fn blueprint_plan_text(&self, tenant: &str, id: &str) -> Result<String, StoreError> {
-        self.plan(tenant, id).await.map(|JsonText(text)| text)
+        self.stored_plan(tenant, id).await.map(|JsonText(text)| text)
     }
 
-    async fn plan<T: FromSqlOwned>(&self, tenant: &str, id: &str) -> Result<T, StoreError> {
+    async fn stored_plan<T: FromSqlOwned>(&self, tenant: &str, id: &str) -> Result<T, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT plan FROM blueprints WHERE id = $2 AND (tenant_name = $1 OR visibility = 'global')
             ORDER BY tenant_name <> $1 LIMIT 1";
         let row = client
             .query_opt(sql, &[&tenant, &id])
             .await
-            .map_err(StoreError::reading)?;
-        let plan: Option<T> = row.and_then(|row| row.get(0));
-        plan.ok_or_else(|| StoreError::unknown("Blueprint", id))
+            .map_err(StoreError::from_read)?;
+        let stored_plan: Option<T> = row.and_then(|row| row.get(0));
+        stored_plan.ok_or_else(|| StoreError::not_found("Blueprint", id))
     }
 
-    /// Changes what is given of a blueprint.
+    /// Applies the fields of `change` that are set.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] when it is gone; as [`Store::visibility_set`] when it is to be seen by others.
-    pub async fn blueprint_change(&self, own: &Own, change: &BlueprintChange) -> Result<(), StoreError> {
+    /// [`StoreError::NotFound`] if the blueprint no longer exists. A visibility change can fail like
+    /// [`Store::visibility_set`].
+    pub async fn blueprint_change(
+        &self,
+        target: &WritableResource,
+        change: &BlueprintChange,
+    ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         if let Some(visibility) = change.visibility {
-            widen(&transaction, own, visibility).await?;
+            widen_visibility(&transaction, target, visibility).await?;
         }
         let sql = "UPDATE blueprints SET labels = coalesce($3, labels), description = coalesce($4, description),
                 created_by = coalesce($5, created_by), updated_at = now() WHERE tenant_name = $1 AND id = $2";
@@ -212,35 +218,37 @@ impl Store {
             ..
         } = change;
         let changed = transaction
-            .execute(sql, &[&own.tenant(), &own.id(), labels, description, creator])
+            .execute(sql, &[&target.tenant(), &target.id(), labels, description, creator])
             .await;
-        match changed.map_err(StoreError::writing)? {
-            0 => Err(own.unknown()),
-            _ => transaction.commit().await.map_err(StoreError::writing),
+        match changed.map_err(StoreError::from_write)? {
+            0 => Err(target.not_found()),
+            _ => transaction.commit().await.map_err(StoreError::from_write),
         }
     }
 
-    /// Deletes a blueprint that no deployment is made of; with `force` also one that other blueprints import.
+    /// Deletes a blueprint that has no deployments. With `force`, it is deleted even if other blueprints import it.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`]; [`StoreError::InUse`] with the deployments, [`StoreError::Imported`] with the blueprints that need it.
-    pub async fn blueprint_delete(&self, own: &Own, force: bool) -> Result<(), StoreError> {
-        let (tenant, id) = (own.tenant(), own.id());
+    /// [`StoreError::NotFound`] if the blueprint does not exist; [`StoreError::InUse`], listing its deployments;
+    /// [`StoreError::Imported`], listing the blueprints that import it.
+    pub async fn blueprint_delete(&self, target: &WritableResource, force: bool) -> Result<(), StoreError> {
+        let (tenant, id) = (target.tenant(), target.id());
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         let find = "SELECT row_id FROM blueprints WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
         let row = transaction
             .query_opt(find, &[&tenant, &id])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         let row_id: i64 = row
             .map(|row| row.get(0))
-            .ok_or_else(|| StoreError::unknown("Blueprint", id))?;
-        // An update that fails goes back to the former blueprint.
+            .ok_or_else(|| StoreError::not_found("Blueprint", id))?;
+        // A deployment that is being updated still needs its previous blueprint, because a failed update rolls back to
+        // it.
         let names = "SELECT string_agg(id, ',' ORDER BY created_at) FROM deployments WHERE blueprint_row_id = $1
             OR row_id IN (SELECT deployment_row_id FROM deployment_updates WHERE former_blueprint_row_id = $1)";
         let row = transaction.query_one(names, &[&row_id]).await;
-        if let Some(deployments) = row.map_err(StoreError::reading)?.get::<_, Option<String>>(0) {
+        if let Some(deployments) = row.map_err(StoreError::from_read)?.get::<_, Option<String>>(0) {
             return Err(StoreError::InUse(format!(
                 "Can't delete blueprint {id} - There exist deployments for this blueprint; Deployments ids: {deployments}"
             )));
@@ -248,7 +256,7 @@ impl Store {
         let names = "SELECT string_agg(b.id, ', ' ORDER BY b.created_at) FROM blueprints b JOIN blueprints own ON own.row_id = $1
             WHERE b.plan -> 'imported_blueprints' ? own.id AND (b.tenant_name = own.tenant_name OR own.visibility = 'global')";
         let row = transaction.query_one(names, &[&row_id]).await;
-        let importing: Option<String> = row.map_err(StoreError::reading)?.get(0);
+        let importing: Option<String> = row.map_err(StoreError::from_read)?.get(0);
         if let Some(importing) = importing.filter(|_| !force) {
             return Err(StoreError::Imported(format!(
                 "Blueprint {id} is currently in use: {importing} imports it. You can \"force\" blueprint removal."
@@ -258,7 +266,7 @@ impl Store {
         transaction
             .execute(delete, &[&row_id])
             .await
-            .map_err(StoreError::writing)?;
-        transaction.commit().await.map_err(StoreError::writing)
+            .map_err(StoreError::from_write)?;
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 }

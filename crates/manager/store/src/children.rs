@@ -1,62 +1,68 @@
-//! Deployments that belong to others, which their label `csys-obj-parent` names.
+//! Parent-child relationships between deployments. A child names its parent in the `csys-obj-parent` label.
 
 use serde_json::Value;
 
 use crate::connection::Transaction;
-use crate::journal::ClaimedExecution;
+use crate::execution_ownership::ClaimedExecution;
 use crate::{Store, StoreError};
 
 impl Store {
-    /// The deployments that belong to that of an execution, and the row of who has started it.
+    /// Returns the row ID of the user who started an execution, and the child deployments of the execution's
+    /// deployment.
     ///
     /// # Errors
-    /// [`StoreError::Fenced`].
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn children_of(&self, claim: &ClaimedExecution) -> Result<(i32, Vec<String>), StoreError> {
         let client = self.client().await?;
         let sql = "SELECT e.created_by, ARRAY(SELECT c.id FROM deployments c WHERE c.tenant_name = d.tenant_name AND c.row_id <> d.row_id
                 AND c.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-obj-parent', 'value', d.id)) ORDER BY c.id)
             FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id WHERE e.id = $1 AND e.owner_epoch = $2";
         let row = client.query_opt(sql, &[&claim.id.0, &claim.owner_epoch]).await;
-        let row = row.map_err(StoreError::reading)?.ok_or(StoreError::Fenced(claim.id))?;
+        let row = row
+            .map_err(StoreError::from_read)?
+            .ok_or(StoreError::Fenced(claim.id))?;
         Ok((row.get(0), row.get(1)))
     }
 
-    /// All that belong to a deployment, to those, and so on: each before the one that it belongs to.
+    /// Returns all descendants of a deployment, with children before their parents.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn deployment_descendants(&self, tenant: &str, id: &str) -> Result<Vec<String>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT id FROM deployments_below($1, $2) ORDER BY depth DESC, id";
-        let rows = client.query(sql, &[&tenant, &id]).await.map_err(StoreError::reading)?;
+        let rows = client
+            .query(sql, &[&tenant, &id])
+            .await
+            .map_err(StoreError::from_read)?;
         Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 
-    /// How many environments, and how many other deployments, belong to a deployment itself.
+    /// Returns how many direct children of a deployment are environments, and how many are not.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn deployment_children_count(&self, tenant: &str, id: &str) -> Result<(i64, i64), StoreError> {
         let client = self.client().await?;
         let sql = "SELECT count(*) FILTER (WHERE s.is_environment), count(*) FILTER (WHERE NOT s.is_environment)
             FROM deployment_parents c JOIN deployment_states s ON s.row_id = c.row_id
             WHERE c.tenant_name = $1 AND c.parents ? $2 AND c.id <> $2";
         let row = client.query_one(sql, &[&tenant, &id]).await;
-        let row = row.map_err(StoreError::reading)?;
+        let row = row.map_err(StoreError::from_read)?;
         Ok((row.get(0), row.get(1)))
     }
 }
 
-/// Refuses labels by which deployments would belong to themselves, or to what belongs to them.
-pub(crate) async fn refuse_ring(
+/// Rejects labels that would make one of `deployments` its own ancestor.
+pub(crate) async fn reject_parent_cycle(
     transaction: &Transaction<'_>,
     tenant: &str,
     labels: &Value,
     deployments: &[String],
 ) -> Result<(), StoreError> {
     let sql = "SELECT id FROM deployments_above($1, $2) WHERE id = ANY($3) ORDER BY id LIMIT 1";
-    let ring = transaction.query_opt(sql, &[&tenant, &labels, &deployments]).await;
-    match ring.map_err(StoreError::reading)? {
+    let cycle = transaction.query_opt(sql, &[&tenant, &labels, &deployments]).await;
+    match cycle.map_err(StoreError::from_read)? {
         None => Ok(()),
         Some(row) => Err(StoreError::Conflict(format!(
             "the label csys-obj-parent results in cyclic deployment-labels dependencies: {} would be its own ancestor",

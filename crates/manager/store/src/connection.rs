@@ -1,4 +1,5 @@
-//! A connection that prepares each statement once: to parse and plan one takes the server longer than to answer it, and a round trip more.
+//! A pooled connection with a prepared statement cache. Parsing and planning a statement takes the server longer than
+//! executing it, and costs an extra round trip.
 
 use std::ops::Deref;
 use std::time::Duration;
@@ -7,26 +8,30 @@ use deadpool_postgres::{ClientWrapper, Hook, HookError, Metrics, Object};
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Error, Row};
 
-/// A plan that is kept may have been made for a table of ten rows that has a million now. So it uses indexes even where a scan was cheaper, and is
-/// kept for [`PLAN_LIFE`] only. Not `enable_seqscan = off`: one scan that can't be avoided then costs so much that all plans look alike.
-const SETTINGS: &str = "SET plan_cache_mode = auto; SET seq_page_cost = 10; SET jit = off";
-const PLAN_LIFE: Duration = Duration::from_secs(2);
-/// Each takes memory in the server, and requests for lists can make any number of them.
-const STATEMENTS_MAX: usize = 128;
-/// A connection that was handed out so lately is not asked whether it is still there.
-const TRUSTED_FOR: Duration = Duration::from_millis(5);
-/// For the statements of the hooks.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Planner settings for each session. A cached plan may have been created for a table of ten rows that now has a
+/// million. The settings therefore favor indexes even where a sequential scan is cheaper, and plans are only cached for
+/// [`PLAN_CACHE_TTL`]. `enable_seqscan = off` is not used, because one unavoidable scan then costs so much that all
+/// plans look alike.
+const PLANNER_SETTINGS: &str = "SET plan_cache_mode = auto; SET seq_page_cost = 10; SET jit = off";
+const PLAN_CACHE_TTL: Duration = Duration::from_secs(2);
+/// Maximum number of cached statements per connection. Each uses server memory, and list requests can generate any
+/// number of distinct statements.
+const MAX_CACHED_STATEMENTS: usize = 128;
+/// A connection that was last checked out within this interval is reused without a health check.
+const HEALTH_CHECK_IDLE_THRESHOLD: Duration = Duration::from_millis(5);
+/// Timeout for the statements that the pool hooks run.
+const HOOK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Large rows that one statement inserts: the server holds them all at once, and writes them to a file when they are many.
-pub(crate) const BATCH: usize = 500;
+/// Maximum number of large rows per `INSERT`. The server holds all rows of a statement in memory and spills them to
+/// disk if there are too many.
+pub(crate) const INSERT_BATCH_SIZE: usize = 500;
 
 type Parameters<'a> = &'a [&'a (dyn ToSql + Sync)];
 
-/// One of the pool.
+/// A connection from the pool.
 pub(crate) struct Connection(pub(crate) Object);
 
-/// It is rolled back unless it is committed.
+/// A transaction that is rolled back unless it is committed.
 pub(crate) struct Transaction<'c>(deadpool_postgres::Transaction<'c>);
 
 macro_rules! prepared {
@@ -43,8 +48,9 @@ macro_rules! prepared {
 impl Connection {
     prepared!();
 
-    /// With a plan for these very values: from its sixth use on, a statement that is kept may have one for any.
-    pub(crate) async fn query_anew(&self, sql: &str, parameters: Parameters<'_>) -> Result<Vec<Row>, Error> {
+    /// Runs a query without the statement cache, so that it is planned for these parameter values. A cached statement
+    /// may switch to a generic plan from its sixth execution on.
+    pub(crate) async fn query_uncached(&self, sql: &str, parameters: Parameters<'_>) -> Result<Vec<Row>, Error> {
         self.0.query(sql, parameters).await
     }
 
@@ -77,24 +83,25 @@ impl<'c> Deref for Transaction<'c> {
     }
 }
 
-/// What the pool does with a new connection.
-pub(crate) fn set_up() -> Hook {
-    Hook::async_fn(|client, _| Box::pin(tell(client, SETTINGS)))
+/// Returns the pool hook that configures a new connection.
+pub(crate) fn post_create_hook() -> Hook {
+    Hook::async_fn(|client, _| Box::pin(run_hook_statement(client, PLANNER_SETTINGS)))
 }
 
-/// What it does before it hands one out again: one to a deposed primary is cut by the proxy, and must not be.
-pub(crate) fn check() -> Hook {
-    Hook::async_fn(|client: &mut ClientWrapper, used: &Metrics| {
+/// Returns the pool hook that runs before a connection is reused. It limits the statement cache, expires cached plans
+/// and checks the connection. The proxy closes connections to a deposed primary, and the pool must not hand those out.
+pub(crate) fn pre_recycle_hook() -> Hook {
+    Hook::async_fn(|client: &mut ClientWrapper, metrics: &Metrics| {
         Box::pin(async move {
-            if client.statement_cache.size() > STATEMENTS_MAX {
+            if client.statement_cache.size() > MAX_CACHED_STATEMENTS {
                 client.statement_cache.clear();
             }
-            let (age, idle) = (used.age(), used.last_used());
-            let period = |age: Duration| age.as_millis() / PLAN_LIFE.as_millis();
+            let (age, idle) = (metrics.age(), metrics.last_used());
+            let period = |age: Duration| age.as_millis() / PLAN_CACHE_TTL.as_millis();
             if period(age) != period(age.saturating_sub(idle)) {
-                tell(client, "DISCARD PLANS").await
-            } else if idle > TRUSTED_FOR {
-                tell(client, "").await
+                run_hook_statement(client, "DISCARD PLANS").await
+            } else if idle > HEALTH_CHECK_IDLE_THRESHOLD {
+                run_hook_statement(client, "").await
             } else {
                 Ok(())
             }
@@ -102,8 +109,8 @@ pub(crate) fn check() -> Hook {
     })
 }
 
-async fn tell(client: &ClientWrapper, sql: &str) -> Result<(), HookError> {
-    let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.batch_execute(sql)).await;
-    let answer = answer.map_err(|_| HookError::message("timed out waiting for a response"))?;
-    answer.map_err(HookError::Backend)
+async fn run_hook_statement(client: &ClientWrapper, sql: &str) -> Result<(), HookError> {
+    let result = tokio::time::timeout(HOOK_TIMEOUT, client.batch_execute(sql)).await;
+    let result = result.map_err(|_| HookError::message("timed out waiting for a response"))?;
+    result.map_err(HookError::Backend)
 }

@@ -1,4 +1,4 @@
-//! Which deployment uses which, and what that forbids.
+//! Dependencies between deployments, and the actions that they block.
 
 use serde_json::Value;
 use uuid::Uuid;
@@ -6,31 +6,33 @@ use uuid::Uuid;
 use crate::connection::Transaction;
 use crate::{Store, StoreError};
 
-/// That a deployment uses another one.
+/// A dependency of one deployment on another.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NewDependency {
-    /// What makes it so: the place of a function in the plan, or `component.<node>`.
+    /// Origin of the dependency: the path of an intrinsic function in the plan, or `component.<node>`.
     pub creator: String,
-    /// The deployment that is used, when it is known.
+    /// The target deployment, if it is known.
     pub target: Option<String>,
-    /// The function that will name it, with its context.
+    /// The intrinsic function that evaluates to the target, with its context.
     pub target_function: Option<Value>,
-    /// Where the using deployment is, when it is on another manager.
+    /// Location of the source deployment, if it is on another manager.
     pub external_source: Option<Value>,
-    /// Where the used one is, likewise.
+    /// Location of the target deployment, if it is on another manager.
     pub external_target: Option<Value>,
 }
 
-/// Workflows that take a deployment away from those that use it.
-const TAKING_AWAY: [&str; 5] = ["stop", "uninstall", "update", "csys_new_deployment_update", "heal"];
-/// Users that a refusal names.
-const SHOWN: i64 = 3;
+/// Workflows that make a deployment unavailable to its dependents.
+const DISRUPTIVE_WORKFLOWS: [&str; 5] = ["stop", "uninstall", "update", "csys_new_deployment_update", "heal"];
+/// Maximum number of children, and of other dependents, that an error message lists.
+const MAX_LISTED_DEPENDENTS: i64 = 3;
 
 impl Store {
-    /// Stores dependencies of a deployment, or of one on another manager; with `replace` in place of those that it has.
+    /// Stores the dependencies of a deployment, which may be on another manager. With `replace`, its existing
+    /// dependencies are deleted first.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] for the source, [`StoreError::Conflict`] when deployments would use each other in a circle.
+    /// [`StoreError::NotFound`] if the source does not exist; [`StoreError::Conflict`] if the dependencies would form a
+    /// cycle.
     pub async fn dependencies_create(
         &self,
         tenant: &str,
@@ -40,44 +42,45 @@ impl Store {
         replace: bool,
     ) -> Result<Vec<Uuid>, StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         let mut source_row: Option<i64> = None;
         if let Some(source) = source {
             let find = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
             let row = transaction.query_opt(find, &[&tenant, &source]).await;
             let missing = || StoreError::NotFound(format!("Given source deployment with ID `{source}`"));
-            source_row = Some(row.map_err(StoreError::reading)?.ok_or_else(missing)?.get(0));
+            source_row = Some(row.map_err(StoreError::from_read)?.ok_or_else(missing)?.get(0));
             if replace {
                 let delete = "DELETE FROM inter_deployment_dependencies WHERE source_row_id = $1";
                 transaction
                     .execute(delete, &[&source_row])
                     .await
-                    .map_err(StoreError::writing)?;
+                    .map_err(StoreError::from_write)?;
             }
-            refuse_circle(&transaction, tenant, source, new).await?;
+            reject_dependency_cycle(&transaction, tenant, source, new).await?;
         }
         let ids = insert_dependencies(&transaction, tenant, creator, source_row, new).await?;
-        transaction.commit().await.map_err(StoreError::writing)?;
+        transaction.commit().await.map_err(StoreError::from_write)?;
         Ok(ids)
     }
 
-    /// Notes that a deployment has used another one, unless that is known.
+    /// Records that a deployment used another one, unless that dependency is already stored.
     ///
     /// # Errors
-    /// When the database cannot be written.
-    pub async fn dependency_note(&self, source_row: i64, creator: &str, target: &str) -> Result<(), StoreError> {
+    /// Fails if the database cannot be written.
+    pub async fn dependency_record(&self, source_row: i64, creator: &str, target: &str) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "INSERT INTO inter_deployment_dependencies (tenant_name, created_by, dependency_creator, source_row_id, target_id)
             SELECT tenant_name, created_by, $2, row_id, $3 FROM deployments WHERE row_id = $1 AND NOT EXISTS (
                 SELECT FROM inter_deployment_dependencies WHERE source_row_id = $1 AND target_id = $3)";
         let done = client.execute(sql, &[&source_row, &creator, &target]).await;
-        done.map(drop).map_err(StoreError::writing)
+        done.map(drop).map_err(StoreError::from_write)
     }
 
-    /// The deployments that use this one or have it as their environment: their ids, and their names for people.
+    /// Returns the IDs and display names of the deployments that depend on this deployment or have it as their
+    /// environment.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn deployment_consumers(&self, deployment_row: i64) -> Result<Vec<(String, String)>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT s.id, s.display_name FROM deployments t
@@ -90,14 +93,14 @@ impl Store {
         let rows = client
             .query(sql, &[&deployment_row])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         Ok(rows.into_iter().map(|row| (row.get(0), row.get(1))).collect())
     }
 
-    /// Deletes the dependencies of a source that this creator has made, on the given target if there is one.
+    /// Deletes the dependencies of `source` that have the given `creator` and, if it is set, the given `target`.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] when there are none.
+    /// [`StoreError::NotFound`] if no dependency matches.
     pub async fn dependency_delete(
         &self,
         tenant: &str,
@@ -110,15 +113,15 @@ impl Store {
             AND ($4::text IS NULL OR target_id = $4) AND source_row_id IS NOT DISTINCT FROM (
                 SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $3)";
         let deleted = client.execute(sql, &[&tenant, &creator, &source, &target]).await;
-        if deleted.map_err(StoreError::writing)? == 0 {
+        if deleted.map_err(StoreError::from_write)? == 0 {
             return Err(StoreError::NotFound(format!("Requested dependency of `{creator}`")));
         }
         Ok(())
     }
 }
 
-/// What is used must not lead back to who uses it.
-async fn refuse_circle(
+/// Rejects new dependencies that lead back to `source`, directly or indirectly.
+async fn reject_dependency_cycle(
     transaction: &Transaction<'_>,
     tenant: &str,
     source: &str,
@@ -134,7 +137,7 @@ async fn refuse_circle(
                 JOIN inter_deployment_dependencies i ON i.source_row_id = d.row_id WHERE i.target_id IS NOT NULL)
         SELECT origin FROM used WHERE id = $3 LIMIT 1";
     let found = transaction.query_opt(sql, &[&tenant, &targets, &source]).await;
-    match found.map_err(StoreError::reading)? {
+    match found.map_err(StoreError::from_read)? {
         None => Ok(()),
         Some(row) => {
             let target: String = row.get(0);
@@ -151,7 +154,7 @@ pub(crate) async fn insert_dependencies(
     source_row: Option<i64>,
     new: &[NewDependency],
 ) -> Result<Vec<Uuid>, StoreError> {
-    let texts = |field: fn(&NewDependency) -> Option<&str>| -> Vec<Option<&str>> { new.iter().map(field).collect() };
+    let strings = |field: fn(&NewDependency) -> Option<&str>| -> Vec<Option<&str>> { new.iter().map(field).collect() };
     let values =
         |field: fn(&NewDependency) -> &Option<Value>| -> Vec<&Option<Value>> { new.iter().map(field).collect() };
     let sql = "INSERT INTO inter_deployment_dependencies (tenant_name, created_by, source_row_id, dependency_creator, target_id,
@@ -164,37 +167,40 @@ pub(crate) async fn insert_dependencies(
                 &tenant,
                 &creator,
                 &source_row,
-                &texts(|new| Some(&new.creator)),
-                &texts(|new| new.target.as_deref()),
+                &strings(|new| Some(&new.creator)),
+                &strings(|new| new.target.as_deref()),
                 &values(|new| &new.target_function),
                 &values(|new| &new.external_source),
                 &values(|new| &new.external_target),
             ],
         )
         .await
-        .map_err(StoreError::writing)?;
+        .map_err(StoreError::from_write)?;
     Ok(rows.into_iter().map(|row| row.get(0)).collect())
 }
 
-/// Refuses what would take a deployment away from those that use it: its deletion, or a workflow that stops it. Whoever is being
-/// stopped himself is no obstacle, nor for an uninstall one that reads capabilities and is not installed, nor children that go as well.
-pub(crate) async fn refuse_while_used(
+/// Rejects the deletion of a deployment, or a disruptive workflow on it, while other deployments depend on it. These
+/// dependents are ignored:
+/// - those that are running or waiting to run a disruptive workflow themselves;
+/// - for an uninstall, those that only read capabilities and are not installed;
+/// - children, if `with_children` is set because they are removed too.
+pub(crate) async fn reject_if_depended_on(
     transaction: &Transaction<'_>,
     (deployment_row, deployment): (i64, &str),
     workflow: Option<&str>,
     with_children: bool,
 ) -> Result<(), StoreError> {
-    if workflow.is_some_and(|workflow| !TAKING_AWAY.contains(&workflow)) {
+    if workflow.is_some_and(|workflow| !DISRUPTIVE_WORKFLOWS.contains(&workflow)) {
         return Ok(());
     }
     let children = "SELECT t.id, c.id FROM deployments t JOIN deployments c ON c.tenant_name = t.tenant_name AND c.row_id <> t.row_id
             AND c.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-obj-parent', 'value', t.id))
         WHERE t.row_id = $1 AND NOT $3 ORDER BY c.created_at LIMIT $2";
     let children = transaction
-        .query(children, &[&deployment_row, &SHOWN, &with_children])
+        .query(children, &[&deployment_row, &MAX_LISTED_DEPENDENTS, &with_children])
         .await;
-    let mut users: Vec<String> = children
-        .map_err(StoreError::reading)?
+    let mut dependents: Vec<String> = children
+        .map_err(StoreError::from_read)?
         .iter()
         .map(|row| {
             let (parent, child): (String, String) = (row.get(0), row.get(1));
@@ -212,20 +218,24 @@ pub(crate) async fn refuse_while_used(
                 SELECT FROM node_instances n WHERE n.deployment_row_id = s.row_id AND n.state NOT IN ('uninitialized', 'deleted')))
         GROUP BY 1, 2 ORDER BY min(i.created_at), 1, 2 LIMIT $4";
     let is_uninstall = workflow == Some("uninstall");
-    let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 4] =
-        [&deployment_row, &TAKING_AWAY.as_slice(), &is_uninstall, &SHOWN];
+    let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 4] = [
+        &deployment_row,
+        &DISRUPTIVE_WORKFLOWS.as_slice(),
+        &is_uninstall,
+        &MAX_LISTED_DEPENDENTS,
+    ];
     let using = transaction
         .query(using, &parameters)
         .await
-        .map_err(StoreError::reading)?;
-    users.extend(using.iter().map(|row| described(row.get(0), row.get(1))));
-    if users.is_empty() {
+        .map_err(StoreError::from_read)?;
+    dependents.extend(using.iter().map(|row| describe_dependent(row.get(0), row.get(1))));
+    if dependents.is_empty() {
         return Ok(());
     }
-    let numbered = users
+    let numbered = dependents
         .iter()
         .enumerate()
-        .map(|(index, user)| format!("[{}] {user}", index + 1));
+        .map(|(index, dependent)| format!("[{}] {dependent}", index + 1));
     let numbered = numbered.collect::<Vec<_>>().join("\n");
     Err(StoreError::InUse(match workflow {
         Some(workflow) => format!(
@@ -237,8 +247,8 @@ pub(crate) async fn refuse_while_used(
     }))
 }
 
-/// Who uses the deployment, and where.
-fn described(creator: &str, source: &str) -> String {
+/// Describes for an error message which deployment is the dependent, and in which node.
+fn describe_dependent(creator: &str, source: &str) -> String {
     let mut parts = creator.split('.');
     let (kind, node) = (
         parts.next().unwrap_or_default(),

@@ -3,34 +3,33 @@
 use conclave_types::ExecutionId;
 use serde_json::Value;
 
-use crate::access::{claim, fit, seen_row};
-use crate::children::refuse_ring;
-use crate::connection::{BATCH, Transaction};
-use crate::dependencies::{NewDependency, insert_dependencies, refuse_while_used};
-use crate::deployment_groups::join;
+use crate::access::{check_visibility_not_wider, reserve_id, row_visible_condition};
+use crate::children::reject_parent_cycle;
+use crate::connection::{INSERT_BATCH_SIZE, Transaction};
+use crate::dependencies::{NewDependency, insert_dependencies, reject_if_depended_on};
+use crate::deployment_groups::join_default_group;
 use crate::events::insert_system_execution;
-use crate::schedules::{ScheduleTerms, insert_schedule};
-use crate::sites::place;
-use crate::{Own, Resource, Store, StoreError, Visibility};
+use crate::schedules::{ScheduleSpec, insert_schedule};
+use crate::sites::assign_site;
+use crate::{Resource, Store, StoreError, Visibility, WritableResource};
 
-/// A deployment to be created, whole.
+/// All data needed to create a deployment.
 #[derive(Debug, Clone)]
 pub struct NewDeployment {
-    /// Its tenant.
     pub tenant: String,
-    /// Its id, unique in the tenant.
+    /// Deployment ID, unique within the tenant.
     pub id: String,
-    /// What people call it.
     pub display_name: String,
-    /// The blueprint's id.
+    /// Blueprint ID.
     pub blueprint: String,
-    /// Who sees it. With [`Visibility::TENANT`], which clients ask for when nobody has said anything, no more than see the blueprint.
+    /// Requested visibility. Clients send [`Visibility::TENANT`] by default, so that value is narrowed to the
+    /// blueprint's visibility if necessary.
     pub visibility: Visibility,
-    /// The user's row.
+    /// Row ID of the creating user.
     pub creator: i32,
-    /// From the blueprint.
+    /// Description from the blueprint.
     pub description: Option<String>,
-    /// Evaluated parts of the deployment plan, by the names of the API's fields.
+    /// An evaluated section of the deployment plan. This field and the next five are named after the API's fields.
     pub inputs: Value,
     /// See [`Self::inputs`].
     pub outputs: Value,
@@ -42,25 +41,25 @@ pub struct NewDeployment {
     pub groups: Value,
     /// See [`Self::inputs`].
     pub scaling_groups: Value,
-    /// Where it is.
+    /// Site name.
     pub site: Option<String>,
-    /// As the API shows them.
+    /// Labels in API format.
     pub labels: Value,
-    /// As declared: what plugins mark the things with that they make.
+    /// Tags that plugins apply to the resources they create, as declared in the blueprint.
     pub resource_tags: Value,
-    /// Whether functions are evaluated when they are asked for only.
+    /// Whether intrinsic functions are only evaluated on demand.
     pub runtime_only_evaluation: bool,
-    /// The execution that clients follow the creation by.
+    /// The execution that clients use to track the creation.
     pub create_execution: ExecutionId,
-    /// In the order of the plan.
+    /// Nodes in plan order.
     pub nodes: Vec<NewNode>,
-    /// All of them.
+    /// Instances of all nodes.
     pub instances: Vec<NewInstance>,
-    /// The other deployments that its functions name.
+    /// Dependencies on the deployments that its intrinsic functions refer to.
     pub dependencies: Vec<NewDependency>,
-    /// Those that its blueprint declares, with their ids.
-    pub schedules: Vec<(String, ScheduleTerms)>,
-    /// The groups of deployments that it joins; those that are not there are made.
+    /// Schedules that the blueprint declares, with their IDs.
+    pub schedules: Vec<(String, ScheduleSpec)>,
+    /// Deployment groups to join. Missing groups are created.
     pub default_groups: Vec<String>,
 }
 
@@ -69,97 +68,100 @@ pub struct NewDeployment {
 pub struct NewNode {
     /// The node template's name.
     pub id: String,
-    /// Its type.
     pub type_name: String,
-    /// Root first.
+    /// The node's type and its ancestors, root first.
     pub type_hierarchy: Value,
-    /// The node that hosts it.
+    /// ID of the node that hosts this node.
     pub host_id: Option<String>,
-    /// Evaluated.
+    /// Evaluated properties.
     pub properties: Value,
-    /// By name.
+    /// Operations by name.
     pub operations: Value,
-    /// In the order of the text.
+    /// Relationships in blueprint order.
     pub relationships: Value,
-    /// That it uses.
+    /// Plugins that the node uses.
     pub plugins: Value,
-    /// On its host.
+    /// Plugins to install on the node's host.
     pub plugins_to_install: Value,
-    /// current, planned, deploy, min, max.
-    pub numbers: [i32; 5],
+    /// Instance counts: current, planned, deploy, min, max.
+    pub instance_counts: [i32; 5],
 }
 
 /// A node instance of a new deployment.
 #[derive(Debug, Clone)]
 pub struct NewInstance {
-    /// Unique in the tenant.
+    /// Instance ID, unique within the tenant.
     pub id: String,
-    /// Its node.
     pub node_id: String,
-    /// From 1 within its node.
+    /// Index among the node's instances, starting at 1.
     pub index: i32,
-    /// The instance that hosts it.
+    /// ID of the instance that hosts this instance.
     pub host_id: Option<String>,
-    /// To other instances.
+    /// Relationships to other instances.
     pub relationships: Value,
-    /// From the innermost outwards.
+    /// Scaling groups, innermost first.
     pub scaling_groups: Value,
 }
 
-/// What people change of a deployment that is there; what is `None` stays.
+/// Changes to an existing deployment. Fields that are `None` are left unchanged.
 #[derive(Debug, Clone, Default)]
 pub struct DeploymentChange {
-    /// As the API shows them.
+    /// Labels in API format.
     pub labels: Option<Value>,
-    /// What people call it.
     pub display_name: Option<String>,
-    /// The row of its owner.
+    /// Row ID of the new owner.
     pub creator: Option<i32>,
 }
 
-/// The row of a deployment, which nobody else changes before the transaction ends.
+/// Locks a deployment's row until the transaction ends, and returns its row ID.
 pub(crate) async fn lock_deployment(transaction: &Transaction<'_>, tenant: &str, id: &str) -> Result<i64, StoreError> {
     let find = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
     let row = transaction.query_opt(find, &[&tenant, &id]).await;
-    let row = row.map_err(StoreError::reading)?;
-    Ok(row.ok_or_else(|| StoreError::unknown("Deployment", id))?.get(0))
+    let row = row.map_err(StoreError::from_read)?;
+    Ok(row.ok_or_else(|| StoreError::not_found("Deployment", id))?.get(0))
 }
 
 impl Store {
-    /// Stores a deployment with nodes, instances and the ended execution of its creation: whole or not at all.
+    /// Atomically stores a deployment with its nodes, its instances and the finished execution that represents its
+    /// creation.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] for the blueprint and the site, [`StoreError::Conflict`] when the id is taken.
+    /// [`StoreError::NotFound`] if the blueprint or site does not exist; [`StoreError::Conflict`] if the ID is taken.
     pub async fn deployment_create(&self, new: &NewDeployment) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         insert_deployment(&transaction, new).await?;
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// Which of these ids instances of the tenant have.
+    /// Returns those of `ids` that node instances of the tenant already use.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn instance_ids_taken(&self, tenant: &str, ids: &[&str]) -> Result<Vec<String>, StoreError> {
         let sql = "SELECT id FROM node_instances WHERE tenant_name || '' = $1 AND id = ANY($2)";
         let rows = self.client().await?.query(sql, &[&tenant, &ids]).await;
         Ok(rows
-            .map_err(StoreError::reading)?
+            .map_err(StoreError::from_read)?
             .iter()
             .map(|row| row.get(0))
             .collect())
     }
 
-    /// Changes what is given of a deployment.
+    /// Applies the fields of `change` that are set.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] when it is gone, [`StoreError::Conflict`] when its labels would make it belong to itself.
-    pub async fn deployment_change(&self, own: &Own, change: &DeploymentChange) -> Result<(), StoreError> {
+    /// [`StoreError::NotFound`] if the deployment no longer exists; [`StoreError::Conflict`] if the labels would make
+    /// it its own ancestor.
+    pub async fn deployment_change(
+        &self,
+        target: &WritableResource,
+        change: &DeploymentChange,
+    ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         if let Some(labels) = &change.labels {
-            refuse_ring(&transaction, own.tenant(), labels, &[own.id().to_owned()]).await?;
+            reject_parent_cycle(&transaction, target.tenant(), labels, &[target.id().to_owned()]).await?;
         }
         let sql = "UPDATE deployments SET labels = coalesce($3, labels), display_name = coalesce($4, display_name),
                 created_by = coalesce($5, created_by), updated_at = now()
@@ -170,29 +172,31 @@ impl Store {
             creator,
         } = change;
         let changed = transaction
-            .execute(sql, &[&own.tenant(), &own.id(), labels, display_name, creator])
+            .execute(sql, &[&target.tenant(), &target.id(), labels, display_name, creator])
             .await;
-        match changed.map_err(StoreError::writing)? {
-            0 => Err(own.unknown()),
-            _ => transaction.commit().await.map_err(StoreError::writing),
+        match changed.map_err(StoreError::from_write)? {
+            0 => Err(target.not_found()),
+            _ => transaction.commit().await.map_err(StoreError::from_write),
         }
     }
 
-    /// Deletes a deployment, unless instances are alive or an execution runs; `force` skips the look at the instances.
+    /// Deletes a deployment, unless it has an active execution, dependents or live instances. `force` skips the checks
+    /// for dependents and live instances.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], or [`StoreError::Conflict`] with what is in the way.
-    pub async fn deployment_delete(&self, own: &Own, force: bool) -> Result<(), StoreError> {
-        let (tenant, id) = (own.tenant(), own.id());
+    /// [`StoreError::NotFound`] if the deployment does not exist; [`StoreError::Conflict`] or [`StoreError::InUse`]
+    /// with the reason why it cannot be deleted.
+    pub async fn deployment_delete(&self, target: &WritableResource, force: bool) -> Result<(), StoreError> {
+        let (tenant, id) = (target.tenant(), target.id());
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         let row_id = lock_deployment(&transaction, tenant, id).await?;
         let running = "SELECT id::text FROM executions WHERE deployment_row_id = $1
             AND status NOT IN ('terminated', 'failed', 'cancelled') LIMIT 1";
         if let Some(row) = transaction
             .query_opt(running, &[&row_id])
             .await
-            .map_err(StoreError::reading)?
+            .map_err(StoreError::from_read)?
         {
             let execution: String = row.get(0);
             return Err(StoreError::Conflict(format!(
@@ -200,14 +204,14 @@ impl Store {
             )));
         }
         if !force {
-            refuse_while_used(&transaction, (row_id, id), None, false).await?;
+            reject_if_depended_on(&transaction, (row_id, id), None, false).await?;
         }
         let live = "SELECT string_agg(id, ', ') FROM node_instances
             WHERE deployment_row_id = $1 AND state NOT IN ('uninitialized', 'deleted')";
         let alive: Option<String> = transaction
             .query_one(live, &[&row_id])
             .await
-            .map_err(StoreError::reading)?
+            .map_err(StoreError::from_read)?
             .get(0);
         if let Some(alive) = alive.filter(|_| !force) {
             return Err(StoreError::Conflict(format!(
@@ -217,34 +221,34 @@ impl Store {
         transaction
             .execute("DELETE FROM deployments WHERE row_id = $1", &[&row_id])
             .await
-            .map_err(StoreError::writing)?;
-        transaction.commit().await.map_err(StoreError::writing)
+            .map_err(StoreError::from_write)?;
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 }
 
-/// See [`Store::deployment_create`]; answers the deployment's row.
+/// Implements [`Store::deployment_create`] within a transaction. Returns the deployment's row ID.
 pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDeployment) -> Result<i64, StoreError> {
-    claim(transaction, Resource::DEPLOYMENTS, &new.tenant, &new.id, new.visibility).await?;
+    reserve_id(transaction, Resource::DEPLOYMENTS, &new.tenant, &new.id, new.visibility).await?;
     let find = format!(
         "SELECT row_id, visibility FROM blueprints b WHERE id = $2 AND {} ORDER BY tenant_name <> $1 LIMIT 1 FOR SHARE",
-        seen_row("b", "$1", "(SELECT u.username FROM users u WHERE u.id = $3)")
+        row_visible_condition("b", "$1", "(SELECT u.username FROM users u WHERE u.id = $3)")
     );
     let blueprint = transaction
         .query_opt(&find, &[&new.tenant, &new.blueprint, &new.creator])
         .await
-        .map_err(StoreError::reading)?;
-    let blueprint = blueprint.ok_or_else(|| StoreError::unknown("Blueprint", &new.blueprint))?;
-    let (blueprint_row, of_blueprint): (i64, _) = (blueprint.get(0), Visibility::stored(blueprint.get(1)));
+        .map_err(StoreError::from_read)?;
+    let blueprint = blueprint.ok_or_else(|| StoreError::not_found("Blueprint", &new.blueprint))?;
+    let (blueprint_row, blueprint_visibility): (i64, _) = (blueprint.get(0), Visibility::from_stored(blueprint.get(1)));
     let visibility = match new.visibility {
-        Visibility::TENANT => of_blueprint.min(Visibility::TENANT),
-        asked => asked,
+        Visibility::TENANT => blueprint_visibility.min(Visibility::TENANT),
+        requested => requested,
     };
-    fit(&new.id, visibility, ("blueprint", &new.blueprint), of_blueprint)?;
+    check_visibility_not_wider(&new.id, visibility, ("blueprint", &new.blueprint), blueprint_visibility)?;
     let insert = "INSERT INTO deployments (tenant_name, id, display_name, blueprint_row_id, visibility, created_by,
             description, inputs, outputs, capabilities, workflows, groups, scaling_groups, labels,
             runtime_only_evaluation, create_execution_id, resource_tags)
         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17) RETURNING row_id";
-    let exists = |error: tokio_postgres::Error| match StoreError::writing(error) {
+    let describe_conflict = |error: tokio_postgres::Error| match StoreError::from_write(error) {
         StoreError::Conflict(_) => StoreError::Conflict(format!(
             "deployment with id={} already exists on tenant `{}`",
             new.id, new.tenant
@@ -275,10 +279,10 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
             ],
         )
         .await
-        .map_err(exists)?;
+        .map_err(describe_conflict)?;
     let deployment_row: i64 = row.get(0);
     if let Some(site) = &new.site {
-        place(transaction, (&new.tenant, &new.id, visibility), new.creator, Some(site)).await?;
+        assign_site(transaction, (&new.tenant, &new.id, visibility), new.creator, Some(site)).await?;
     }
     put_nodes(transaction, deployment_row, &new.nodes).await?;
     insert_instances(transaction, &new.tenant, deployment_row, &new.instances).await?;
@@ -294,7 +298,7 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
         insert_schedule(transaction, deployment_row, new.creator, id, terms).await?;
     }
     for group in &new.default_groups {
-        join(transaction, group, new, deployment_row).await?;
+        join_default_group(transaction, group, new, deployment_row).await?;
     }
     let workflow = "create_deployment_environment";
     insert_system_execution(
@@ -310,14 +314,14 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
     Ok(deployment_row)
 }
 
-/// Stores nodes in their order; those that are there already are replaced.
+/// Stores nodes in the given order, replacing existing nodes with the same IDs.
 pub(crate) async fn put_nodes(
     transaction: &Transaction<'_>,
     deployment_row: i64,
     nodes: &[NewNode],
 ) -> Result<(), StoreError> {
-    for (before, nodes) in (0..).step_by(BATCH).zip(nodes.chunks(BATCH)) {
-        put_batch_of_nodes(transaction, deployment_row, before, nodes).await?;
+    for (position_offset, nodes) in (0..).step_by(INSERT_BATCH_SIZE).zip(nodes.chunks(INSERT_BATCH_SIZE)) {
+        put_batch_of_nodes(transaction, deployment_row, position_offset, nodes).await?;
     }
     Ok(())
 }
@@ -325,12 +329,12 @@ pub(crate) async fn put_nodes(
 async fn put_batch_of_nodes(
     transaction: &Transaction<'_>,
     deployment_row: i64,
-    before: i32,
+    position_offset: i32,
     nodes: &[NewNode],
 ) -> Result<(), StoreError> {
     let column = |field: fn(&NewNode) -> &str| -> Vec<&str> { nodes.iter().map(field).collect() };
     let json = |field: fn(&NewNode) -> &Value| -> Vec<&Value> { nodes.iter().map(field).collect() };
-    let number = |index: usize| -> Vec<i32> { nodes.iter().map(|node| node.numbers[index]).collect() };
+    let number = |index: usize| -> Vec<i32> { nodes.iter().map(|node| node.instance_counts[index]).collect() };
     let hosts: Vec<Option<&str>> = nodes.iter().map(|node| node.host_id.as_deref()).collect();
     let sql = "INSERT INTO nodes (deployment_row_id, id, position, type, type_hierarchy, host_id, properties, operations,
             relationships, plugins, plugins_to_install, number_of_instances, planned_number_of_instances,
@@ -368,11 +372,11 @@ async fn put_batch_of_nodes(
                 &number(2),
                 &number(3),
                 &number(4),
-                &before,
+                &position_offset,
             ],
         )
         .await
-        .map_err(StoreError::writing)?;
+        .map_err(StoreError::from_write)?;
     Ok(())
 }
 
@@ -406,6 +410,6 @@ pub(crate) async fn insert_instances(
             ],
         )
         .await
-        .map_err(StoreError::writing)?;
+        .map_err(StoreError::from_write)?;
     Ok(())
 }

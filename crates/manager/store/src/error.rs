@@ -1,58 +1,59 @@
-//! What can go wrong.
+//! The store's error type, and the classification of PostgreSQL errors.
 
 use tokio_postgres::error::SqlState;
 
-/// Why the record was not read or written.
+/// The reason why a database read or write failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
-    /// There is no such thing, or not in this tenant.
+    /// The resource does not exist, or not in this tenant.
     #[error("{0} was not found")]
     NotFound(String),
-    /// There is one already, or what is stored is newer.
+    /// The resource already exists, or the stored version is newer.
     #[error("{0}")]
     Conflict(String),
-    /// Something else depends on it.
+    /// Other resources depend on the resource.
     #[error("{0}")]
     InUse(String),
-    /// What is asked for is never done.
+    /// The requested action is not allowed.
     #[error("{0}")]
     Illegal(String),
-    /// Other blueprints import it.
+    /// Other blueprints import the blueprint.
     #[error("{0}")]
     Imported(String),
-    /// The database cannot be reached: a failover is under way, or this node is cut off from the majority.
+    /// The database is unreachable: a failover is in progress, or this node is partitioned from the majority.
     #[error("the database is unavailable: {0}; try again")]
     Unavailable(String),
-    /// The connection was lost before the answer: the change may have been made or not.
+    /// The connection was lost before the response arrived, so the change may or may not have been committed.
     #[error(
         "the database connection was lost during a write, so the outcome is unknown; check the result before you \
          retry"
     )]
     UnknownOutcome,
-    /// Another manager owns the execution by now; nothing was written.
+    /// Another manager now owns the execution. Nothing was written.
     #[error("execution {0} has been taken over by another manager")]
     Fenced(conclave_types::ExecutionId),
-    /// A filter, sort key or range that the list does not offer, or a value that cannot be stored.
+    /// The list does not support a filter, sort key or range, or a value cannot be stored.
     #[error("{0}")]
     BadQuery(String),
-    /// Anything else: a defect of this program or of the schema.
+    /// Any other error. It indicates a bug in this program or in the schema.
     #[error("database error: {0}")]
     Internal(String),
 }
 
 impl StoreError {
-    /// There is no such resource, or not in this tenant: `resource` as the API names it.
-    pub fn unknown(resource: &str, id: impl std::fmt::Display) -> Self {
+    /// Creates the error for a resource that does not exist, or not in this tenant. `resource` is the type name that
+    /// the API uses.
+    pub fn not_found(resource: &str, id: impl std::fmt::Display) -> Self {
         Self::NotFound(format!("Requested `{resource}` with ID `{id}`"))
     }
 
-    /// Judges an error of a statement that changed nothing yet, or only reads.
-    pub(crate) fn reading(error: tokio_postgres::Error) -> Self {
+    /// Classifies the error of a statement that only reads or has not changed anything yet.
+    pub(crate) fn from_read(error: tokio_postgres::Error) -> Self {
         Self::classify(error, false)
     }
 
-    /// Judges an error of a statement or commit that may have changed something.
-    pub(crate) fn writing(error: tokio_postgres::Error) -> Self {
+    /// Classifies the error of a statement or commit that may have changed data.
+    pub(crate) fn from_write(error: tokio_postgres::Error) -> Self {
         Self::classify(error, true)
     }
 
@@ -67,49 +68,52 @@ impl StoreError {
             };
         };
         let code = db.code();
-        let going = [
+        let unavailable_codes = [
             SqlState::ADMIN_SHUTDOWN,
             SqlState::CRASH_SHUTDOWN,
             SqlState::CANNOT_CONNECT_NOW,
             SqlState::READ_ONLY_SQL_TRANSACTION,
         ];
-        if going.contains(code) || code.code().starts_with("08") {
+        if unavailable_codes.contains(code) || code.code().starts_with("08") {
             return if writes && *code != SqlState::READ_ONLY_SQL_TRANSACTION {
                 Self::UnknownOutcome
             } else {
                 Self::Unavailable(db.message().to_owned())
             };
         }
-        // Two changes waited for each other: this one was taken back whole.
+        // PostgreSQL resolved a deadlock by rolling back this whole transaction.
         if *code == SqlState::T_R_DEADLOCK_DETECTED {
             return Self::Unavailable(db.message().to_owned());
         }
-        // A cluster that has just been founded: its first manager makes the schema right after the database.
+        // This happens in a newly bootstrapped cluster, whose first manager creates the schema just after the database.
         if *code == SqlState::UNDEFINED_TABLE {
             return Self::Unavailable("the schema has not been created yet".into());
         }
         if *code == SqlState::UNIQUE_VIOLATION {
-            return Self::Conflict(taken(db.detail().unwrap_or_default()));
+            return Self::Conflict(unique_violation_message(db.detail().unwrap_or_default()));
         }
         if *code == SqlState::FOREIGN_KEY_VIOLATION {
-            let users = db.table().unwrap_or("another resource").replace('_', " ");
-            return Self::Conflict(format!("it is in use by {users}, or its parent no longer exists"));
+            let referencing_table = db.table().unwrap_or("another resource").replace('_', " ");
+            return Self::Conflict(format!(
+                "it is in use by {referencing_table}, or its parent no longer exists"
+            ));
         }
-        // A text may hold any character but the zero byte, which only a client can have sent.
+        // A string may contain any character except NUL, which can only have come from a client.
         if *code == SqlState::CHARACTER_NOT_IN_REPERTOIRE {
             return Self::BadQuery(db.message().to_owned());
         }
         Self::Internal(format!("{} ({})", db.message(), code.code()))
     }
 
-    /// Whether waiting and trying again may help, and cannot do harm.
+    /// Returns whether a retry may succeed and is safe.
     pub fn is_unavailable(&self) -> bool {
         matches!(self, Self::Unavailable(_))
     }
 }
 
-/// What a unique index refused, without the names of its columns: `Key (tenant_name, id)=(a, b) already exists.`
-fn taken(detail: &str) -> String {
+/// Builds the message for a unique violation, without column names. `detail` has the form
+/// `Key (tenant_name, id)=(a, b) already exists.`
+fn unique_violation_message(detail: &str) -> String {
     let values = detail
         .split_once(")=(")
         .and_then(|(_, rest)| rest.strip_suffix(") already exists."));
@@ -121,18 +125,18 @@ fn taken(detail: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::taken;
+    use super::unique_violation_message;
 
     #[test]
-    fn what_is_taken_is_told_without_columns() {
+    fn unique_violation_message_omits_column_names() {
         assert_eq!(
-            taken("Key (lower(username))=(anna) already exists."),
+            unique_violation_message("Key (lower(username))=(anna) already exists."),
             "`anna` already exists"
         );
         assert_eq!(
-            taken("Key (tenant_name, id)=(a, b) already exists."),
+            unique_violation_message("Key (tenant_name, id)=(a, b) already exists."),
             "`a, b` already exists"
         );
-        assert_eq!(taken("etwas anderes"), "it already exists");
+        assert_eq!(unique_violation_message("etwas anderes"), "it already exists");
     }
 }

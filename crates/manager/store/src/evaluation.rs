@@ -1,46 +1,43 @@
-//! What functions and operations read of a deployment: its fixed parts at once, its instances as they are needed.
+//! The deployment data that intrinsic functions and operations read. The fixed parts are loaded up front, and instances
+//! on demand.
 
 use serde_json::Value;
 use tokio_postgres::Row;
 
-use crate::access::seen_row;
+use crate::access::row_visible_condition;
 use crate::{Store, StoreError, StoredBlueprint};
 
-/// Who reads or changes something: the tenant that he works in, and his user name.
+/// The user who reads or changes a resource, and the tenant in which the user is working.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reader {
-    /// The tenant.
+pub struct TenantUser {
     pub tenant: String,
-    /// The user.
+    /// User name.
     pub user: String,
 }
 
-/// What does not change of a deployment while an execution runs, without its nodes.
+/// The parts of a deployment that do not change while an execution runs, excluding its nodes.
 #[derive(Debug, Clone, PartialEq)]
-pub struct DeploymentFacts {
-    /// Internal.
+pub struct DeploymentInfo {
+    /// Internal row ID.
     pub row_id: i64,
-    /// The tenant that it belongs to.
     pub tenant: String,
-    /// Its id.
     pub id: String,
-    /// Its name for people.
     pub display_name: String,
-    /// What it was made of.
+    /// The blueprint from which the deployment was created.
     pub blueprint: StoredBlueprint,
-    /// Who made it.
+    /// Name of the user who created the deployment.
     pub owner: String,
-    /// Whether functions are evaluated when they are read, and not when the deployment is made.
+    /// Whether intrinsic functions are evaluated when they are read, instead of when the deployment is created.
     pub runtime_only_evaluation: bool,
-    /// Values by name.
+    /// Input values by name.
     pub inputs: Value,
-    /// As declared, by name.
+    /// Output declarations by name.
     pub outputs: Value,
-    /// As declared, by name.
+    /// Capability declarations by name.
     pub capabilities: Value,
-    /// As the API shows them.
+    /// Labels in API format.
     pub labels: Value,
-    /// As declared, by name.
+    /// Resource tag declarations by name.
     pub resource_tags: Value,
 }
 
@@ -49,78 +46,83 @@ pub struct DeploymentFacts {
 pub struct NodeRow {
     /// The node template's name.
     pub id: String,
-    /// Its type.
     pub type_name: String,
-    /// Root first.
+    /// The node's type and its ancestors, root first.
     pub type_hierarchy: Value,
-    /// Values may hold functions.
+    /// Properties, whose values may contain intrinsic functions.
     pub properties: Value,
-    /// In the order of the text.
+    /// Relationships in blueprint order.
     pub relationships: Value,
-    /// That it uses.
+    /// Plugins that the node uses.
     pub plugins: Value,
-    /// How many instances it has.
     pub number_of_instances: i32,
 }
 
 /// A node instance.
 #[derive(Debug, Clone, PartialEq)]
 pub struct InstanceRow {
-    /// Its id.
     pub id: String,
-    /// Its node.
     pub node_id: String,
-    /// From 1 within its node.
+    /// Index among the node's instances, starting at 1.
     pub index: i32,
-    /// Grows with every change.
+    /// Version number, which increases with every change.
     pub version: i32,
-    /// The instance that hosts it.
+    /// ID of the instance that hosts this instance.
     pub host_id: Option<String>,
-    /// What operations have stored.
+    /// Properties that operations have stored.
     pub runtime_properties: Value,
-    /// What the manager has stored.
+    /// Properties that the manager has stored.
     pub system_properties: Value,
-    /// To other instances.
+    /// Relationships to other instances.
     pub relationships: Value,
-    /// From the innermost outwards.
+    /// Scaling groups, innermost first.
     pub scaling_groups: Value,
 }
 
-const INSTANCE: &str =
+const SELECT_INSTANCES: &str =
     "SELECT i.id, i.node_id, i.index, i.version, i.host_id, i.runtime_properties, i.system_properties,
         i.relationships, i.scaling_groups FROM node_instances i";
 
 impl Store {
-    /// The fixed parts of a deployment of the tenant, or of a global one.
+    /// Returns the fixed parts of a deployment that belongs to the tenant or is global.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
-    pub async fn deployment_facts_get(&self, tenant: &str, id: &str) -> Result<DeploymentFacts, StoreError> {
-        self.facts(tenant, id, None).await
+    /// [`StoreError::NotFound`] if the deployment does not exist.
+    pub async fn deployment_info_get(&self, tenant: &str, id: &str) -> Result<DeploymentInfo, StoreError> {
+        self.query_deployment_info(tenant, id, None).await
     }
 
-    /// The fixed parts of a deployment that this user may see from his tenant.
+    /// Returns the fixed parts of a deployment that is visible to the user.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], also for what he may not see.
-    pub async fn deployment_facts_read(&self, reader: &Reader, id: &str) -> Result<DeploymentFacts, StoreError> {
-        self.facts(&reader.tenant, id, Some(&reader.user)).await
+    /// [`StoreError::NotFound`] if the deployment does not exist or is not visible.
+    pub async fn deployment_info_get_visible(
+        &self,
+        reader: &TenantUser,
+        id: &str,
+    ) -> Result<DeploymentInfo, StoreError> {
+        self.query_deployment_info(&reader.tenant, id, Some(&reader.user)).await
     }
 
-    async fn facts(&self, tenant: &str, id: &str, user: Option<&str>) -> Result<DeploymentFacts, StoreError> {
+    async fn query_deployment_info(
+        &self,
+        tenant: &str,
+        id: &str,
+        user: Option<&str>,
+    ) -> Result<DeploymentInfo, StoreError> {
         let client = self.client().await?;
         let sql = format!(
             "SELECT d.row_id, d.tenant_name, d.id, d.display_name, b.id, u.username, d.inputs, d.outputs, d.capabilities, d.labels,
                 b.tenant_name, coalesce(b.main_file_name, ''), d.resource_tags, d.runtime_only_evaluation
             FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id JOIN users u ON u.id = d.created_by
             WHERE d.id = $2 AND ({} OR $3::text IS NULL AND d.tenant_name = $1) ORDER BY d.tenant_name <> $1 LIMIT 1",
-            seen_row("d", "$1", "$3")
+            row_visible_condition("d", "$1", "$3")
         );
         let row = client.query_opt(&sql, &[&tenant, &id, &user]).await;
         let row = row
-            .map_err(StoreError::reading)?
-            .ok_or_else(|| StoreError::unknown("Deployment", id))?;
-        Ok(DeploymentFacts {
+            .map_err(StoreError::from_read)?
+            .ok_or_else(|| StoreError::not_found("Deployment", id))?;
+        Ok(DeploymentInfo {
             row_id: row.get(0),
             tenant: row.get(1),
             id: row.get(2),
@@ -140,10 +142,10 @@ impl Store {
         })
     }
 
-    /// The data types that the blueprint of a deployment defines, by name.
+    /// Returns the data types that a deployment's blueprint defines, by name.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
+    /// [`StoreError::NotFound`] if the deployment does not exist.
     pub async fn deployment_data_types(&self, tenant: &str, id: &str) -> Result<Value, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT coalesce(b.plan -> 'data_types', '{}') FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id
@@ -151,14 +153,14 @@ impl Store {
         let row = client
             .query_opt(sql, &[&tenant, &id])
             .await
-            .map_err(StoreError::reading)?;
-        Ok(row.ok_or_else(|| StoreError::unknown("Deployment", id))?.get(0))
+            .map_err(StoreError::from_read)?;
+        Ok(row.ok_or_else(|| StoreError::not_found("Deployment", id))?.get(0))
     }
 
-    /// The nodes of a deployment.
+    /// Returns the nodes of a deployment.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn nodes_get(&self, deployment_row: i64) -> Result<Vec<NodeRow>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT id, type, type_hierarchy, properties, relationships, plugins, number_of_instances
@@ -173,49 +175,54 @@ impl Store {
             plugins: row.get(5),
             number_of_instances: row.get(6),
         };
-        Ok(rows.map_err(StoreError::reading)?.into_iter().map(node).collect())
+        Ok(rows.map_err(StoreError::from_read)?.into_iter().map(node).collect())
     }
 
-    /// These instances of a deployment, and the instances that host them, in no order.
+    /// Returns the given instances of a deployment and their host instances, in no particular order.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn instances_with_hosts(
         &self,
-        deployment: &DeploymentFacts,
+        deployment: &DeploymentInfo,
         ids: &[String],
     ) -> Result<Vec<InstanceRow>, StoreError> {
-        // By their ids alone: PostgreSQL takes a new deployment for one of a single instance, and would go through all of them.
-        // It is not shown how many ids there are, or it would plan anew for every operation.
+        // `+ 0` forces a lookup by instance ID. PostgreSQL estimates that a new deployment has one instance, and would
+        // otherwise scan all of its instances. The subqueries hide the number of IDs from the planner, which would
+        // otherwise re-plan for every operation.
         let sql = format!(
-            "{INSTANCE} WHERE i.deployment_row_id + 0 = $1 AND i.id = ANY((SELECT $2::text[]) || ARRAY(
+            "{SELECT_INSTANCES} WHERE i.deployment_row_id + 0 = $1 AND i.id = ANY((SELECT $2::text[]) || ARRAY(
                 SELECT host_id FROM node_instances WHERE deployment_row_id + 0 = $1 AND id = ANY((SELECT $2)::text[])))"
         );
         let client = self.client().await?;
         let rows = client.query(&sql, &[&deployment.row_id, &ids]).await;
-        let rows = rows.map_err(StoreError::reading)?;
-        Ok(rows.into_iter().map(instance).collect())
+        let rows = rows.map_err(StoreError::from_read)?;
+        Ok(rows.into_iter().map(instance_from_row).collect())
     }
 
-    /// All instances of these nodes of a deployment, or of all its nodes, in the order of their indexes.
+    /// Returns all instances of the given nodes, or of all nodes of the deployment, sorted by node and index.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn instances_of_nodes(
         &self,
         deployment_row: i64,
         nodes: Option<&[String]>,
     ) -> Result<Vec<InstanceRow>, StoreError> {
         let sql = format!(
-            "{INSTANCE} WHERE i.deployment_row_id = $1 AND ($2::text[] IS NULL OR i.node_id = ANY($2)) ORDER BY i.node_id, i.index"
+            "{SELECT_INSTANCES} WHERE i.deployment_row_id = $1 AND ($2::text[] IS NULL OR i.node_id = ANY($2)) ORDER BY i.node_id, i.index"
         );
         let client = self.client().await?;
         let rows = client.query(&sql, &[&deployment_row, &nodes]).await;
-        Ok(rows.map_err(StoreError::reading)?.into_iter().map(instance).collect())
+        Ok(rows
+            .map_err(StoreError::from_read)?
+            .into_iter()
+            .map(instance_from_row)
+            .collect())
     }
 }
 
-fn instance(row: Row) -> InstanceRow {
+fn instance_from_row(row: Row) -> InstanceRow {
     InstanceRow {
         id: row.get(0),
         node_id: row.get(1),

@@ -1,4 +1,4 @@
-//! Events and logs: written in batches, each record once.
+//! Execution events and logs. They are inserted in batches, and each record is stored only once.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +9,9 @@ use uuid::Uuid;
 use crate::connection::Transaction;
 use crate::{Store, StoreError};
 
-/// A record whose execution is unknown is left out. While records are written, their execution stays. Without a join: for one, PostgreSQL would hash
-/// the records, and sort them back into their order.
+/// Inserts a batch of records, skipping those whose execution does not exist. The executions are locked against
+/// deletion during the insert. The statement avoids a join, for which PostgreSQL would hash the records and then sort
+/// them back into order.
 const INSERT: &str = "
     WITH known AS (SELECT array_agg(id) AS ids, array_agg(tenant_name) AS tenants
         FROM (SELECT id, tenant_name FROM executions WHERE id = ANY($17) FOR KEY SHARE) e)
@@ -24,14 +25,14 @@ const INSERT: &str = "
         AS r (message_id, execution_id, type, reported, event_type, logger, level, message, operation,
             node_name, node_instance_id, source_id, target_id, error_causes, manager_name, agent_name)
     WHERE execution_id = ANY((SELECT ids FROM known)::uuid[])";
-/// It looks for each record before it inserts it: who can try again does without it at first.
-const UNLESS_STORED: &str = "ON CONFLICT (message_id) DO NOTHING";
+/// Clause that skips duplicates. It costs a lookup per record, so callers that can retry omit it on the first attempt.
+const SKIP_DUPLICATES: &str = "ON CONFLICT (message_id) DO NOTHING";
 
 pub(crate) async fn insert_events(transaction: &Transaction<'_>, records: &[EventRecord]) -> Result<u64, StoreError> {
-    insert(transaction, records, UNLESS_STORED).await
+    insert(transaction, records, SKIP_DUPLICATES).await
 }
 
-async fn insert(transaction: &Transaction<'_>, records: &[EventRecord], unless: &str) -> Result<u64, StoreError> {
+async fn insert(transaction: &Transaction<'_>, records: &[EventRecord], on_conflict: &str) -> Result<u64, StoreError> {
     if records.is_empty() {
         return Ok(0);
     }
@@ -60,7 +61,7 @@ async fn insert(transaction: &Transaction<'_>, records: &[EventRecord], unless: 
     let causes: Vec<Option<&Value>> = records.iter().map(|record| record.error_causes.as_ref()).collect();
     transaction
         .execute(
-            &format!("{INSERT} {unless}"),
+            &format!("{INSERT} {on_conflict}"),
             &[
                 &ids,
                 &executions,
@@ -82,7 +83,7 @@ async fn insert(transaction: &Transaction<'_>, records: &[EventRecord], unless: 
             ],
         )
         .await
-        .map_err(StoreError::writing)
+        .map_err(StoreError::from_write)
 }
 
 fn kind_name(kind: &EventKind) -> &'static str {
@@ -106,8 +107,8 @@ fn logger(kind: &EventKind) -> Option<(&str, &str)> {
     }
 }
 
-/// An execution of the manager's own that has begun and ended with the change it stands for. That of a deployment is listed with its others: clients
-/// look for it there.
+/// Inserts an already finished execution that represents a change made by the manager itself. If it belongs to a
+/// deployment, it is listed with the deployment's other executions, because clients look for it there.
 pub(crate) async fn insert_system_execution(
     transaction: &Transaction<'_>,
     id: ExecutionId,
@@ -122,35 +123,36 @@ pub(crate) async fn insert_system_execution(
     transaction
         .execute(sql, &[&id.0, &tenant, &deployment_row, &blueprint, &workflow, &creator])
         .await
-        .map_err(StoreError::writing)?;
+        .map_err(StoreError::from_write)?;
     Ok(())
 }
 
 impl Store {
-    /// Stores records; those that are there already, or whose execution is unknown, are left out. Returns how many were
+    /// Stores records, skipping duplicates and records whose execution does not exist. Returns the number of records
     /// stored.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn events_insert(&self, records: &[EventRecord]) -> Result<u64, StoreError> {
         match self.events_commit(records, "").await {
-            Err(StoreError::Conflict(_)) => self.events_commit(records, UNLESS_STORED).await,
+            Err(StoreError::Conflict(_)) => self.events_commit(records, SKIP_DUPLICATES).await,
             outcome => outcome,
         }
     }
 
-    async fn events_commit(&self, records: &[EventRecord], unless: &str) -> Result<u64, StoreError> {
+    async fn events_commit(&self, records: &[EventRecord], on_conflict: &str) -> Result<u64, StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
-        let stored = insert(&transaction, records, unless).await?;
-        transaction.commit().await.map_err(StoreError::writing)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let stored = insert(&transaction, records, on_conflict).await?;
+        transaction.commit().await.map_err(StoreError::from_write)?;
         Ok(stored)
     }
 
-    /// Deletes a batch of the records of executions that have ended more than so many days ago. Returns how many.
+    /// Deletes one batch of the records of executions that ended more than `days` days ago. Returns the number of
+    /// records deleted.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn events_expire(&self, days: u16) -> Result<u64, StoreError> {
         let sql = "DELETE FROM events WHERE storage_id = ANY(ARRAY(SELECT v.storage_id FROM events v JOIN executions e ON e.id = v.execution_id
             WHERE v.reported_timestamp < now() - make_interval(days => $1) AND e.ended_at < now() - make_interval(days => $1)
@@ -159,20 +161,20 @@ impl Store {
             .await?
             .execute(sql, &[&i32::from(days)])
             .await
-            .map_err(StoreError::writing)
+            .map_err(StoreError::from_write)
     }
 
-    /// Which of these executions exist.
+    /// Returns those of the given executions that exist.
     ///
     /// # Errors
-    /// When the database cannot be read.
-    pub async fn executions_known(&self, ids: &[ExecutionId]) -> Result<Vec<ExecutionId>, StoreError> {
+    /// Fails if the database cannot be read.
+    pub async fn executions_existing(&self, ids: &[ExecutionId]) -> Result<Vec<ExecutionId>, StoreError> {
         let client = self.client().await?;
         let ids: Vec<Uuid> = ids.iter().map(|id| id.0).collect();
         let rows = client
             .query("SELECT id FROM executions WHERE id = ANY($1)", &[&ids])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         Ok(rows.into_iter().map(|row| ExecutionId(row.get(0))).collect())
     }
 }

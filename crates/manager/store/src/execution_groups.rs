@@ -1,4 +1,5 @@
-//! One workflow on many deployments. Each part is an execution; `queue.rs` says when it begins.
+//! Execution groups, which run one workflow on many deployments. Each member is an execution, and `queue.rs` decides
+//! when it starts.
 
 use conclave_runtime::clock;
 use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus};
@@ -10,65 +11,62 @@ use crate::executions::{insert_execution, notify};
 use crate::queue::promote;
 use crate::{NewExecution, Store, StoreError};
 
-/// A group of executions.
+/// An execution group to create.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewExecutionGroup {
-    /// Its id.
     pub id: Uuid,
-    /// Its tenant.
     pub tenant: String,
-    /// The user's row.
+    /// Row ID of the creating user.
     pub creator: i32,
-    /// The workflow that all run.
+    /// The workflow that all executions run.
     pub workflow: String,
-    /// The group of deployments that it was started on, if it was one.
+    /// The deployment group on which the workflow was started, if any.
     pub deployment_group: Option<String>,
-    /// How many run at once.
+    /// Maximum number of concurrent executions.
     pub concurrency: i32,
 }
 
-/// The execution for one deployment.
+/// A group's execution for one deployment.
 #[derive(Debug, Clone)]
-pub struct GroupPart {
-    /// As it is to run.
+pub struct GroupExecution {
     pub execution: NewExecution,
-    /// Why it cannot: it has failed from the beginning.
-    pub refusal: Option<String>,
+    /// The reason why the execution cannot run. If set, the execution is stored as failed.
+    pub rejection: Option<String>,
 }
 
-/// What is to be said of a group of executions. What is absent stays as it is.
+/// Changes to an execution group. Fields that are `None` are left unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExecutionGroupChange {
-    /// How many run at once.
+    /// Maximum number of concurrent executions.
     pub concurrency: Option<i32>,
-    /// The group that gets the deployments whose executions succeed.
+    /// The deployment group to which deployments are added when their execution succeeds.
     pub success_group: Option<String>,
-    /// The group that gets the deployments whose executions fail.
+    /// The deployment group to which deployments are added when their execution fails.
     pub failure_group: Option<String>,
 }
 
-/// How far a group is.
+/// The progress of an execution group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupProgress {
-    /// Whether all of its executions have ended.
-    pub is_over: bool,
+    /// Whether all executions of the group have ended.
+    pub is_finished: bool,
     /// Deployments whose executions have failed or were cancelled, each with the reason.
     pub failures: Vec<String>,
 }
 
 impl Store {
-    /// Stores a group with all of its executions, and lets the first ones begin.
+    /// Stores a group with all of its executions, and starts the first ones.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] for a deployment or the group of deployments.
+    /// [`StoreError::NotFound`] if a deployment or the deployment group does not exist.
     pub async fn execution_group_create(
         &self,
         new: &NewExecutionGroup,
-        parts: Vec<GroupPart>,
+        executions: Vec<GroupExecution>,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
-        let (of_group, visibility) = match &new.deployment_group {
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let (deployment_group_row, visibility) = match &new.deployment_group {
             Some(id) => {
                 let (row, visibility) = deployment_group(&transaction, &new.tenant, id).await?;
                 (Some(row), visibility)
@@ -86,32 +84,33 @@ impl Store {
                     &visibility,
                     &new.creator,
                     &new.workflow,
-                    &of_group,
+                    &deployment_group_row,
                     &new.concurrency,
                 ],
             )
             .await;
-        group.map_err(StoreError::writing)?;
-        insert_parts(&transaction, parts).await?;
+        group.map_err(StoreError::from_write)?;
+        insert_group_executions(&transaction, executions).await?;
         promote(&transaction).await?;
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// Stores more executions of groups.
+    /// Adds executions to existing groups.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] for a deployment.
-    pub async fn execution_group_extend(&self, parts: Vec<GroupPart>) -> Result<(), StoreError> {
+    /// [`StoreError::NotFound`] if a deployment does not exist.
+    pub async fn execution_group_extend(&self, executions: Vec<GroupExecution>) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
-        insert_parts(&transaction, parts).await?;
-        transaction.commit().await.map_err(StoreError::writing)
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        insert_group_executions(&transaction, executions).await?;
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// Changes a group. Deployments whose executions have ended are sorted into the groups that are named.
+    /// Updates an execution group. Deployments whose executions have already ended are added to the success or failure
+    /// group.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] for the group, or for a group of deployments.
+    /// [`StoreError::NotFound`] if the execution group or a deployment group does not exist.
     pub async fn execution_group_change(
         &self,
         tenant: &str,
@@ -119,34 +118,35 @@ impl Store {
         change: &ExecutionGroupChange,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         let sql =
             "UPDATE execution_groups SET concurrency = coalesce($3, concurrency) WHERE tenant_name = $1 AND id = $2";
         let found = transaction.execute(sql, &[&tenant, &id, &change.concurrency]).await;
-        if found.map_err(StoreError::writing)? == 0 {
-            return Err(StoreError::unknown("ExecutionGroup", id));
+        if found.map_err(StoreError::from_write)? == 0 {
+            return Err(StoreError::not_found("ExecutionGroup", id));
         }
-        for (column, named) in [
+        for (column, group_id) in [
             ("success_group_row_id", &change.success_group),
             ("failure_group_row_id", &change.failure_group),
         ] {
-            let Some(named) = named else { continue };
-            let (row, _) = deployment_group(&transaction, tenant, named).await?;
+            let Some(group_id) = group_id else { continue };
+            let (row, _) = deployment_group(&transaction, tenant, group_id).await?;
             let sql = format!("UPDATE execution_groups SET {column} = $2 WHERE id = $1");
             transaction
                 .execute(&sql, &[&id, &row])
                 .await
-                .map_err(StoreError::writing)?;
+                .map_err(StoreError::from_write)?;
         }
-        sort(&transaction, "e.execution_group_id = $1", id).await?;
+        add_to_outcome_groups(&transaction, "e.execution_group_id = $1", id).await?;
         promote(&transaction).await?;
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// Ends what waits of a group, and gives those of its executions that are in one of the statuses `from` the status `to`.
+    /// Cancels a group's queued and scheduled executions, and changes its executions with a status in `from` to status
+    /// `to`.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
+    /// [`StoreError::NotFound`] if the group does not exist.
     pub async fn execution_group_cancel(
         &self,
         tenant: &str,
@@ -155,34 +155,34 @@ impl Store {
         to: ExecutionStatus,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
-        // Held, so that nothing of it begins meanwhile.
-        let hold = "SELECT FROM execution_groups WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
-        let held = transaction
-            .query_opt(hold, &[&tenant, &id])
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        // Locking the group prevents its executions from starting in the meantime.
+        let lock_sql = "SELECT FROM execution_groups WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
+        let locked = transaction
+            .query_opt(lock_sql, &[&tenant, &id])
             .await
-            .map_err(StoreError::reading)?;
-        held.ok_or_else(|| StoreError::unknown("ExecutionGroup", id))?;
+            .map_err(StoreError::from_read)?;
+        locked.ok_or_else(|| StoreError::not_found("ExecutionGroup", id))?;
         let waiting = "UPDATE executions SET status = 'cancelled', ended_at = now()
             WHERE execution_group_id = $1 AND status IN ('queued', 'scheduled')";
         transaction
             .execute(waiting, &[&id])
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
         let from: Vec<&str> = from.iter().map(|status| status.as_str()).collect();
         let running =
             "UPDATE executions SET status = $3 WHERE execution_group_id = $1 AND status = ANY($2) RETURNING id";
         let running = transaction.query(running, &[&id, &from, &to.as_str()]).await;
-        for row in running.map_err(StoreError::writing)? {
+        for row in running.map_err(StoreError::from_write)? {
             notify(&transaction, ExecutionId(row.get(0))).await?;
         }
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// How far a group is; `None` when there is none.
+    /// Returns the progress of a group, or `None` if it does not exist.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn execution_group_progress(&self, id: Uuid) -> Result<Option<GroupProgress>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT coalesce(bool_and(e.status IN ('terminated', 'failed', 'cancelled')), true),
@@ -191,17 +191,17 @@ impl Store {
             FROM execution_groups g LEFT JOIN executions e ON e.execution_group_id = g.id
                 LEFT JOIN deployments d ON d.row_id = e.deployment_row_id
             WHERE g.id = $1 GROUP BY g.id";
-        let row = client.query_opt(sql, &[&id]).await.map_err(StoreError::reading)?;
+        let row = client.query_opt(sql, &[&id]).await.map_err(StoreError::from_read)?;
         Ok(row.map(|row| GroupProgress {
-            is_over: row.get(0),
+            is_finished: row.get(0),
             failures: row.get(1),
         }))
     }
 
-    /// The executions of a group that have failed or were cancelled.
+    /// Returns the executions of a group that failed or were cancelled.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
+    /// [`StoreError::NotFound`] if the group does not exist.
     pub async fn execution_group_unfinished(&self, tenant: &str, id: Uuid) -> Result<Vec<ExecutionId>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT ARRAY(SELECT e.id FROM executions e WHERE e.execution_group_id = g.id AND e.status IN ('failed', 'cancelled')
@@ -210,8 +210,8 @@ impl Store {
         let row = client
             .query_opt(sql, &[&tenant, &id])
             .await
-            .map_err(StoreError::reading)?;
-        let ids: Vec<Uuid> = row.ok_or_else(|| StoreError::unknown("ExecutionGroup", id))?.get(0);
+            .map_err(StoreError::from_read)?;
+        let ids: Vec<Uuid> = row.ok_or_else(|| StoreError::not_found("ExecutionGroup", id))?.get(0);
         Ok(ids.into_iter().map(ExecutionId).collect())
     }
 }
@@ -221,31 +221,34 @@ async fn deployment_group(transaction: &Transaction<'_>, tenant: &str, id: &str)
     let row = transaction
         .query_opt(sql, &[&tenant, &id])
         .await
-        .map_err(StoreError::reading)?;
-    let row = row.ok_or_else(|| StoreError::unknown("DeploymentGroup", id))?;
+        .map_err(StoreError::from_read)?;
+    let row = row.ok_or_else(|| StoreError::not_found("DeploymentGroup", id))?;
     Ok((row.get(0), row.get(1)))
 }
 
-async fn insert_parts(transaction: &Transaction<'_>, mut parts: Vec<GroupPart>) -> Result<(), StoreError> {
-    // Each holds the row of its deployment: two groups take them in the same order.
-    parts.sort_by(|one, other| one.execution.deployment.cmp(&other.execution.deployment));
-    for part in &parts {
-        insert_part(transaction, part).await?;
+async fn insert_group_executions(
+    transaction: &Transaction<'_>,
+    mut executions: Vec<GroupExecution>,
+) -> Result<(), StoreError> {
+    // Each insert locks its deployment's row. Sorting gives all groups the same lock order.
+    executions.sort_by(|one, other| one.execution.deployment.cmp(&other.execution.deployment));
+    for member in &executions {
+        insert_group_execution(transaction, member).await?;
     }
     Ok(())
 }
 
-/// An execution that waits for its turn, or one that has failed with what stands in its way.
-async fn insert_part(transaction: &Transaction<'_>, part: &GroupPart) -> Result<(), StoreError> {
-    let new = &part.execution;
-    let inserted = match &part.refusal {
-        Some(why) => Err(StoreError::Conflict(why.clone())),
+/// Inserts a queued execution or, if it cannot run, a failed execution with the reason.
+async fn insert_group_execution(transaction: &Transaction<'_>, member: &GroupExecution) -> Result<(), StoreError> {
+    let new = &member.execution;
+    let inserted = match &member.rejection {
+        Some(reason) => Err(StoreError::Conflict(reason.clone())),
         None => insert_execution(transaction, new).await,
     };
-    let why = match inserted {
+    let reason = match inserted {
         Ok(()) => return Ok(()),
-        // Both are said before anything is written.
-        Err(StoreError::Conflict(why) | StoreError::InUse(why)) => why,
+        // Both errors occur before anything is written.
+        Err(StoreError::Conflict(reason) | StoreError::InUse(reason)) => reason,
         Err(error) => return Err(error),
     };
     let failed = "INSERT INTO executions (id, tenant_name, deployment_row_id, workflow_id, parameters, status, error, created_by, started_at,
@@ -261,7 +264,7 @@ async fn insert_part(transaction: &Transaction<'_>, part: &GroupPart) -> Result<
                 &new.deployment,
                 &new.workflow,
                 &new.parameters,
-                &why,
+                &reason,
                 &new.creator,
                 &new.is_dry_run,
                 &new.allow_custom_parameters,
@@ -271,40 +274,47 @@ async fn insert_part(transaction: &Transaction<'_>, part: &GroupPart) -> Result<
             ],
         )
         .await;
-    if failed.map_err(StoreError::writing)? == 0 {
-        return Err(StoreError::unknown("Deployment", &new.deployment));
+    if failed.map_err(StoreError::from_write)? == 0 {
+        return Err(StoreError::not_found("Deployment", &new.deployment));
     }
     let kind = EventKind::Event {
         event_type: "workflow_failed".into(),
     };
     let event = EventRecord {
-        message: format!("'{}' workflow execution failed: {why}", new.workflow),
+        message: format!("'{}' workflow execution failed: {reason}", new.workflow),
         ..EventRecord::new(Uuid::now_v7(), new.id, kind, clock::now())
     };
     insert_events(transaction, &[event]).await.map(drop)
 }
 
-/// Keeps the group of an execution that is about to end as it is: whoever names another group of deployments at the same time either sees the end,
-/// or is seen by it. Everybody holds a group before its executions, so that nobody waits for each other.
-pub(crate) async fn hold_group(transaction: &Transaction<'_>, execution: ExecutionId) -> Result<(), StoreError> {
-    let hold = "SELECT FROM execution_groups g JOIN executions e ON e.execution_group_id = g.id WHERE e.id = $1 FOR SHARE OF g";
-    let held = transaction.execute(hold, &[&execution.0]).await;
-    held.map(drop).map_err(StoreError::reading)
+/// Takes a shared lock on the group of an execution that is about to end. A concurrent change of the success or failure
+/// group then either sees that the execution has ended, or is seen by this transaction. To avoid deadlocks, every
+/// transaction locks a group before its executions.
+pub(crate) async fn lock_execution_group(
+    transaction: &Transaction<'_>,
+    execution: ExecutionId,
+) -> Result<(), StoreError> {
+    let lock_sql = "SELECT FROM execution_groups g JOIN executions e ON e.execution_group_id = g.id WHERE e.id = $1 FOR SHARE OF g";
+    let locked = transaction.execute(lock_sql, &[&execution.0]).await;
+    locked.map(drop).map_err(StoreError::from_read)
 }
 
-/// Puts the deployment of an execution that has ended into the group that its own group names for that.
-pub(crate) async fn sort_deployment(transaction: &Transaction<'_>, execution: ExecutionId) -> Result<(), StoreError> {
-    sort(transaction, "e.id = $1", execution.0).await
+/// Adds the deployment of an ended execution to the success or failure group of its execution group.
+pub(crate) async fn add_deployment_to_outcome_group(
+    transaction: &Transaction<'_>,
+    execution: ExecutionId,
+) -> Result<(), StoreError> {
+    add_to_outcome_groups(transaction, "e.id = $1", execution.0).await
 }
 
-async fn sort(transaction: &Transaction<'_>, which: &str, id: Uuid) -> Result<(), StoreError> {
+async fn add_to_outcome_groups(transaction: &Transaction<'_>, condition: &str, id: Uuid) -> Result<(), StoreError> {
     let sql = format!(
         "INSERT INTO deployment_group_members (group_row_id, deployment_row_id)
         SELECT DISTINCT t.row_id, e.deployment_row_id FROM executions e JOIN execution_groups g ON g.id = e.execution_group_id
             JOIN deployment_groups t ON t.row_id = CASE e.status
                 WHEN 'terminated' THEN g.success_group_row_id WHEN 'failed' THEN g.failure_group_row_id END
-        WHERE {which} ON CONFLICT DO NOTHING"
+        WHERE {condition} ON CONFLICT DO NOTHING"
     );
-    let sorted = transaction.execute(&sql, &[&id]).await;
-    sorted.map(drop).map_err(StoreError::writing)
+    let added = transaction.execute(&sql, &[&id]).await;
+    added.map(drop).map_err(StoreError::from_write)
 }

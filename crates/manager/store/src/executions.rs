@@ -1,4 +1,5 @@
-//! Executions as clients create, watch and cancel them. How they advance is in `journal.rs`.
+//! Creating, reading, cancelling and resuming executions for clients. `execution_ownership.rs` covers how managers run
+//! them.
 
 use conclave_runtime::clock;
 use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus};
@@ -6,57 +7,53 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use crate::connection::Transaction;
-use crate::dependencies::refuse_while_used;
+use crate::dependencies::reject_if_depended_on;
 use crate::deployments::lock_deployment;
 use crate::events::insert_events;
 use crate::{Store, StoreError};
 
-/// The channel on which managers are woken.
-pub(crate) const CHANNEL: &str = "executions";
+/// The `NOTIFY` channel that wakes the managers.
+pub(crate) const EXECUTIONS_CHANNEL: &str = "executions";
 
 /// An execution to be created.
 #[derive(Debug, Clone)]
 pub struct NewExecution {
-    /// Made by the caller, so that a repeated request is recognised.
+    /// The caller generates the ID, so that a repeated request can be detected.
     pub id: ExecutionId,
-    /// Its tenant.
     pub tenant: String,
-    /// The deployment's id.
+    /// Deployment ID.
     pub deployment: String,
     /// A workflow of the deployment.
     pub workflow: String,
-    /// Merged with the workflow's defaults.
+    /// Parameters, merged with the workflow's defaults.
     pub parameters: Value,
-    /// The user's row.
+    /// Row ID of the creating user.
     pub creator: i32,
-    /// Whether nothing is really done.
+    /// Whether the operations are only simulated.
     pub is_dry_run: bool,
     /// Whether parameters that the workflow does not declare were allowed.
     pub allow_custom_parameters: bool,
-    /// Whether another active execution of the deployment is no obstacle.
+    /// Whether to run even if the deployment has another active execution.
     pub force: bool,
-    /// Whether deployments that use this one are no obstacle.
-    pub ignore_users: bool,
-    /// Whether it waits for another active execution of the deployment, in place of being refused.
+    /// Whether to run even if other deployments depend on this one.
+    pub ignore_dependents: bool,
+    /// Whether to wait for the deployment's active execution instead of being rejected.
     pub queue: bool,
-    /// Not before this time.
+    /// Earliest start time.
     pub scheduled_for: Option<jiff::Timestamp>,
-    /// The group in which it waits for its turn.
+    /// The execution group in which the execution is queued.
     pub group: Option<Uuid>,
-    /// Seconds.
+    /// Time to wait after a failure, in seconds.
     pub wait_after_fail: i32,
-    /// SHA-256 of its token, hex.
+    /// Hex-encoded SHA-256 hash of the execution token.
     pub token_hash: String,
 }
 
-/// An execution as the manager needs it.
+/// The fields of an execution that the manager needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExecutionRow {
-    /// Its id.
     pub id: ExecutionId,
-    /// Its tenant.
     pub tenant: String,
-    /// Its status.
     pub status: ExecutionStatus,
 }
 
@@ -66,29 +63,30 @@ pub(crate) fn status(text: &str) -> Result<ExecutionStatus, StoreError> {
 }
 
 impl Store {
-    /// Creates an execution and wakes the managers. It is pending, queued behind another one, or scheduled.
+    /// Creates an execution as pending, queued or scheduled, and wakes the managers.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] for the deployment, [`StoreError::Conflict`] when another execution of it is active.
+    /// [`StoreError::NotFound`] if the deployment does not exist; [`StoreError::Conflict`] if it has another active
+    /// execution.
     pub async fn execution_create(&self, new: &NewExecution) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         insert_execution(&transaction, new).await?;
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// An execution of a tenant.
+    /// Returns an execution of a tenant.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
+    /// [`StoreError::NotFound`] if the execution does not exist.
     pub async fn execution_get(&self, tenant: &str, id: ExecutionId) -> Result<ExecutionRow, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT status FROM executions WHERE tenant_name = $1 AND id = $2";
         let row = client
             .query_opt(sql, &[&tenant, &id.0])
             .await
-            .map_err(StoreError::reading)?;
-        let row = row.ok_or_else(|| StoreError::unknown("Execution", id))?;
+            .map_err(StoreError::from_read)?;
+        let row = row.ok_or_else(|| StoreError::not_found("Execution", id))?;
         Ok(ExecutionRow {
             id,
             tenant: tenant.to_owned(),
@@ -96,10 +94,11 @@ impl Store {
         })
     }
 
-    /// Changes the status if it is still one of `from`, and wakes the managers; `false` when it is not.
+    /// Changes the status to `to` if it is still one of `from`, and wakes the managers. Returns whether the status
+    /// changed.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn execution_status_change(
         &self,
         id: ExecutionId,
@@ -107,24 +106,25 @@ impl Store {
         to: ExecutionStatus,
     ) -> Result<bool, StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         let from: Vec<&str> = from.iter().map(|status| status.as_str()).collect();
         let sql = "UPDATE executions SET status = $3, ended_at = CASE WHEN $4 THEN now() ELSE NULL END
             WHERE id = $1 AND status = ANY($2)";
         let changed = transaction
-            .execute(sql, &[&id.0, &from, &to.as_str(), &to.is_end()])
+            .execute(sql, &[&id.0, &from, &to.as_str(), &to.is_final()])
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
         notify(&transaction, id).await?;
-        transaction.commit().await.map_err(StoreError::writing)?;
+        transaction.commit().await.map_err(StoreError::from_write)?;
         Ok(changed > 0)
     }
 
-    /// Lets an ended execution begin again, with a new token; one of a group waits for its turn. Failed and rescheduled operations that no retry has
-    /// followed get back to pending, with `reset_started` those that were under way too.
+    /// Resumes a failed or cancelled execution with a new token. An execution that belongs to a group is queued. Failed
+    /// and rescheduled operations that were not retried are reset to pending. With `reset_started`, operations that
+    /// were in progress are reset too.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn execution_resume(
         &self,
         id: ExecutionId,
@@ -132,7 +132,7 @@ impl Store {
         reset_started: bool,
     ) -> Result<bool, StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         let sql =
             "UPDATE executions SET status = CASE WHEN execution_group_id IS NULL THEN 'pending' ELSE 'queued' END,
                 ended_at = NULL, error = NULL, resume = true, token_hash = $2,
@@ -141,7 +141,7 @@ impl Store {
         let changed = transaction
             .execute(sql, &[&id.0, &token_hash])
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
         if changed == 0 {
             return Ok(false);
         }
@@ -150,7 +150,8 @@ impl Store {
         } else {
             &["failed", "rescheduled"]
         };
-        // They get all of their attempts back. The code of plugins' workflows counts them under a name of its own.
+        // The operations' retry counts are reset. Plugin workflows store the count under a different name,
+        // `current_retries`.
         let reset = "WITH reset AS (UPDATE operations o SET state = 'pending', error = NULL, ended_at = NULL, parameters = CASE
                 WHEN o.parameters ? 'retry_number'
                     THEN o.parameters || jsonb_build_object('retry_number', 0, 'execute_after_ms', 0, 'is_reset', true)
@@ -166,38 +167,38 @@ impl Store {
         transaction
             .execute(reset, &[&id.0, &states])
             .await
-            .map_err(StoreError::writing)?;
-        let go_on = "WITH anew AS (DELETE FROM remote_tasks WHERE execution_id = $1)
+            .map_err(StoreError::from_write)?;
+        let clear_tasks_sql = "WITH anew AS (DELETE FROM remote_tasks WHERE execution_id = $1)
             UPDATE tasks_graphs SET failure = NULL WHERE execution_id = $1";
         transaction
-            .execute(go_on, &[&id.0])
+            .execute(clear_tasks_sql, &[&id.0])
             .await
-            .map_err(StoreError::writing)?;
-        begin_anew_if_rolled_back(&transaction, id).await?;
+            .map_err(StoreError::from_write)?;
+        restart_if_rolled_back(&transaction, id).await?;
         notify(&transaction, id).await?;
-        transaction.commit().await.map_err(StoreError::writing)?;
+        transaction.commit().await.map_err(StoreError::from_write)?;
         Ok(true)
     }
 }
 
 /// Creates an execution within a transaction. See [`Store::execution_create`].
 pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExecution) -> Result<(), StoreError> {
-    // The lock on the deployment's row makes "no other is active" hold until the commit.
+    // The lock on the deployment's row ensures that no other execution becomes active before the commit.
     let deployment_row = lock_deployment(transaction, &new.tenant, &new.deployment).await?;
-    if !new.ignore_users {
+    if !new.ignore_dependents {
         let with_children = new.workflow == "uninstall" && new.parameters["recursive"] == Value::Bool(true);
         let deployment = (deployment_row, new.deployment.as_str());
-        refuse_while_used(transaction, deployment, Some(&new.workflow), with_children).await?;
+        reject_if_depended_on(transaction, deployment, Some(&new.workflow), with_children).await?;
     }
     if !new.force && new.workflow != "uninstall" {
-        refuse_half_updated(transaction, deployment_row, &new.deployment).await?;
+        reject_if_partially_updated(transaction, deployment_row, &new.deployment).await?;
     }
     let active = "SELECT id::text, workflow_id FROM executions WHERE deployment_row_id = $1
         AND status NOT IN ('terminated', 'failed', 'cancelled', 'scheduled') LIMIT 1";
     let running = transaction
         .query_opt(active, &[&deployment_row])
         .await
-        .map_err(StoreError::reading)?;
+        .map_err(StoreError::from_read)?;
     let status = match (&new.scheduled_for, &running) {
         (Some(_), _) => ExecutionStatus::Scheduled,
         _ if new.group.is_some() => ExecutionStatus::Queued,
@@ -239,16 +240,16 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
             ],
         )
         .await
-        .map_err(StoreError::writing)?;
+        .map_err(StoreError::from_write)?;
     if let (ExecutionStatus::Queued, Some(row)) = (status, running) {
         let (other, workflow): (String, String) = (row.get(0), row.get(1));
-        say_queued(transaction, new, &format!("after execution {other} ({workflow})")).await?;
+        insert_queued_event(transaction, new, &format!("after execution {other} ({workflow})")).await?;
     }
     notify(transaction, new.id).await
 }
 
-/// Lets those who follow an execution know why nothing happens.
-async fn say_queued(transaction: &Transaction<'_>, new: &NewExecution, until: &str) -> Result<(), StoreError> {
+/// Adds an event that explains to clients why the execution has not started.
+async fn insert_queued_event(transaction: &Transaction<'_>, new: &NewExecution, until: &str) -> Result<(), StoreError> {
     let kind = EventKind::Event {
         event_type: "workflow_queued".into(),
     };
@@ -259,31 +260,45 @@ async fn say_queued(transaction: &Transaction<'_>, new: &NewExecution, until: &s
     insert_events(transaction, &[event]).await.map(drop)
 }
 
-/// What was rolled back has nothing to go on with: it begins from the beginning.
-async fn begin_anew_if_rolled_back(transaction: &Transaction<'_>, id: ExecutionId) -> Result<(), StoreError> {
+/// Resets an execution whose update or modification was rolled back. It has nothing to resume, so it restarts from the
+/// beginning.
+async fn restart_if_rolled_back(transaction: &Transaction<'_>, id: ExecutionId) -> Result<(), StoreError> {
     let updates = "UPDATE deployment_updates SET state = 'updating' WHERE execution_id = $1 AND state = 'failed'";
-    // A modification has the id of the execution that is about it.
+    // A modification has the same ID as the execution that performs it.
     let modifications =
         "UPDATE deployment_modifications SET id = gen_random_uuid() WHERE id = $1 AND status = 'rolledback'";
     let mut rolled_back = 0;
     for sql in [updates, modifications] {
-        rolled_back += transaction.execute(sql, &[&id.0]).await.map_err(StoreError::writing)?;
+        rolled_back += transaction
+            .execute(sql, &[&id.0])
+            .await
+            .map_err(StoreError::from_write)?;
     }
     if rolled_back > 0 {
         let graphs = "DELETE FROM tasks_graphs WHERE execution_id = $1";
         let counts = "UPDATE executions SET total_operations = 0, finished_operations = 0 WHERE id = $1";
         for sql in [graphs, counts] {
-            transaction.execute(sql, &[&id.0]).await.map_err(StoreError::writing)?;
+            transaction
+                .execute(sql, &[&id.0])
+                .await
+                .map_err(StoreError::from_write)?;
         }
     }
     Ok(())
 }
 
-/// An update that was ended by force has left its deployment half-way.
-async fn refuse_half_updated(transaction: &Transaction<'_>, row: i64, deployment: &str) -> Result<(), StoreError> {
+/// Rejects an execution if a force-cancelled update has left the deployment partially updated.
+async fn reject_if_partially_updated(
+    transaction: &Transaction<'_>,
+    row: i64,
+    deployment: &str,
+) -> Result<(), StoreError> {
     let sql = "SELECT u.id, e.id::text FROM deployment_updates u JOIN executions e ON e.id = u.execution_id
         WHERE u.deployment_row_id = $1 AND u.before IS NOT NULL AND e.status IN ('failed', 'cancelled')";
-    let found = transaction.query_opt(sql, &[&row]).await.map_err(StoreError::reading)?;
+    let found = transaction
+        .query_opt(sql, &[&row])
+        .await
+        .map_err(StoreError::from_read)?;
     let Some(row) = found else { return Ok(()) };
     let (update, execution): (String, String) = (row.get(0), row.get(1));
     Err(StoreError::Conflict(format!(
@@ -295,8 +310,8 @@ async fn refuse_half_updated(transaction: &Transaction<'_>, row: i64, deployment
 /// Wakes the managers when the transaction is committed.
 pub(crate) async fn notify(transaction: &Transaction<'_>, id: ExecutionId) -> Result<(), StoreError> {
     transaction
-        .execute("SELECT pg_notify($1, $2)", &[&CHANNEL, &id.to_string()])
+        .execute("SELECT pg_notify($1, $2)", &[&EXECUTIONS_CHANNEL, &id.to_string()])
         .await
-        .map_err(StoreError::writing)?;
+        .map_err(StoreError::from_write)?;
     Ok(())
 }

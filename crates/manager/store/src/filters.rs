@@ -1,92 +1,93 @@
-//! Filters that people have given a name.
+//! Saved filters.
 
 use serde_json::Value;
 
-use crate::access::{claim, widen};
-use crate::{Own, Resource, Store, StoreError, Visibility};
+use crate::access::{reserve_id, widen_visibility};
+use crate::{Resource, Store, StoreError, Visibility, WritableResource};
 
 /// A filter to store.
 #[derive(Debug, Clone)]
 pub struct NewFilter {
-    /// Its tenant.
     pub tenant: String,
-    /// Its id, unique in the tenant for what it filters.
+    /// Filter ID, unique per tenant and filtered resource type.
     pub id: String,
-    /// Who sees it.
     pub visibility: Visibility,
-    /// Its rules, as the API shows them.
+    /// Filter rules in API format.
     pub rules: Value,
-    /// The user's row.
+    /// Row ID of the creating user.
     pub creator: i32,
 }
 
 impl Store {
-    /// Stores a filter, of which `resource` is the kind.
+    /// Stores a filter. `resource` selects blueprint filters or deployment filters.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] when the id is taken.
+    /// [`StoreError::Conflict`] if the ID is taken.
     pub async fn filter_create(&self, resource: Resource, new: &NewFilter) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
-        claim(&transaction, resource, &new.tenant, &new.id, new.visibility).await?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        reserve_id(&transaction, resource, &new.tenant, &new.id, new.visibility).await?;
         let sql = format!(
             "INSERT INTO {} (tenant_name, id, visibility, rules, created_by) VALUES ($1, $2, $3, $4, $5) ON CONFLICT DO NOTHING",
             resource.table()
         );
         let visibility = new.visibility.as_str();
-        let made = transaction
+        let inserted = transaction
             .execute(&sql, &[&new.tenant, &new.id, &visibility, &new.rules, &new.creator])
             .await;
-        if made.map_err(StoreError::writing)? == 0 {
+        if inserted.map_err(StoreError::from_write)? == 0 {
             return Err(StoreError::Conflict(format!(
                 "filter with id={} already exists on tenant `{}`",
                 new.id, new.tenant
             )));
         }
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// Changes what is given of a filter. New rules replace those of their types, and leave others.
+    /// Updates a filter. New rules replace the existing rules of the same types; rules of other types are kept.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] when it is gone; as [`Store::visibility_set`] when it is to be seen by others.
+    /// [`StoreError::NotFound`] if the filter no longer exists. A visibility change can fail like
+    /// [`Store::visibility_set`].
     pub async fn filter_update(
         &self,
-        own: &Own,
+        target: &WritableResource,
         rules: Option<&Value>,
         visibility: Option<Visibility>,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         if let Some(visibility) = visibility {
-            widen(&transaction, own, visibility).await?;
+            widen_visibility(&transaction, target, visibility).await?;
         }
         let sql = format!(
             "UPDATE {} SET updated_at = now(), rules = coalesce((SELECT jsonb_agg(rule) FROM jsonb_array_elements(rules) rule
                     WHERE rule -> 'type' NOT IN (SELECT new -> 'type' FROM jsonb_array_elements($3) new)), '[]') || coalesce($3, '[]')
                 WHERE tenant_name = $1 AND id = $2",
-            own.resource().table()
+            target.resource().table()
         );
-        let changed = transaction.execute(&sql, &[&own.tenant(), &own.id(), &rules]).await;
-        if changed.map_err(StoreError::writing)? == 0 {
-            return Err(own.unknown());
+        let changed = transaction
+            .execute(&sql, &[&target.tenant(), &target.id(), &rules])
+            .await;
+        if changed.map_err(StoreError::from_write)? == 0 {
+            return Err(target.not_found());
         }
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
     /// Deletes a filter.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
-    pub async fn filter_delete(&self, own: &Own) -> Result<(), StoreError> {
+    /// [`StoreError::NotFound`] if the filter does not exist.
+    pub async fn filter_delete(&self, target: &WritableResource) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = format!(
             "DELETE FROM {} WHERE tenant_name = $1 AND id = $2",
-            own.resource().table()
+            target.resource().table()
         );
-        let deleted = client.execute(&sql, &[&own.tenant(), &own.id()]).await;
-        match deleted.map_err(StoreError::writing)? {
-            0 => Err(own.unknown()),
+        let deleted = client.execute(&sql, &[&target.tenant(), &target.id()]).await;
+        match deleted.map_err(StoreError::from_write)? {
+            0 => Err(target.not_found()),
             _ => Ok(()),
         }
     }

@@ -1,4 +1,5 @@
-//! Stored graphs, and the progress of their tasks: the states, results and events of one step stand in one transaction.
+//! Stored task graphs and the progress of their tasks. The states, results and events of one step are written in one
+//! transaction.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -7,107 +8,97 @@ use conclave_types::{EventRecord, ExecutionId, GraphId, OperationId, OperationSt
 use serde_json::Value;
 use uuid::Uuid;
 
-use crate::connection::{BATCH, Transaction};
+use crate::connection::{INSERT_BATCH_SIZE, Transaction};
 use crate::events::insert_events;
-use crate::journal::{ClaimedExecution, fence};
+use crate::execution_ownership::{ClaimedExecution, fence};
 use crate::{Store, StoreError};
 
-/// A stored graph.
+/// A stored task graph.
 #[derive(Debug, Clone, PartialEq)]
 pub struct StoredGraph {
-    /// Its id.
     pub id: GraphId,
-    /// Its tasks, in its order.
+    /// The graph's tasks, in order.
     pub operations: Vec<StoredOperation>,
-    /// Why it is over before all of them are.
+    /// The reason why the graph failed before all of its tasks finished.
     pub failure: Option<String>,
 }
 
 /// A task of a stored graph.
 #[derive(Debug, Clone, PartialEq)]
 pub struct StoredOperation {
-    /// Its id.
     pub id: OperationId,
-    /// For people.
+    /// Display name.
     pub name: String,
     /// The kind of task.
     pub type_name: String,
-    /// Its state.
     pub state: OperationState,
-    /// What must be gone before it is ready.
+    /// Tasks that must finish before this task is ready.
     pub dependencies: Vec<OperationId>,
-    /// All else.
+    /// All other data of the task.
     pub parameters: Value,
-    /// Why it has failed, if it has.
+    /// The error message, if the task failed.
     pub failure: Option<String>,
 }
 
 /// A task's change of state.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Transition {
-    /// Which task.
     pub operation: OperationId,
-    /// Its new state.
     pub state: OperationState,
-    /// What it gave.
     pub result: Option<Value>,
-    /// What went wrong.
     pub error: Option<Value>,
 }
 
 /// A node instance's change of state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InstanceChange {
-    /// Which instance.
+    /// Node instance ID.
     pub id: String,
-    /// Its new state.
     pub state: String,
 }
 
-/// The result of a check, kept among the system properties of an instance.
+/// The result of a check, stored in the system properties of a node instance.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Finding {
-    /// Which instance.
+pub struct InstanceCheckResult {
+    /// Node instance ID.
     pub instance: String,
-    /// Where: a property, or a property and a key in it.
+    /// Where to store the result: a property name, optionally followed by a key within that property.
     pub path: Vec<String>,
-    /// What was found.
     pub value: Value,
 }
 
-/// What is recorded as one. A later change of the same task or instance replaces an earlier one.
+/// Changes that are committed atomically. A later change to the same task or instance replaces an earlier one.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Progress {
     /// New states of tasks.
     pub transitions: Vec<Transition>,
-    /// New attempts.
+    /// New tasks that retry earlier ones.
     pub retries: Vec<StoredOperation>,
     /// New states of instances.
     pub instances: Vec<InstanceChange>,
-    /// Results of checks.
-    pub findings: Vec<Finding>,
+    pub check_results: Vec<InstanceCheckResult>,
     /// Events, in order.
     pub events: Vec<EventRecord>,
 }
 
 impl Store {
-    /// The graph of this name of an execution, if one is stored.
+    /// Returns the execution's graph with this name, if it is stored.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn graph_get(&self, execution: ExecutionId, name: &str) -> Result<Option<StoredGraph>, StoreError> {
         let client = self.client().await?;
         let find = "SELECT id, failure FROM tasks_graphs WHERE execution_id = $1 AND name = $2";
         let graph = client
             .query_opt(find, &[&execution.0, &name])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         let Some((id, failure)) = graph.map(|row| (row.get::<_, Uuid>(0), row.get(1))) else {
             return Ok(None);
         };
         let sql = "SELECT id, name, type, state, dependencies, parameters, error ->> 'message' FROM operations
             WHERE tasks_graph_id = $1 ORDER BY position";
-        let rows = client.query(sql, &[&id]).await.map_err(StoreError::reading)?;
+        let rows = client.query(sql, &[&id]).await.map_err(StoreError::from_read)?;
         let operation = |row: tokio_postgres::Row| {
             let dependencies: Vec<Uuid> = row.get(4);
             Ok(StoredOperation {
@@ -127,10 +118,12 @@ impl Store {
         }))
     }
 
-    /// Stores a new graph: whole or not at all; or that it could not be planned, and why. A repetition under the same id changes nothing.
+    /// Atomically stores a new graph, or the reason why it could not be planned. Repeating the call with the same ID
+    /// has no effect.
     ///
     /// # Errors
-    /// [`StoreError::Fenced`]; [`StoreError::Conflict`] when the execution has another graph of this name.
+    /// [`StoreError::Fenced`] if another manager now owns the execution; [`StoreError::Conflict`] if the execution has
+    /// another graph with this name.
     pub async fn graph_create(
         &self,
         claim: &ClaimedExecution,
@@ -140,46 +133,46 @@ impl Store {
         failure: Option<&str>,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         fence(&transaction, claim).await?;
         let insert = "INSERT INTO tasks_graphs (id, execution_id, name, failure) VALUES ($1, $2, $3, $4) ON CONFLICT (id) DO NOTHING";
         let inserted = transaction
             .execute(insert, &[&id.0, &claim.id.0, &name, &failure])
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
         if inserted > 0 {
-            let (mut tasks, mut all) = (tasks.into_iter(), 0);
-            for before in (0..).step_by(BATCH) {
-                let batch = tasks.by_ref().take(BATCH).collect::<Result<Vec<_>, _>>()?;
-                all += insert_operations(&transaction, id, before, &batch).await?;
-                if batch.len() < BATCH {
+            let (mut tasks, mut total) = (tasks.into_iter(), 0);
+            for position_offset in (0..).step_by(INSERT_BATCH_SIZE) {
+                let batch = tasks.by_ref().take(INSERT_BATCH_SIZE).collect::<Result<Vec<_>, _>>()?;
+                total += insert_operations(&transaction, id, position_offset, &batch).await?;
+                if batch.len() < INSERT_BATCH_SIZE {
                     break;
                 }
             }
-            count_operations(&transaction, claim, all).await?;
+            add_total_operations(&transaction, claim, total).await?;
         }
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// Notes that a graph has failed: nothing of it runs any more.
+    /// Marks a graph as failed, so that none of its tasks run any more.
     ///
     /// # Errors
-    /// [`StoreError::Fenced`].
-    pub async fn graph_fail(&self, claim: &ClaimedExecution, id: GraphId, why: &str) -> Result<(), StoreError> {
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
+    pub async fn graph_fail(&self, claim: &ClaimedExecution, id: GraphId, reason: &str) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "UPDATE tasks_graphs g SET failure = $3 FROM executions e
             WHERE g.id = $1 AND e.id = g.execution_id AND e.owner_epoch = $2";
-        let noted = client.execute(sql, &[&id.0, &claim.owner_epoch, &why]).await;
-        match noted.map_err(StoreError::writing)? {
+        let updated = client.execute(sql, &[&id.0, &claim.owner_epoch, &reason]).await;
+        match updated.map_err(StoreError::from_write)? {
             0 => Err(StoreError::Fenced(claim.id)),
             _ => Ok(()),
         }
     }
 
-    /// Stores one step, in one transaction. A repetition changes nothing.
+    /// Stores one step in one transaction. The call is idempotent.
     ///
     /// # Errors
-    /// [`StoreError::Fenced`] when another manager owns the execution by now.
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn progress_commit(
         &self,
         claim: &ClaimedExecution,
@@ -187,25 +180,25 @@ impl Store {
         progress: &Progress,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         fence(&transaction, claim).await?;
-        // A new task may have begun already.
+        // Retries are inserted first, because this step may already contain transitions for them.
         if !progress.retries.is_empty() {
             let count = "SELECT coalesce(max(position), 0) FROM operations WHERE tasks_graph_id = $1";
             let row = transaction
                 .query_one(count, &[&graph.0])
                 .await
-                .map_err(StoreError::writing)?;
-            let more = insert_operations(&transaction, graph, row.get(0), &progress.retries).await?;
-            count_operations(&transaction, claim, more).await?;
+                .map_err(StoreError::from_write)?;
+            let added = insert_operations(&transaction, graph, row.get(0), &progress.retries).await?;
+            add_total_operations(&transaction, claim, added).await?;
         }
         update_operations(&transaction, claim, &progress.transitions).await?;
         update_instances(&transaction, claim, &progress.instances).await?;
-        for finding in &progress.findings {
-            keep_finding(&transaction, claim, finding).await?;
+        for check_result in &progress.check_results {
+            store_check_result(&transaction, claim, check_result).await?;
         }
         insert_events(&transaction, &progress.events).await?;
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 }
 
@@ -214,15 +207,15 @@ pub(crate) fn state(text: &str) -> Result<OperationState, StoreError> {
         .map_err(|error: conclave_types::UnknownOperationState| StoreError::Internal(error.to_string()))
 }
 
-/// The last of the items with the same key: a statement changes a row once.
+/// Returns the last item for each key, because one statement can update a row only once.
 fn last_of_each<T, K: Eq + Hash>(items: &[T], key: impl Fn(&T) -> K) -> Vec<&T> {
-    let mut places: HashMap<K, usize> = HashMap::new();
+    let mut indexes: HashMap<K, usize> = HashMap::new();
     let mut last: Vec<&T> = Vec::with_capacity(items.len());
     for item in items {
-        match places.entry(key(item)) {
-            std::collections::hash_map::Entry::Occupied(place) => last[*place.get()] = item,
-            std::collections::hash_map::Entry::Vacant(place) => {
-                place.insert(last.len());
+        match indexes.entry(key(item)) {
+            std::collections::hash_map::Entry::Occupied(slot) => last[*slot.get()] = item,
+            std::collections::hash_map::Entry::Vacant(slot) => {
+                slot.insert(last.len());
                 last.push(item);
             }
         }
@@ -260,11 +253,12 @@ async fn update_operations(
             &[&ids, &states, &results, &errors, &claim.id.0, &claim.owner_epoch],
         )
         .await
-        .map_err(StoreError::writing)?;
+        .map_err(StoreError::from_write)?;
     Ok(())
 }
 
-/// An instance that has started is as it should be: what checks have found before holds no longer.
+/// Updates the states of node instances. When an instance has started, its earlier check results are obsolete and are
+/// removed.
 async fn update_instances(
     transaction: &Transaction<'_>,
     claim: &ClaimedExecution,
@@ -284,17 +278,17 @@ async fn update_instances(
     transaction
         .execute(sql, &[&claim.tenant, &ids, &states])
         .await
-        .map_err(StoreError::writing)?;
+        .map_err(StoreError::from_write)?;
     Ok(())
 }
 
-/// The status before the last one is kept too.
-async fn keep_finding(
+/// Stores a check result. A new `status` moves the existing one to `previous_status`.
+async fn store_check_result(
     transaction: &Transaction<'_>,
     claim: &ClaimedExecution,
-    finding: &Finding,
+    check_result: &InstanceCheckResult,
 ) -> Result<(), StoreError> {
-    let [property, key @ ..] = finding.path.as_slice() else {
+    let [property, key @ ..] = check_result.path.as_slice() else {
         return Ok(());
     };
     let sql = "UPDATE node_instances SET system_properties = system_properties
@@ -305,25 +299,32 @@ async fn keep_finding(
     transaction
         .execute(
             sql,
-            &[&claim.tenant, &finding.instance, property, &key.first(), &finding.value],
+            &[
+                &claim.tenant,
+                &check_result.instance,
+                property,
+                &key.first(),
+                &check_result.value,
+            ],
         )
         .await
-        .map_err(StoreError::writing)?;
+        .map_err(StoreError::from_write)?;
     Ok(())
 }
 
-/// Adds to the operations that an execution has to do.
-async fn count_operations(
+/// Increases the execution's total number of operations.
+async fn add_total_operations(
     transaction: &Transaction<'_>,
     claim: &ClaimedExecution,
-    more: i64,
+    added: i64,
 ) -> Result<(), StoreError> {
     let sql = "UPDATE executions SET total_operations = total_operations + $2::bigint WHERE id = $1 AND $2::bigint > 0";
-    let counted = transaction.execute(sql, &[&claim.id.0, &more]).await;
-    counted.map(drop).map_err(StoreError::writing)
+    let counted = transaction.execute(sql, &[&claim.id.0, &added]).await;
+    counted.map(drop).map_err(StoreError::from_write)
 }
 
-/// The execution must be locked: see [`fence`]. An operation that is there already stays as it is. Answers how many operations there are more; another attempt of one is none.
+/// Inserts operations, leaving existing ones unchanged. Returns the number of new remote operations, not counting
+/// retries. The execution must be locked; see [`fence`].
 pub(crate) async fn insert_operations(
     transaction: &Transaction<'_>,
     graph: GraphId,
@@ -334,7 +335,7 @@ pub(crate) async fn insert_operations(
     let names: Vec<&str> = tasks.iter().map(|task| task.name.as_str()).collect();
     let types: Vec<&str> = tasks.iter().map(|task| task.type_name.as_str()).collect();
     let states: Vec<&str> = tasks.iter().map(|task| task.state.as_str()).collect();
-    // An array of arrays of different lengths cannot be unnested: the ids travel as JSON.
+    // PostgreSQL cannot unnest an array of arrays with different lengths, so the IDs are passed as JSON.
     let dependencies: Vec<Value> = tasks
         .iter()
         .map(|task| {
@@ -368,6 +369,6 @@ pub(crate) async fn insert_operations(
             ],
         )
         .await
-        .map_err(StoreError::writing)?;
+        .map_err(StoreError::from_write)?;
     Ok(row.get(0))
 }

@@ -1,60 +1,62 @@
-//! Others who know passwords, and their users. In place of a password's hash, such a user has the provider's name.
+//! External identity providers and their users. For such a user, the password hash column contains the provider's name.
 
 use crate::{Store, StoreError};
 
 impl Store {
-    /// The sealed settings of a provider, if it is in use.
+    /// Returns the encrypted settings of a provider, if it is configured.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn identity_provider_get(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         let sql = "SELECT settings FROM identity_providers WHERE name = $1";
         let row = self.client().await?.query_opt(sql, &[&name]).await;
-        Ok(row.map_err(StoreError::reading)?.map(|row| row.get(0)))
+        Ok(row.map_err(StoreError::from_read)?.map(|row| row.get(0)))
     }
 
-    /// Replaces them; `None` ends its use.
+    /// Replaces the settings of a provider. `None` removes the provider.
     ///
     /// # Errors
-    /// When the database cannot be written.
-    pub async fn identity_provider_put(&self, name: &str, sealed: Option<&[u8]>) -> Result<(), StoreError> {
+    /// Fails if the database cannot be written.
+    pub async fn identity_provider_put(&self, name: &str, encrypted: Option<&[u8]>) -> Result<(), StoreError> {
         let client = self.client().await?;
         let put = "INSERT INTO identity_providers (name, settings) VALUES ($1, $2) ON CONFLICT (name) DO UPDATE SET settings = $2";
-        let done = match sealed {
-            Some(sealed) => client.execute(put, &[&name, &sealed]).await,
+        let done = match encrypted {
+            Some(encrypted) => client.execute(put, &[&name, &encrypted]).await,
             None => {
                 client
                     .execute("DELETE FROM identity_providers WHERE name = $1", &[&name])
                     .await
             }
         };
-        done.map(drop).map_err(StoreError::writing)
+        done.map(drop).map_err(StoreError::from_write)
     }
 
-    /// Makes a provider's user a member of just those groups with an `ldap_dn` that is among `dns`, and creates the user for that. The row id;
-    /// `None` when there is no such group, or the name is that of a user with a password here.
+    /// Synchronizes a provider's user with the provider's groups. Among the groups that have an `ldap_dn`, the user
+    /// becomes a member of exactly those listed in `dns`. The user is created if necessary.
+    ///
+    /// Returns the user's row ID, or `None` if no group matches or the name belongs to a user with a local password.
     ///
     /// # Errors
-    /// When the database cannot be written.
-    pub async fn user_vouched_for(
+    /// Fails if the database cannot be written.
+    pub async fn external_user_sync(
         &self,
         provider: &str,
         username: &str,
         dns: &[String],
     ) -> Result<Option<i32>, StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
-        // Capitals, and spaces after commas, make no other name.
-        let plain = |dn| format!(r"regexp_replace(lower({dn}), '(?<!\\), +', ',', 'g')");
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        // Distinguished names are compared ignoring case and spaces after commas.
+        let normalize = |dn| format!(r"regexp_replace(lower({dn}), '(?<!\\), +', ',', 'g')");
         let sql = format!(
             "SELECT ARRAY(SELECT id FROM user_groups WHERE {} IN (SELECT {} FROM unnest($1::text[]) dn))",
-            plain("ldap_dn"),
-            plain("dn")
+            normalize("ldap_dn"),
+            normalize("dn")
         );
         let groups: Vec<i32> = transaction
             .query_one(&sql, &[&dns])
             .await
-            .map_err(StoreError::reading)?
+            .map_err(StoreError::from_read)?
             .get(0);
         if !groups.is_empty() {
             let sql = "INSERT INTO users (username, password_hash, role) SELECT $1, $2, 'default'
@@ -62,13 +64,13 @@ impl Store {
             transaction
                 .execute(sql, &[&username, &provider])
                 .await
-                .map_err(StoreError::writing)?;
+                .map_err(StoreError::from_write)?;
         }
         let sql = "SELECT id FROM users WHERE lower(username) = lower($1) AND password_hash = $2 FOR NO KEY UPDATE";
         let found = transaction
             .query_opt(sql, &[&username, &provider])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         let Some(id) = found.map(|row| row.get::<_, i32>(0)) else {
             return Ok(None);
         };
@@ -78,8 +80,8 @@ impl Store {
         transaction
             .execute(sql, &[&id, &groups])
             .await
-            .map_err(StoreError::writing)?;
-        transaction.commit().await.map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
+        transaction.commit().await.map_err(StoreError::from_write)?;
         Ok((!groups.is_empty()).then_some(id))
     }
 }

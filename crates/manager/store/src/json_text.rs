@@ -1,10 +1,10 @@
-//! JSON that is handed on as PostgreSQL has written it.
+//! JSON that is passed on unparsed, exactly as PostgreSQL serialized it.
 
 use std::error::Error;
 
 use tokio_postgres::types::{FromSql, Type};
 
-/// The text of a value of type `json` or `jsonb`.
+/// The serialized form of a `json` or `jsonb` value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JsonText(pub String);
 

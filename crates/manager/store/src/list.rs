@@ -1,8 +1,8 @@
-//! Lists of objects as the REST API gives them (docs/reference/rest-api.md#lists): one implementation for all resources.
+//! List queries for the REST API (docs/reference/rest-api.md#lists). One implementation serves all resources.
 
 mod changes;
+mod nested;
 mod object;
-mod parts;
 mod removal;
 mod resource;
 mod rules;
@@ -14,48 +14,47 @@ mod totals;
 use tokio_postgres::types::{FromSqlOwned, ToSql};
 use uuid::Uuid;
 
-use crate::access::Guard;
+use crate::access::VisibilitySource;
 use crate::{JsonText, Store, StoreError, TenantScope};
 
-pub use changes::Changing;
-pub use object::Kind;
-pub use parts::Part;
+pub use changes::TrackedList;
+pub use nested::NestedItem;
+pub use object::JsonKind;
 pub use resource::Resource;
-pub use rules::{LabelOperator, Operator, Rule};
-pub(crate) use totals::Totals;
+pub use rules::{FilterRule, LabelOperator, Operator};
+pub(crate) use totals::TotalsCache;
 
-/// From this offset on it pays to know where a list ends.
-const FAR: i64 = 1000;
+/// Offset from which it pays off to get the total first, so that the page can be read from the end of the list.
+const LARGE_OFFSET: i64 = 1000;
 
-/// What a list is asked for.
+/// The parameters of a list request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListQuery {
-    /// Whose objects.
     pub scope: TenantScope,
-    /// Most items; `None` is all.
+    /// Maximum number of items, or `None` for no limit.
     pub size: Option<i64>,
-    /// Items to skip.
+    /// Number of items to skip.
     pub offset: i64,
-    /// Fields to sort by, and whether downwards.
+    /// Fields to sort by, each with whether the order is descending.
     pub sort: Vec<(String, bool)>,
-    /// A field and the values of which it must have one.
+    /// Equality filters: a field and its allowed values.
     pub equal: Vec<(String, Vec<String>)>,
-    /// A field and the ILIKE patterns that it must match.
+    /// Pattern filters: a field and the `ILIKE` pattern that it must match.
     pub like: Vec<(String, String)>,
-    /// A field, and the bounds of its time: from inclusive, to exclusive; an empty bound is none.
+    /// Time range filters: a field, an inclusive start and an exclusive end. An empty bound means unbounded.
     pub range: Vec<(String, String, String)>,
-    /// A part of the id.
+    /// Substring to search for in the ID.
     pub search: Option<String>,
-    /// A part of what people call it. With [`Self::search`], one of them is enough.
+    /// Substring to search for in the display name. If [`Self::search`] is also set, either match is enough.
     pub search_name: Option<String>,
-    /// What else must hold.
-    pub rules: Vec<Rule>,
-    /// Without it, the total of a full page is one more than its end.
+    /// Additional filter rules that must all match.
+    pub rules: Vec<FilterRule>,
+    /// Whether to count the total. If false, the total of a full page is reported as one more than the page's end.
     pub is_counted: bool,
 }
 
 impl ListQuery {
-    /// Everything within the scope.
+    /// Creates a query for all objects in the scope.
     pub fn all(scope: TenantScope) -> Self {
         Self {
             scope,
@@ -72,17 +71,18 @@ impl ListQuery {
         }
     }
 
-    /// Narrows to the objects whose field has this value.
+    /// Adds a filter for objects whose field has this value.
     #[must_use]
     pub fn with(mut self, field: &str, value: &str) -> Self {
         self.equal.push((field.to_owned(), vec![value.to_owned()]));
         self
     }
 
-    /// Whether its values do not matter to PostgreSQL. One id is as rare as another; the level `error` is rarer than `info`.
-    fn has_one_best_plan(&self) -> bool {
+    /// Returns whether the best query plan is independent of the parameter values. All IDs are equally selective,
+    /// whereas the level `error` is rarer than `info`.
+    fn can_use_generic_plan(&self) -> bool {
         let is_id = |field: &str| field == "id" || field.ends_with("_id") && field != "workflow_id";
-        // Routes add these by themselves, and no index serves them.
+        // The REST routes add these filters automatically, and no index covers them.
         let is_unindexed = |field: &str| matches!(field, "is_system_workflow" | "type");
         self.equal.iter().all(|(field, _)| is_id(field) || is_unindexed(field))
             && self.like.is_empty()
@@ -96,22 +96,24 @@ impl ListQuery {
 /// A page of a list.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Page<T = serde_json::Value> {
-    /// The objects, whole.
+    /// The complete objects.
     pub items: Vec<T>,
-    /// How many there are without paging. Of thousands, far from their end, it may be some seconds old.
+    /// Total number of matching objects. For a page that is thousands of items from the end, this may be a cached value
+    /// that is a few seconds old.
     pub total: i64,
-    /// How many more there would be without rules, if there are rules.
+    /// Number of objects that the filter rules excluded, if there are rules.
     pub filtered: Option<i64>,
 }
 
-/// A WHERE clause in the making: text from our own fragments, values as parameters.
+/// Builder for a `WHERE` clause. The SQL only consists of this crate's own fragments, and all values are bound as
+/// parameters.
 #[derive(Default)]
 pub(crate) struct Conditions {
     clauses: Vec<String>,
     values: Vec<Box<dyn ToSql + Sync + Send>>,
-    /// The parameter with the tenants.
+    /// Number of the parameter that holds the tenant names.
     tenants: Option<usize>,
-    is_of_one_execution: bool,
+    is_single_execution: bool,
 }
 
 impl Conditions {
@@ -120,17 +122,17 @@ impl Conditions {
         self.clauses.push(clause(position));
     }
 
-    /// Adds a parameter alone: its number.
+    /// Binds a parameter without adding a clause, and returns its number.
     fn bind<T: ToSql + Sync + Send + 'static>(&mut self, value: T) -> usize {
         self.values.push(Box::new(value));
         self.values.len()
     }
 
     fn scope(&mut self, resource: Resource, scope: &TenantScope) {
-        if let TenantScope::Seen { tenants, user } = scope
-            && resource.guard() != Guard::None
+        if let TenantScope::VisibleTo { tenants, user } = scope
+            && resource.guard() != VisibilitySource::None
         {
-            // What an index finds by one tenant it also gives in order.
+            // With a single tenant, an equality comparison lets the index also return the rows in sort order.
             let is_one = tenants.len() == 1;
             let (tenants, user) = (self.bind(tenants.clone()), self.bind(user.clone()));
             let equal = if is_one {
@@ -145,8 +147,8 @@ impl Conditions {
         }
     }
 
-    /// An ORDER BY clause by which what belongs to the scope's tenants comes first.
-    pub(crate) fn nearest(&self) -> String {
+    /// Returns an `ORDER BY` clause that puts the objects of the scope's tenants first.
+    pub(crate) fn order_own_tenants_first(&self) -> String {
         let order = |tenants| format!(" ORDER BY tenant_name <> ALL(${tenants})");
         self.tenants.map(order).unwrap_or_default()
     }
@@ -155,13 +157,13 @@ impl Conditions {
         if !resource.is_uuid(column) {
             return self.any_of(&format!("{column}::text"), values.to_vec());
         }
-        // Nothing has what is no UUID.
+        // A value that is not a valid UUID cannot match any row.
         let values: Vec<Uuid> = values.iter().filter_map(|value| value.parse().ok()).collect();
         match values[..] {
-            // With `=`, PostgreSQL would strike the column from the order: see `keys`.
+            // With `=`, PostgreSQL would drop the column from the sort order. See `sort_keys`.
             [one] if (resource, column) == (Resource::EVENTS, "execution_id") => {
                 self.add(|n| format!("execution_id_uuid = ANY(ARRAY[${n}::uuid])"), one);
-                self.is_of_one_execution = true;
+                self.is_single_execution = true;
             }
             _ => self.any_of(&format!("{column}_uuid"), values),
         }
@@ -173,7 +175,7 @@ impl Conditions {
         Vec<T>: ToSql,
     {
         match values.pop() {
-            // What an index finds by one value it also gives in order.
+            // With a single value, an equality comparison lets the index also return the rows in sort order.
             Some(value) if values.is_empty() => self.add(|n| format!("{column} = ${n}"), value),
             last => {
                 values.extend(last);
@@ -182,7 +184,7 @@ impl Conditions {
         }
     }
 
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn where_clause(&self) -> String {
         if self.clauses.is_empty() {
             String::new()
         } else {
@@ -198,13 +200,14 @@ impl Conditions {
     }
 }
 
-/// A text as a pattern that matches it alone.
-fn literal(text: &str) -> String {
+/// Escapes a string so that it matches only itself in a `LIKE` pattern.
+fn escape_like(text: &str) -> String {
     text.replace('\\', "\\\\").replace('%', "\\%").replace('_', "\\_")
 }
 
-/// A column as its index of trigrams has it: comparisons with `=` do not take that index for theirs.
-fn searchable(column: &str) -> String {
+/// Returns the expression on which the column's trigram index is built. It differs from the plain column so that `=`
+/// comparisons do not use that index.
+fn trigram_expression(column: &str) -> String {
     format!("({column} || '')")
 }
 
@@ -234,9 +237,16 @@ pub(crate) fn conditions(resource: Resource, query: &ListQuery) -> Result<Condit
     if let Some(part) = &query.search_name {
         searched.push((resource.column("display_name")?, part));
     }
-    let searched = searched.into_iter().map(|(column, part)| (searchable(column), part));
+    let searched = searched
+        .into_iter()
+        .map(|(column, part)| (trigram_expression(column), part));
     let parts: Vec<String> = searched
-        .map(|(column, part)| format!("{column} ILIKE ${}", conditions.bind(format!("%{}%", literal(part)))))
+        .map(|(column, part)| {
+            format!(
+                "{column} ILIKE ${}",
+                conditions.bind(format!("%{}%", escape_like(part)))
+            )
+        })
         .collect();
     if !parts.is_empty() {
         conditions.clauses.push(format!("({})", parts.join(" OR ")));
@@ -247,8 +257,8 @@ pub(crate) fn conditions(resource: Resource, query: &ListQuery) -> Result<Condit
     Ok(conditions)
 }
 
-/// What a list is sorted by, and whether downwards.
-fn keys(
+/// Returns the sort keys of a list, each with whether the order is descending.
+fn sort_keys(
     resource: Resource,
     sort: &[(String, bool)],
     conditions: &mut Conditions,
@@ -264,78 +274,91 @@ fn keys(
         )),
         None => resource.attribute(field).map(str::to_owned),
     };
-    let wanted = sort.iter().map(|(field, down)| Ok((key(field)?, *down)));
-    let mut keys = wanted.collect::<Result<Vec<_>, StoreError>>()?;
-    // Ties are broken in the direction of the first key, so that a list turned round is the same list.
-    let downwards = sort.first().is_some_and(|(_, down)| *down);
+    let requested = sort.iter().map(|(field, is_desc)| Ok((key(field)?, *is_desc)));
+    let mut sort_keys = requested.collect::<Result<Vec<_>, StoreError>>()?;
+    // Ties are broken in the direction of the first key, so that reversing the sort gives exactly the reversed list.
+    let descending = sort.first().is_some_and(|(_, is_desc)| *is_desc);
     let ties = resource.order().split(", ");
     let ties = ties.filter(|column| !sort.iter().any(|(field, _)| field == column));
-    keys.extend(ties.map(|column| (column.to_owned(), downwards)));
-    // It changes no order, and leaves one index. For a large execution PostgreSQL would else go through the events of all, hoping to meet its soon.
-    if conditions.is_of_one_execution && keys.first().is_some_and(|(key, _)| key == "reported_timestamp") {
-        keys.insert(0, ("execution_id_uuid".into(), downwards));
+    sort_keys.extend(ties.map(|column| (column.to_owned(), descending)));
+    // This key does not change the order, but only one index can serve it. For a large execution, PostgreSQL would
+    // otherwise scan the events of all executions, expecting to find matches early.
+    if conditions.is_single_execution && sort_keys.first().is_some_and(|(key, _)| key == "reported_timestamp") {
+        sort_keys.insert(0, ("execution_id_uuid".into(), descending));
     }
-    Ok(keys)
+    Ok(sort_keys)
 }
 
-/// The ORDER BY clause of a list, or of the list turned round.
-fn order(keys: &[(String, bool)], is_turned: bool) -> String {
-    let key = |(column, down): &(String, bool)| format!("{column}{}", if *down == is_turned { "" } else { " DESC" });
-    keys.iter().map(key).collect::<Vec<_>>().join(", ")
+/// Returns the `ORDER BY` expressions for a list, or for the reversed list.
+fn order(columns: &[(String, bool)], is_reversed: bool) -> String {
+    let key =
+        |(column, is_desc): &(String, bool)| format!("{column}{}", if *is_desc == is_reversed { "" } else { " DESC" });
+    columns.iter().map(key).collect::<Vec<_>>().join(", ")
 }
 
-/// The statement that gives a page of objects, and its parameters. With the exact `total` it counts from the nearer end.
-fn page(resource: Resource, query: &ListQuery, total: Option<i64>) -> Result<(String, Conditions), StoreError> {
+/// Returns the statement that selects a page of objects, and its parameters. Given the exact `total`, the statement
+/// reads from the nearer end of the list.
+fn page_statement(
+    resource: Resource,
+    query: &ListQuery,
+    total: Option<i64>,
+) -> Result<(String, Conditions), StoreError> {
     let mut conditions = conditions(resource, query)?;
-    let left = total.map(|total| (total - query.offset).max(0));
-    let (size, offset, is_turned) = match query.size.zip(left) {
-        Some((size, left)) if left < query.offset => (Some(size.min(left)), (left - size).max(0), true),
+    let remaining = total.map(|total| (total - query.offset).max(0));
+    let (size, offset, is_reversed) = match query.size.zip(remaining) {
+        Some((size, remaining)) if remaining < query.offset => {
+            (Some(size.min(remaining)), (remaining - size).max(0), true)
+        }
         _ => (query.size, query.offset, false),
     };
-    let (view, keys) = (resource.view(), keys(resource, &query.sort, &mut conditions)?);
-    let mut chosen = format!("FROM {view}{} ORDER BY {}", conditions.text(), order(&keys, is_turned));
-    chosen.extend(size.map(|size| format!(" LIMIT {size}")));
+    let (view, columns) = (resource.view(), sort_keys(resource, &query.sort, &mut conditions)?);
+    let mut selection = format!(
+        "FROM {view}{} ORDER BY {}",
+        conditions.where_clause(),
+        order(&columns, is_reversed)
+    );
+    selection.extend(size.map(|size| format!(" LIMIT {size}")));
     if offset > 0 {
-        chosen += &format!(" OFFSET ${}", conditions.bind(offset));
+        selection += &format!(" OFFSET ${}", conditions.bind(offset));
     }
     let sql = if resource.is_large() && size.is_some() {
-        let order = order(&keys, false);
-        format!("SELECT object FROM {view} WHERE place = ANY(ARRAY(SELECT place {chosen})) ORDER BY {order}")
+        let order = order(&columns, false);
+        format!("SELECT object FROM {view} WHERE place = ANY(ARRAY(SELECT place {selection})) ORDER BY {order}")
     } else {
-        format!("SELECT object {chosen}")
+        format!("SELECT object {selection}")
     };
     Ok((sql, conditions))
 }
 
 impl Store {
-    /// A page of objects.
+    /// Returns a page of objects.
     ///
     /// # Errors
-    /// [`StoreError::BadQuery`] when a field is not offered.
+    /// [`StoreError::BadQuery`] if the query uses an unsupported field.
     pub async fn list(&self, resource: Resource, query: &ListQuery) -> Result<Page, StoreError> {
         self.list_as(resource, query).await
     }
 
-    /// The same, for who hands the objects on without a look.
+    /// Returns a page of objects as unparsed JSON, for callers that only forward them.
     ///
     /// # Errors
-    /// [`StoreError::BadQuery`] when a field is not offered.
-    pub async fn list_texts(&self, resource: Resource, query: &ListQuery) -> Result<Page<JsonText>, StoreError> {
+    /// [`StoreError::BadQuery`] if the query uses an unsupported field.
+    pub async fn list_unparsed(&self, resource: Resource, query: &ListQuery) -> Result<Page<JsonText>, StoreError> {
         self.list_as(resource, query).await
     }
 
     async fn list_as<T: FromSqlOwned>(&self, resource: Resource, query: &ListQuery) -> Result<Page<T>, StoreError> {
-        if query.offset >= FAR && totals::is_kept(resource, query) {
-            return self.far_page(resource, query).await;
+        if query.offset >= LARGE_OFFSET && totals::is_precounted(resource, query) {
+            return self.page_at_large_offset(resource, query).await;
         }
-        let (select, conditions) = page(resource, query, None)?;
+        let (select, conditions) = page_statement(resource, query, None)?;
         let client = self.client().await?;
-        let rows = if query.has_one_best_plan() {
+        let rows = if query.can_use_generic_plan() {
             client.query(&select, &conditions.parameters()).await
         } else {
-            client.query_anew(&select, &conditions.parameters()).await
+            client.query_uncached(&select, &conditions.parameters()).await
         };
-        let rows = rows.map_err(bad_value)?;
+        let rows = rows.map_err(classify_query_error)?;
         let found = rows.len() as i64;
         let is_last = query.size.is_none_or(|size| found < size) && (found > 0 || query.offset == 0);
         let total = if is_last {
@@ -343,7 +366,7 @@ impl Store {
         } else if !query.is_counted {
             query.offset + found + i64::from(found > 0)
         } else {
-            self.totals.of(&client, resource, query, found).await?
+            self.totals.get_or_count(&client, resource, query, found).await?
         };
         let mut filtered = None;
         if !query.rules.is_empty() {
@@ -351,32 +374,38 @@ impl Store {
                 rules: Vec::new(),
                 ..query.clone()
             };
-            filtered = Some((self.totals.of(&client, resource, &unfiltered, found).await? - total).max(0));
+            filtered = Some((self.totals.get_or_count(&client, resource, &unfiltered, found).await? - total).max(0));
         }
         let items = rows.into_iter().map(|row| row.get(0)).collect();
         Ok(Page { items, total, filtered })
     }
 
-    /// Who follows an execution asks for the end of its events again and again: those before it are not read.
-    async fn far_page<T: FromSqlOwned>(&self, resource: Resource, query: &ListQuery) -> Result<Page<T>, StoreError> {
+    /// Returns a page at a large offset. Clients that follow an execution poll for its latest events, so this avoids
+    /// reading the earlier ones.
+    async fn page_at_large_offset<T: FromSqlOwned>(
+        &self,
+        resource: Resource,
+        query: &ListQuery,
+    ) -> Result<Page<T>, StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
-        let (count, conditions) = totals::statement(resource, query)?;
-        // Total and page are of one moment. An execution that PostgreSQL has no figures of yet is not small enough to be sorted.
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let (count, conditions) = totals::count_statement(resource, query)?;
+        // The total and the page must come from the same snapshot. Bitmap scans are disabled because PostgreSQL assumes
+        // that an execution without statistics is small enough to sort.
         let mut begin = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SET LOCAL enable_bitmapscan = off".to_owned();
-        if conditions.is_of_one_execution {
-            // One index serves whatever the offset, and to plan anew takes longer than to read.
+        if conditions.is_single_execution {
+            // The same index serves every offset, and re-planning takes longer than reading.
             begin += "; SET LOCAL plan_cache_mode = force_generic_plan";
         }
-        transaction.batch_execute(&begin).await.map_err(StoreError::reading)?;
+        transaction.batch_execute(&begin).await.map_err(StoreError::from_read)?;
         let counted = transaction.query_one(&count, &conditions.parameters()).await;
-        let total = counted.map_err(bad_value)?.get(0);
-        let (select, conditions) = page(resource, query, Some(total))?;
+        let total = counted.map_err(classify_query_error)?.get(0);
+        let (select, conditions) = page_statement(resource, query, Some(total))?;
         let rows = transaction
             .query(&select, &conditions.parameters())
             .await
-            .map_err(bad_value)?;
-        transaction.commit().await.map_err(StoreError::reading)?;
+            .map_err(classify_query_error)?;
+        transaction.commit().await.map_err(StoreError::from_read)?;
         Ok(Page {
             items: rows.into_iter().map(|row| row.get(0)).collect(),
             total,
@@ -385,10 +414,10 @@ impl Store {
     }
 }
 
-/// A value that the column's type cannot read is the client's mistake.
-pub(crate) fn bad_value(error: tokio_postgres::Error) -> StoreError {
+/// Classifies a query error. A value that is invalid for the column's type is reported as a client error.
+pub(crate) fn classify_query_error(error: tokio_postgres::Error) -> StoreError {
     match error.as_db_error() {
         Some(db) if db.code().code().starts_with("22") => StoreError::BadQuery(db.message().to_owned()),
-        _ => StoreError::reading(error),
+        _ => StoreError::from_read(error),
     }
 }

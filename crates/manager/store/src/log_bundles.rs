@@ -1,14 +1,15 @@
-//! Log bundles. Each node gives its part, and any of them ends the bundle: there is no owner to lose.
+//! Log bundles. Each node contributes its own logs, and any node can finish the bundle, so there is no owner that could
+//! fail.
 
 use conclave_types::ExecutionId;
 
 use crate::{Store, StoreError, UserRow};
 
 impl Store {
-    /// Asks these nodes for their logs. Clients follow that by the execution.
+    /// Creates a log bundle, which requests the logs of `nodes`. Clients track it through `execution`.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] when the id is taken.
+    /// [`StoreError::Conflict`] if the ID is taken.
     pub async fn log_bundle_create(
         &self,
         id: &str,
@@ -23,31 +24,32 @@ impl Store {
             INSERT INTO executions (id, tenant_name, workflow_id, parameters, status, started_at, created_by, is_system_workflow)
             SELECT execution_id, tenant_name, 'create_log_bundle', jsonb_build_object('log_bundle_id', id), 'started', now(), $4, true FROM bundle";
         let client = self.client().await?;
-        let made = client
+        let inserted = client
             .execute(sql, &[&id, &tenant, &user.username, &user.id, &execution.0, &nodes])
             .await;
-        match made.map_err(StoreError::writing)? {
+        match inserted.map_err(StoreError::from_write)? {
             0 => Err(StoreError::Conflict(format!("log bundle `{id}` already exists"))),
             _ => Ok(()),
         }
     }
 
-    /// The executions of the bundles that are being made, each with whether it lacks the part of this node.
+    /// Returns the executions of the bundles that are being created, each with whether this node's logs are still
+    /// missing.
     ///
     /// # Errors
-    /// When the database cannot be read.
-    pub async fn log_bundles_open(&self, node: &str) -> Result<Vec<(ExecutionId, bool)>, StoreError> {
+    /// Fails if the database cannot be read.
+    pub async fn log_bundles_in_progress(&self, node: &str) -> Result<Vec<(ExecutionId, bool)>, StoreError> {
         let sql = "SELECT execution_id, execution_id IN (SELECT execution_id FROM log_bundle_parts WHERE node = $1 AND archive IS NULL)
             FROM log_bundles WHERE status = 'creating'";
         let rows = self.client().await?.query(sql, &[&node]).await;
-        let rows = rows.map_err(StoreError::reading)?;
+        let rows = rows.map_err(StoreError::from_read)?;
         Ok(rows.iter().map(|row| (ExecutionId(row.get(0)), row.get(1))).collect())
     }
 
-    /// Stores the part of a node.
+    /// Stores one node's log archive.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn log_bundle_part_put(
         &self,
         execution: ExecutionId,
@@ -60,14 +62,15 @@ impl Store {
             .await?
             .execute(sql, &[&execution.0, &node, &archive])
             .await;
-        stored.map(drop).map_err(StoreError::writing)
+        stored.map(drop).map_err(StoreError::from_write)
     }
 
-    /// Ends a bundle that has all parts, or has waited 20 s for them. Its error names the nodes that gave none.
+    /// Finishes a bundle that has the logs of all nodes or has waited 20 s for them. The bundle's error lists the nodes
+    /// that sent none.
     ///
     /// # Errors
-    /// When the database cannot be written.
-    pub async fn log_bundle_settle(&self, execution: ExecutionId) -> Result<(), StoreError> {
+    /// Fails if the database cannot be written.
+    pub async fn log_bundle_try_finish(&self, execution: ExecutionId) -> Result<(), StoreError> {
         let sql = "WITH parts AS (SELECT count(archive) AS given, string_agg(node, ', ' ORDER BY node) FILTER (WHERE archive IS NULL) AS silent
                 FROM log_bundle_parts WHERE execution_id = $1),
             ended AS (UPDATE log_bundles SET status = CASE given WHEN 0 THEN 'failed' ELSE 'created' END,
@@ -78,31 +81,31 @@ impl Store {
                 status = CASE WHEN status <> 'started' THEN 'cancelled' WHEN given = 0 THEN 'failed' ELSE 'terminated' END
             FROM ended WHERE id = $1";
         let ended = self.client().await?.execute(sql, &[&execution.0]).await;
-        ended.map(drop).map_err(StoreError::writing)
+        ended.map(drop).map_err(StoreError::from_write)
     }
 
-    /// The zips that the nodes have given.
+    /// Returns the zip archives that the nodes have contributed.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn log_bundle_parts(&self, id: &str) -> Result<Vec<Vec<u8>>, StoreError> {
         let sql = "SELECT archive FROM log_bundles JOIN log_bundle_parts USING (execution_id) WHERE id = $1 AND archive IS NOT NULL ORDER BY node";
         let rows = self.client().await?.query(sql, &[&id]).await;
         Ok(rows
-            .map_err(StoreError::reading)?
+            .map_err(StoreError::from_read)?
             .iter()
             .map(|row| row.get(0))
             .collect())
     }
 
-    /// Deletes a bundle. The execution of one that is being made is cancelled.
+    /// Deletes a bundle. If it is still being created, its execution is cancelled.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn log_bundle_delete(&self, id: &str) -> Result<(), StoreError> {
         let sql = "WITH gone AS (DELETE FROM log_bundles WHERE id = $1 RETURNING execution_id)
             UPDATE executions SET status = 'cancelled', ended_at = now() FROM gone WHERE id = execution_id AND ended_at IS NULL";
         let deleted = self.client().await?.execute(sql, &[&id]).await;
-        deleted.map(drop).map_err(StoreError::writing)
+        deleted.map(drop).map_err(StoreError::from_write)
     }
 }

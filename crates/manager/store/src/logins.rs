@@ -13,13 +13,13 @@ impl Store {
         let sql = "SELECT FROM login_attempts
             WHERE user_id = $1 AND source = $2 AND attempts_left = 0 AND forgotten_at > now()";
         let row = self.client().await?.query_opt(sql, &[&user, &from]).await;
-        Ok(row.map_err(StoreError::reading)?.is_some())
+        Ok(row.map_err(StoreError::from_read)?.is_some())
     }
 
-    /// Counts a wrong password. After `limit` of them, the user is locked out at this address for `minutes`.
+    /// Counts a failed login. After `limit` failures, the user is locked out from this address for `minutes`.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn login_failed(&self, user: i32, from: IpAddr, limit: i32, minutes: i32) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "INSERT INTO login_attempts AS a (user_id, source, attempts_left, forgotten_at)
@@ -28,13 +28,13 @@ impl Store {
                 attempts_left = CASE WHEN a.forgotten_at > now() THEN a.attempts_left - 1 ELSE $3 - 1 END
                 WHERE a.attempts_left > 0 OR a.forgotten_at <= now()";
         let counted = client.execute(sql, &[&user, &from, &limit, &minutes]).await;
-        counted.map(drop).map_err(StoreError::writing)
+        counted.map(drop).map_err(StoreError::from_write)
     }
 
-    /// Notes a good login.
+    /// Records a successful login and clears the failed attempts from this address.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn login_succeeded(&self, user: i32, from: IpAddr) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "WITH forgiven AS (DELETE FROM login_attempts WHERE user_id = $1 AND source = $2)
@@ -42,18 +42,18 @@ impl Store {
         client
             .execute(sql, &[&user, &from])
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
         Ok(())
     }
 
-    /// Lets a user try again from everywhere. Whether it was locked somewhere.
+    /// Clears a user's failed logins for all addresses. Returns whether the user was locked out from any address.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn user_unlock(&self, user: i32) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "DELETE FROM login_attempts WHERE user_id = $1 RETURNING attempts_left = 0 AND forgotten_at > now()";
-        let rows = client.query(sql, &[&user]).await.map_err(StoreError::writing)?;
+        let rows = client.query(sql, &[&user]).await.map_err(StoreError::from_write)?;
         Ok(rows.iter().any(|row| row.get(0)))
     }
 }

@@ -1,60 +1,62 @@
-//! Maintenance mode: nobody but who maintains the cluster changes anything. It begins once no execution runs.
+//! Maintenance mode, in which only the cluster's maintainers can make changes. It becomes active once no execution is
+//! running.
 
 use serde_json::Value;
 
 use crate::pool::REVISION;
 use crate::{Store, StoreError};
 
-/// What a request meets first.
+/// The state that is checked before a request is handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Door {
-    /// Whether its tenant is there, if it names one.
-    pub knows_tenant: bool,
-    /// In maintenance mode: whether it has begun.
+pub struct RequestPreconditions {
+    /// Whether the request's tenant exists. True if the request names no tenant.
+    pub tenant_exists: bool,
+    /// `None` outside maintenance mode. Otherwise, whether the mode is already active.
     pub maintenance: Option<bool>,
     /// Whether a snapshot is being restored.
     pub is_restoring: bool,
-    /// The record's [revision](Store::revision), at a moment after the request came.
+    /// The database [revision](Store::revision) at some point after the request arrived.
     pub revision: i64,
 }
 
 impl Store {
-    /// What a request of a tenant meets.
+    /// Returns the preconditions for a request in `tenant`. Concurrent calls are coalesced.
     ///
     /// # Errors
-    /// When the database cannot be read.
-    pub async fn door(&self, tenant: Option<&str>) -> Result<Door, StoreError> {
+    /// Fails if the database cannot be read.
+    pub async fn request_preconditions(&self, tenant: Option<&str>) -> Result<RequestPreconditions, StoreError> {
         let (store, tenant) = (self.clone(), tenant.map(str::to_owned));
         let key = format!("{tenant:?}");
-        let look = async move || store.door_read(tenant.as_deref()).await;
-        self.doors.ask(&key, look).await
+        let query = async move || store.query_request_preconditions(tenant.as_deref()).await;
+        self.preconditions.run(&key, query).await
     }
 
-    async fn door_read(&self, tenant: Option<&str>) -> Result<Door, StoreError> {
+    async fn query_request_preconditions(&self, tenant: Option<&str>) -> Result<RequestPreconditions, StoreError> {
         let client = self.client().await?;
         let sql = format!(
             "SELECT $1::text IS NULL OR EXISTS (SELECT FROM tenants WHERE name = $1),
             (SELECT activated_at IS NOT NULL FROM maintenance), EXISTS (SELECT FROM restoration), {REVISION}"
         );
         let row = client.query_one(&sql, &[&tenant]).await;
-        let row = row.map_err(StoreError::reading)?;
-        Ok(Door {
-            knows_tenant: row.get(0),
+        let row = row.map_err(StoreError::from_read)?;
+        Ok(RequestPreconditions {
+            tenant_exists: row.get(0),
             maintenance: row.get(1),
             is_restoring: row.get(2),
             revision: row.get(3),
         })
     }
 
-    /// Maintenance mode as the API shows it. It begins here when the last execution has ended.
+    /// Returns the maintenance status in API format. If the mode was requested and the last execution has ended, this
+    /// call activates it.
     ///
     /// # Errors
-    /// When the database cannot be read or written.
+    /// Fails if the database cannot be read or written.
     pub async fn maintenance(&self) -> Result<Value, StoreError> {
         let client = self.client().await?;
         let begin = "UPDATE maintenance SET activated_at = now() WHERE activated_at IS NULL
             AND NOT EXISTS (SELECT FROM executions WHERE status NOT IN ('terminated', 'failed', 'cancelled'))";
-        client.execute(begin, &[]).await.map_err(StoreError::writing)?;
+        client.execute(begin, &[]).await.map_err(StoreError::from_write)?;
         let show = "SELECT jsonb_build_object(
                 'status', CASE WHEN m.singleton IS NULL THEN 'deactivated' WHEN m.activated_at IS NULL THEN 'activating'
                     ELSE 'activated' END,
@@ -67,22 +69,23 @@ impl Store {
                     WHERE e.status NOT IN ('terminated', 'failed', 'cancelled')) END)
             FROM (SELECT) one LEFT JOIN maintenance m ON true";
         let row = client.query_one(show, &[]).await;
-        Ok(row.map_err(StoreError::reading)?.get(0))
+        Ok(row.map_err(StoreError::from_read)?.get(0))
     }
 
-    /// Asks for maintenance mode, or ends it. `false` when it is so already.
+    /// Requests maintenance mode, or ends it if `requested_by` is `None`. Returns `false` if it is already in that
+    /// state.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn maintenance_set(&self, requested_by: Option<&str>) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let changed = match requested_by {
             Some(user) => {
-                let ask = "INSERT INTO maintenance (requested_by) VALUES ($1) ON CONFLICT DO NOTHING";
-                client.execute(ask, &[&user]).await
+                let request_sql = "INSERT INTO maintenance (requested_by) VALUES ($1) ON CONFLICT DO NOTHING";
+                client.execute(request_sql, &[&user]).await
             }
             None => client.execute("DELETE FROM maintenance", &[]).await,
         };
-        Ok(changed.map_err(StoreError::writing)? == 1)
+        Ok(changed.map_err(StoreError::from_write)? == 1)
     }
 }

@@ -1,98 +1,107 @@
-//! Changes of a deployment's instances: started, then finished or rolled back, by the execution that owns the deployment or by a client.
+//! Deployment modifications, which add or remove node instances. A modification is started and then finished or rolled
+//! back, either by the execution that owns the deployment or by a client.
 
 use serde_json::Value;
 use uuid::Uuid;
 
-use crate::access::Own;
+use crate::access::WritableResource;
 use crate::connection::Transaction;
 
 use crate::deployments::{insert_instances, lock_deployment};
-use crate::journal::{ClaimedExecution, fence};
+use crate::execution_ownership::{ClaimedExecution, fence};
 use crate::{NewInstance, Store, StoreError};
 
-/// A modification that begins.
+/// A deployment modification to start.
 #[derive(Debug, Clone)]
 pub struct NewModification {
-    /// Node or group, with what was asked for.
+    /// The requested change for each node or scaling group.
     pub modified_nodes: Value,
-    /// What the client wants to remember with it: an object.
+    /// An arbitrary JSON object that the client stores with the modification.
     pub context: Value,
-    /// `added_and_related`, `removed_and_related` and `before_modification`, as clients see them.
+    /// The lists `added_and_related`, `removed_and_related` and `before_modification`, in API format.
     pub node_instances: Value,
     /// New instances.
     pub added: Vec<NewInstance>,
-    /// Instances that get relationships to new ones, each with all that it has then.
+    /// Existing instances that get relationships to new ones, each with its complete new list of relationships.
     pub related: Vec<(String, Value)>,
-    /// Nodes and scaling groups, and how many instances of each there are to be.
+    /// The planned instance count for each node or scaling group.
     pub planned: Vec<(String, i32)>,
 }
 
-/// The lists that say which instances are new and which go.
+/// Returns the IDs of the instances in `list` whose `modification` field equals `mark` (`added` or `removed`).
 fn marked<'m>(node_instances: &'m Value, list: &str, mark: &str) -> Vec<&'m str> {
     let instances = node_instances[list].as_array().into_iter().flatten();
-    let marked = instances.filter(|instance| instance["modification"] == mark);
-    marked.filter_map(|instance| instance["id"].as_str()).collect()
+    let marked_instances = instances.filter(|instance| instance["modification"] == mark);
+    marked_instances
+        .filter_map(|instance| instance["id"].as_str())
+        .collect()
 }
 
 impl Store {
-    /// The modification that an execution has made: its lists of instances, if it has begun one.
+    /// Returns the instance lists of the modification that an execution has started, if any.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn modification_get(&self, claim: &ClaimedExecution) -> Result<Option<Value>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT node_instances FROM deployment_modifications WHERE id = $1";
         let row = client
             .query_opt(sql, &[&claim.id.0])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         Ok(row.map(|row| row.get(0)))
     }
 
-    /// Begins a modification: the new instances are there. A repetition changes nothing.
+    /// Starts the modification of an execution and creates the new instances. The call is idempotent.
     ///
     /// # Errors
-    /// [`StoreError::Fenced`]; [`StoreError::Conflict`] when another one of the deployment has not ended.
+    /// [`StoreError::Fenced`] if another manager now owns the execution; [`StoreError::Conflict`] if the deployment has
+    /// another modification in progress.
     pub async fn modification_start(&self, claim: &ClaimedExecution, new: &NewModification) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         fence(&transaction, claim).await?;
         let deployment = deployment_row(&transaction, claim).await?;
         let creator = "SELECT created_by FROM executions WHERE id = $1";
         let creator = transaction
             .query_one(creator, &[&claim.id.0])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         start(&transaction, claim.id.0, &claim.tenant, deployment, creator.get(0), new).await?;
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// Begins a modification that a client will end. Answers its id.
+    /// Starts a modification that a client will finish or roll back. Returns its ID.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] when another one of the deployment has not ended.
+    /// [`StoreError::Conflict`] if the deployment has another modification in progress.
     pub async fn modification_create(
         &self,
-        deployment: &Own,
+        deployment: &WritableResource,
         creator: i32,
         new: &NewModification,
     ) -> Result<Uuid, StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         let (id, tenant) = (Uuid::new_v4(), deployment.tenant());
         let row = lock_deployment(&transaction, tenant, deployment.id()).await?;
         start(&transaction, id, tenant, row, Some(creator), new).await?;
-        transaction.commit().await.map_err(StoreError::writing)?;
+        transaction.commit().await.map_err(StoreError::from_write)?;
         Ok(id)
     }
 
-    /// Ends a modification of the deployment, as [`Store::modification_end`] does.
+    /// Finishes or rolls back a modification for a client, like [`Store::modification_end`].
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] when it has ended.
-    pub async fn modification_settle(&self, deployment: &Own, id: Uuid, is_finished: bool) -> Result<(), StoreError> {
+    /// [`StoreError::Conflict`] if the modification has already ended.
+    pub async fn modification_end_by_id(
+        &self,
+        deployment: &WritableResource,
+        id: Uuid,
+        is_finished: bool,
+    ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         let row = lock_deployment(&transaction, deployment.tenant(), deployment.id()).await?;
         if !end(&transaction, id, row, is_finished).await? {
             let end = if is_finished { "finish" } else { "rollback" };
@@ -100,25 +109,25 @@ impl Store {
                 "Cannot {end} deployment modification: {id}. It has already ended"
             )));
         }
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// Ends the modification of an execution: what goes is gone; or what had come is, and everything is as before. A repetition changes
-    /// nothing.
+    /// Ends the modification of an execution. Finishing deletes the removed instances. Rolling back deletes the added
+    /// instances and restores the previous state. The call is idempotent.
     ///
     /// # Errors
-    /// [`StoreError::Fenced`].
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn modification_end(&self, claim: &ClaimedExecution, is_finished: bool) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         fence(&transaction, claim).await?;
         let deployment = deployment_row(&transaction, claim).await?;
         end(&transaction, claim.id.0, deployment, is_finished).await?;
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 }
 
-/// Stores a new modification with what it adds. One of this id changes nothing.
+/// Stores a new modification and the instances that it adds. Does nothing if a modification with this ID exists.
 async fn start(
     transaction: &Transaction<'_>,
     id: Uuid,
@@ -127,7 +136,7 @@ async fn start(
     creator: Option<i32>,
     new: &NewModification,
 ) -> Result<(), StoreError> {
-    let under_way = |which: &str| {
+    let in_progress_error = |which: &str| {
         StoreError::Conflict(format!(
             "{which} of this deployment is in progress: finish it or roll it back first"
         ))
@@ -135,8 +144,11 @@ async fn start(
     let other =
         "SELECT id FROM deployment_modifications WHERE deployment_row_id = $1 AND status = 'started' AND id <> $2";
     let other = transaction.query_opt(other, &[&deployment, &id]).await;
-    if let Some(other) = other.map_err(StoreError::reading)? {
-        return Err(under_way(&format!("the modification {}", other.get::<_, Uuid>(0))));
+    if let Some(other) = other.map_err(StoreError::from_read)? {
+        return Err(in_progress_error(&format!(
+            "the modification {}",
+            other.get::<_, Uuid>(0)
+        )));
     }
     let insert = "INSERT INTO deployment_modifications (id, deployment_row_id, created_by, modified_nodes, node_instances, context)
         VALUES ($1, $2, $3, $4, $5, $6) ON CONFLICT (id) DO NOTHING";
@@ -153,8 +165,8 @@ async fn start(
             ],
         )
         .await
-        .map_err(|error| match StoreError::writing(error) {
-            StoreError::Conflict(_) => under_way("another modification"),
+        .map_err(|error| match StoreError::from_write(error) {
+            StoreError::Conflict(_) => in_progress_error("another modification"),
             other => other,
         })?;
     if inserted == 0 {
@@ -167,7 +179,7 @@ async fn start(
         transaction
             .execute(sql, &[&tenant, id, relationships])
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
     }
     for (entity, count) in &new.planned {
         let nodes = "UPDATE nodes SET planned_number_of_instances = $3 WHERE deployment_row_id = $1 AND id = $2";
@@ -177,13 +189,13 @@ async fn start(
             transaction
                 .execute(sql, &[&deployment, entity, count])
                 .await
-                .map_err(StoreError::writing)?;
+                .map_err(StoreError::from_write)?;
         }
     }
     Ok(())
 }
 
-/// Whether there was such a modification that had not ended.
+/// Finishes or rolls back a modification. Returns whether it existed and was still in progress.
 async fn end(transaction: &Transaction<'_>, id: Uuid, deployment: i64, is_finished: bool) -> Result<bool, StoreError> {
     let status = if is_finished { "finished" } else { "rolledback" };
     let end = "UPDATE deployment_modifications SET status = $3, ended_at = now()
@@ -191,11 +203,11 @@ async fn end(transaction: &Transaction<'_>, id: Uuid, deployment: i64, is_finish
     let row = transaction
         .query_opt(end, &[&id, &deployment, &status])
         .await
-        .map_err(StoreError::writing)?;
+        .map_err(StoreError::from_write)?;
     let Some(lists) = row.map(|row| row.get::<_, Value>(0)) else {
         return Ok(false);
     };
-    let gone = if is_finished {
+    let deleted_ids = if is_finished {
         marked(&lists, "removed_and_related", "removed")
     } else {
         marked(&lists, "added_and_related", "added")
@@ -208,16 +220,17 @@ async fn end(transaction: &Transaction<'_>, id: Uuid, deployment: i64, is_finish
     let instances = "DELETE FROM node_instances WHERE deployment_row_id = $1 AND id = ANY($2)";
     for sql in [relationships, instances] {
         transaction
-            .execute(sql, &[&deployment, &gone])
+            .execute(sql, &[&deployment, &deleted_ids])
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
     }
-    settle_numbers(transaction, deployment, is_finished).await?;
+    reconcile_instance_counts(transaction, deployment, is_finished).await?;
     Ok(true)
 }
 
-/// What was planned is so now; or what is, is what is planned.
-pub(crate) async fn settle_numbers(
+/// Sets the current instance counts to the planned ones if `is_finished`. Otherwise, resets the planned counts to the
+/// current ones.
+pub(crate) async fn reconcile_instance_counts(
     transaction: &Transaction<'_>,
     deployment: i64,
     is_finished: bool,
@@ -241,7 +254,7 @@ pub(crate) async fn settle_numbers(
             &[&deployment],
         )
         .await
-        .map_err(StoreError::writing)?;
+        .map_err(StoreError::from_write)?;
     let groups = "UPDATE deployments SET scaling_groups = (
             SELECT coalesce(jsonb_object_agg(key, CASE WHEN value -> 'properties' ? $2
                 THEN jsonb_set(value, ARRAY['properties', $3], value -> 'properties' -> $2) ELSE value END), '{}')
@@ -249,7 +262,7 @@ pub(crate) async fn settle_numbers(
     transaction
         .execute(groups, &[&deployment, &from, &to])
         .await
-        .map_err(StoreError::writing)?;
+        .map_err(StoreError::from_write)?;
     Ok(())
 }
 
@@ -258,7 +271,7 @@ async fn deployment_row(transaction: &Transaction<'_>, claim: &ClaimedExecution)
     let row = transaction
         .query_one(sql, &[&claim.id.0])
         .await
-        .map_err(StoreError::reading)?;
+        .map_err(StoreError::from_read)?;
     row.get::<_, Option<i64>>(0)
-        .ok_or_else(|| StoreError::unknown("Deployment", &claim.deployment))
+        .ok_or_else(|| StoreError::not_found("Deployment", &claim.deployment))
 }

@@ -7,28 +7,28 @@ use tokio::time::Instant;
 
 use crate::{Store, StoreError};
 
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What changes of a node instance; absent parts stay.
+/// Changes to a node instance. Fields that are `None` are left unchanged.
 #[derive(Debug, Clone, Default)]
 pub struct InstancePatch {
-    /// The version that the change was made from.
+    /// The version on which the change is based.
     pub version: i32,
-    /// Its new state.
     pub state: Option<String>,
-    /// Replaces the whole object.
+    /// Replaces all runtime properties.
     pub runtime_properties: Option<Value>,
-    /// Replaces the whole object.
+    /// Replaces all system properties.
     pub system_properties: Option<Value>,
-    /// Whether a newer stored version is overwritten.
+    /// Whether to overwrite a newer stored version.
     pub force: bool,
 }
 
 impl Store {
-    /// How many instances of a deployment have started (`all`, `partial` or `none`), and the types of its nodes with their ancestors.
+    /// Returns how many of a deployment's instances have started (`all`, `partial` or `none`), and the types of its
+    /// nodes, including their ancestors.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
+    /// [`StoreError::NotFound`] if the deployment does not exist.
     pub async fn deployment_outline(&self, tenant: &str, id: &str) -> Result<(String, Vec<String>), StoreError> {
         let sql = "SELECT (SELECT CASE WHEN bool_and(state = 'started') THEN 'all' WHEN bool_or(state = 'started') THEN 'partial' ELSE 'none' END
                 FROM node_instances WHERE deployment_row_id = d.row_id),
@@ -36,39 +36,59 @@ impl Store {
             FROM deployments d WHERE tenant_name = $1 AND id = $2";
         let row = self.client().await?.query_opt(sql, &[&tenant, &id]).await;
         let row = row
-            .map_err(StoreError::reading)?
-            .ok_or_else(|| StoreError::unknown("Deployment", id))?;
+            .map_err(StoreError::from_read)?
+            .ok_or_else(|| StoreError::not_found("Deployment", id))?;
         Ok((row.get(0), row.get(1)))
     }
 
-    /// Changes an instance and returns its new version. A stored version *greater* than the one given is a conflict
-    /// (docs/reference/rest-api.md#node-instances). It is done again when the database is lost half-way: the caller, trying again, would meet
-    /// its own change as a conflict.
+    /// Updates an instance and returns its new version. A stored version *greater* than the given one is a conflict
+    /// (docs/reference/rest-api.md#node-instances).
+    ///
+    /// If the connection is lost during the write, this function retries until the store's timeout. A retry by the
+    /// caller would conflict with the caller's own change.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], [`StoreError::Conflict`].
+    /// [`StoreError::NotFound`] if the instance does not exist; [`StoreError::Conflict`] if the stored version is
+    /// newer.
     pub async fn node_instance_update(&self, tenant: &str, id: &str, patch: &InstancePatch) -> Result<i32, StoreError> {
-        let (end, mut unanswered) = (Instant::now() + self.patience(), 0);
+        self.node_instance_update_retry(tenant, id, patch, 0).await
+    }
+
+    /// Repeats [`Self::node_instance_update`] after that many calls have returned [`StoreError::UnknownOutcome`]. A
+    /// newer version is accepted only if it holds the patch's values.
+    ///
+    /// # Errors
+    /// The same as [`Self::node_instance_update`].
+    pub async fn node_instance_update_retry(
+        &self,
+        tenant: &str,
+        id: &str,
+        patch: &InstancePatch,
+        earlier_calls: i32,
+    ) -> Result<i32, StoreError> {
+        let (deadline, mut unknown_outcomes) = (Instant::now() + self.timeout(), earlier_calls);
         loop {
-            match self.node_instance_write(tenant, id, patch, unanswered).await {
-                Err(StoreError::UnknownOutcome) => unanswered += 1,
-                Err(StoreError::Unavailable(_)) if unanswered > 0 => {}
+            match self.node_instance_write(tenant, id, patch, unknown_outcomes).await {
+                Err(StoreError::UnknownOutcome) => unknown_outcomes += 1,
+                Err(StoreError::Unavailable(_)) if unknown_outcomes > 0 => {}
                 other => return other,
             }
-            if Instant::now() >= end {
+            if Instant::now() >= deadline {
                 return Err(StoreError::UnknownOutcome);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Each `unanswered` write may have made the version greater. What it has left is written once more: to be seen is not to be on a standby.
+    /// Makes one attempt at the update. Each of the `unknown_outcomes` earlier attempts may have increased the version.
+    /// If one did, the same values are written again, because a change that is visible on the primary may not have
+    /// reached a standby.
     async fn node_instance_write(
         &self,
         tenant: &str,
         id: &str,
         patch: &InstancePatch,
-        unanswered: i32,
+        unknown_outcomes: i32,
     ) -> Result<i32, StoreError> {
         let client = self.client().await?;
         let sql = "UPDATE node_instances SET version = greatest(version, $3) + 1, state = coalesce($4, state),
@@ -86,11 +106,11 @@ impl Store {
                     &patch.runtime_properties,
                     &patch.system_properties,
                     &patch.force,
-                    &unanswered,
+                    &unknown_outcomes,
                 ],
             )
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
         if let Some(row) = row {
             return Ok(row.get(0));
         }
@@ -98,9 +118,9 @@ impl Store {
         match client
             .query_opt(find, &[&tenant, &id])
             .await
-            .map_err(StoreError::reading)?
+            .map_err(StoreError::from_read)?
         {
-            None => Err(StoreError::unknown("NodeInstance", id)),
+            None => Err(StoreError::not_found("NodeInstance", id)),
             Some(row) => {
                 let stored: i32 = row.get(0);
                 Err(StoreError::Conflict(format!(

@@ -1,46 +1,43 @@
-//! Graphs that the code of plugins' workflows has stored: it says itself how far they are. What it does not store is counted.
+//! Task graphs that plugin workflows store. The workflow code reports their progress itself. Operations that it does
+//! not store are only counted.
 
 use conclave_types::{EventRecord, GraphId, OperationId, OperationState};
 use serde_json::Value;
 
 use crate::events::insert_events;
+use crate::execution_ownership::{ClaimedExecution, fence};
 use crate::graphs::{insert_operations, state};
-use crate::journal::{ClaimedExecution, fence};
 use crate::{Store, StoreError, StoredOperation};
 
-/// How far an operation is that the code of a workflow has stored.
+/// The current state of an operation that a plugin workflow has stored.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RecordedOperation {
-    /// Its graph.
     pub graph: GraphId,
     /// The kind of task.
     pub type_name: String,
-    /// Its state.
     pub state: OperationState,
-    /// As the library stores them.
+    /// Parameters in the format of Cloudify's workflow library.
     pub parameters: Value,
-    /// What it gave.
     pub result: Option<Value>,
-    /// What went wrong.
     pub error: Option<Value>,
-    /// The node of the instance that it is about, when it changes or reports one.
+    /// The node of the instance that the task changes or reports on, if any.
     pub node: Option<String>,
 }
 
-/// Operations that are in no stored graph, as they count for the execution.
+/// Counts of operations that are not in any stored graph. They are added to the execution's counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Unstored {
-    /// New ones.
-    pub begun: i32,
-    /// Ended for good.
+pub struct UnstoredOperationCounts {
+    /// Number of new operations.
+    pub started: i32,
+    /// Number of operations that ended and will not be retried.
     pub ended: i32,
 }
 
 impl Store {
-    /// An operation of an execution's stored graphs; none when it is not stored.
+    /// Returns an operation from an execution's stored graphs, or `None` if it is not stored.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn operation_find(
         &self,
         claim: &ClaimedExecution,
@@ -54,7 +51,7 @@ impl Store {
         let row = client
             .query_opt(sql, &[&id.0, &claim.id.0, &claim.tenant])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         row.map(|row| {
             Ok(RecordedOperation {
                 graph: GraphId(row.get(0)),
@@ -69,10 +66,11 @@ impl Store {
         .transpose()
     }
 
-    /// Adds an attempt to a graph. The one that it follows on has not failed for good.
+    /// Adds a retry to a graph. The `retried` operation becomes `rescheduled`, so it no longer counts as a final
+    /// failure.
     ///
     /// # Errors
-    /// [`StoreError::Fenced`].
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn retry_create(
         &self,
         claim: &ClaimedExecution,
@@ -81,15 +79,15 @@ impl Store {
         retried: Option<OperationId>,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         fence(&transaction, claim).await?;
-        let place = "SELECT (SELECT count(*)::int FROM operations WHERE tasks_graph_id = id) FROM tasks_graphs
+        let position_sql = "SELECT (SELECT count(*)::int FROM operations WHERE tasks_graph_id = $1) FROM tasks_graphs
             WHERE id = $1 AND execution_id = $2";
         let row = transaction
-            .query_opt(place, &[&graph.0, &claim.id.0])
+            .query_opt(position_sql, &[&graph.0, &claim.id.0])
             .await
-            .map_err(StoreError::reading)?;
-        let row = row.ok_or_else(|| StoreError::unknown("Tasks graph", graph))?;
+            .map_err(StoreError::from_read)?;
+        let row = row.ok_or_else(|| StoreError::not_found("Tasks graph", graph))?;
         insert_operations(&transaction, graph, row.get(0), std::slice::from_ref(attempt)).await?;
         let retried = retried.map(|id| id.0);
         let supersede = "WITH superseded AS (
@@ -99,18 +97,18 @@ impl Store {
         transaction
             .execute(supersede, &[&claim.id.0, &retried, &graph.0])
             .await
-            .map_err(StoreError::writing)?;
-        transaction.commit().await.map_err(StoreError::writing)
+            .map_err(StoreError::from_write)?;
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// Lets a resumed workflow hear again of operations that have failed and were not retried: its code was perhaps gone before it had decided
-    /// what that means, and would pass over them.
+    /// Makes a resumed workflow receive again the results of operations that failed and were not retried. The workflow
+    /// process may have died before it handled those failures, and would otherwise skip them.
     ///
     /// # Errors
-    /// [`StoreError::Fenced`].
-    pub async fn outcomes_reopen(&self, claim: &ClaimedExecution) -> Result<(), StoreError> {
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
+    pub async fn failed_operations_redeliver(&self, claim: &ClaimedExecution) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         fence(&transaction, claim).await?;
         let sql = "WITH unheard AS (
                 SELECT o.id, o.state FROM operations o JOIN tasks_graphs g ON g.id = o.tasks_graph_id
@@ -118,36 +116,39 @@ impl Store {
                     AND o.error ? 'known_exception_type' AND NOT EXISTS (
                         SELECT 1 FROM operations later
                         WHERE later.tasks_graph_id = g.id AND later.parameters ->> 'retried_task' = o.id::text)),
-            reopened AS (UPDATE operations o SET state = 'response-sent' FROM unheard WHERE o.id = unheard.id)
+            reopened AS (UPDATE operations o SET state = 'response-sent' FROM unheard WHERE o.id = unheard.id),
+            -- The resumed code cannot find an operation that is not part of a stored graph.
+            abandoned AS (UPDATE remote_tasks t SET is_cancelled = true
+                WHERE execution_id = $1 AND reply IS NULL AND NOT EXISTS (SELECT FROM operations o WHERE o.id = t.id))
             UPDATE executions SET finished_operations = finished_operations - (SELECT count(*) FROM unheard WHERE state = 'failed')
             WHERE id = $1";
         transaction
             .execute(sql, &[&claim.id.0])
             .await
-            .map_err(StoreError::writing)?;
-        transaction.commit().await.map_err(StoreError::writing)
+            .map_err(StoreError::from_write)?;
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// Counts operations that are not stored, and records their events.
+    /// Counts operations that are not stored, and stores their events.
     ///
     /// # Errors
-    /// [`StoreError::Fenced`].
-    pub async fn unstored_commit(
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
+    pub async fn unstored_operations_commit(
         &self,
         claim: &ClaimedExecution,
-        unstored: Unstored,
+        unstored: UnstoredOperationCounts,
         events: &[EventRecord],
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         fence(&transaction, claim).await?;
         let sql = "UPDATE executions SET total_operations = total_operations + $2, finished_operations = finished_operations + $3
             WHERE id = $1";
         transaction
-            .execute(sql, &[&claim.id.0, &unstored.begun, &unstored.ended])
+            .execute(sql, &[&claim.id.0, &unstored.started, &unstored.ended])
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
         insert_events(&transaction, events).await?;
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 }

@@ -1,4 +1,4 @@
-//! Uploaded plugins, and where their environments are.
+//! Uploaded plugins and their installation state on each host.
 
 use conclave_types::{Package, Wagon};
 use jiff::Timestamp;
@@ -7,30 +7,28 @@ use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 use uuid::Uuid;
 
-use crate::access::seen_row;
+use crate::access::row_visible_condition;
 use crate::connection::Transaction;
-use crate::{Own, Reader, Store, StoreError, Visibility};
+use crate::{Store, StoreError, TenantUser, Visibility, WritableResource};
 
 /// An uploaded plugin.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PluginRow {
-    /// Names it, and its folder of resource files.
+    /// Plugin ID, which is also the name of its resource directory.
     pub id: Uuid,
-    /// Its tenant.
     pub tenant: String,
-    /// Who sees it.
     pub visibility: Visibility,
-    /// For people.
+    /// Display name.
     pub title: String,
-    /// What its wagon says of itself.
+    /// Package metadata from the wagon.
     pub package: Package,
-    /// Names of its YAML files.
+    /// Names of the plugin's YAML files.
     pub yaml_files: Vec<String>,
-    /// What it gives to the deployments of blueprints that import it, by key.
+    /// Labels for the deployments of blueprints that import the plugin, by key.
     pub labels: Option<Value>,
-    /// What it gives to blueprints that import it, by key.
+    /// Labels for blueprints that import the plugin, by key.
     pub blueprint_labels: Option<Value>,
-    /// Any values by name.
+    /// Arbitrary values by name.
     pub resource_tags: Option<Value>,
 }
 
@@ -45,21 +43,20 @@ impl From<PluginRow> for Wagon {
     }
 }
 
-/// A plugin whose files are in place.
+/// A plugin to insert. Its files are already stored.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NewPlugin {
-    /// All that is known of it.
     pub plugin: PluginRow,
-    /// Row id of who uploads it.
+    /// Row ID of the uploading user.
     pub creator: i32,
-    /// When it was uploaded; now when absent.
+    /// Upload time. Defaults to the current time.
     pub uploaded_at: Option<Timestamp>,
 }
 
-/// What is changed of a plugin; what is absent stays.
+/// Changes to a plugin. Fields that are `None` are left unchanged.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PluginPatch {
-    /// The name of its new owner.
+    /// Name of the new owner.
     pub creator: Option<String>,
     /// See [`PluginRow::labels`].
     pub labels: Option<Value>,
@@ -69,12 +66,12 @@ pub struct PluginPatch {
     pub resource_tags: Option<Value>,
 }
 
-/// Who has an environment.
+/// A host on which a plugin's environment is installed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PluginHost {
-    /// A manager, by its name.
+    /// A manager, by name.
     Manager(String),
-    /// An agent, by its name.
+    /// An agent, by name.
     Agent(String),
 }
 
@@ -86,7 +83,7 @@ fn plugin(row: &Row) -> PluginRow {
     PluginRow {
         id: row.get(0),
         tenant: row.get(1),
-        visibility: Visibility::stored(row.get(2)),
+        visibility: Visibility::from_stored(row.get(2)),
         title: row.get(3),
         package: Package {
             name: row.get(4),
@@ -139,7 +136,7 @@ async fn insert(transaction: &Transaction<'_>, new: &NewPlugin) -> Result<(), St
         &new.uploaded_at,
     ];
     let inserted = transaction.execute(&sql, &values).await;
-    inserted.map(drop).map_err(|error| match StoreError::writing(error) {
+    inserted.map(drop).map_err(|error| match StoreError::from_write(error) {
         StoreError::Conflict(_) => StoreError::Conflict(format!(
             "a plugin archive by the name of {} already exists for package with name {} and version {}",
             package.archive_name, package.name, package.version
@@ -149,38 +146,39 @@ async fn insert(transaction: &Transaction<'_>, new: &NewPlugin) -> Result<(), St
 }
 
 impl Store {
-    /// Stores uploaded plugins, whose files are in place: all or none.
+    /// Atomically stores uploaded plugins whose files are already stored.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] when the tenant has one of the wagons.
+    /// [`StoreError::Conflict`] if the tenant already has one of the wagons.
     pub async fn plugins_create(&self, new: &[NewPlugin]) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         for plugin in new {
             insert(&transaction, plugin).await?;
         }
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// A plugin that the reader sees.
+    /// Returns a plugin that is visible to the user.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] when there is none.
-    pub async fn plugin_get(&self, reader: &Reader, id: Uuid) -> Result<PluginRow, StoreError> {
+    /// [`StoreError::NotFound`] if the plugin does not exist or is not visible.
+    pub async fn plugin_get(&self, reader: &TenantUser, id: Uuid) -> Result<PluginRow, StoreError> {
         let client = self.client().await?;
-        let seen = seen_row("p", "$1", "$3");
-        let sql = format!("SELECT {COLUMNS} FROM plugins p WHERE id = $2 AND {seen}");
+        let visible = row_visible_condition("p", "$1", "$3");
+        let sql = format!("SELECT {COLUMNS} FROM plugins p WHERE id = $2 AND {visible}");
         let found = client.query_opt(&sql, &[&reader.tenant, &id, &reader.user]).await;
-        let found = found.map_err(StoreError::reading)?;
+        let found = found.map_err(StoreError::from_read)?;
         found
             .map(|row| plugin(&row))
-            .ok_or_else(|| StoreError::unknown("Plugin", id))
+            .ok_or_else(|| StoreError::not_found("Plugin", id))
     }
 
-    /// The plugins that the tenant may use, its own before those of others; of one package if it is named.
+    /// Returns the plugins that a tenant may use, with its own first. If `package` is set, only plugins of that package
+    /// are returned.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn plugins_usable(&self, tenant: &str, package: Option<&str>) -> Result<Vec<PluginRow>, StoreError> {
         let client = self.client().await?;
         let sql = format!(
@@ -189,26 +187,28 @@ impl Store {
              ORDER BY tenant_name <> $1, uploaded_at DESC"
         );
         let found = client.query(&sql, &[&tenant, &package]).await;
-        Ok(found.map_err(StoreError::reading)?.iter().map(plugin).collect())
+        Ok(found.map_err(StoreError::from_read)?.iter().map(plugin).collect())
     }
 
-    /// The plugins that the reader may import: what he sees, his tenant's before those of others.
+    /// Returns the plugins that the user may import, which are those visible to the user. The plugins of the user's
+    /// tenant come first.
     ///
     /// # Errors
-    /// When the database cannot be read.
-    pub async fn plugins_importable(&self, reader: &Reader) -> Result<Vec<PluginRow>, StoreError> {
+    /// Fails if the database cannot be read.
+    pub async fn plugins_importable(&self, reader: &TenantUser) -> Result<Vec<PluginRow>, StoreError> {
         let client = self.client().await?;
-        let seen = seen_row("p", "$1", "$2");
-        let sql = format!("SELECT {COLUMNS} FROM plugins p WHERE {seen} ORDER BY tenant_name <> $1, uploaded_at DESC");
+        let visible = row_visible_condition("p", "$1", "$2");
+        let sql =
+            format!("SELECT {COLUMNS} FROM plugins p WHERE {visible} ORDER BY tenant_name <> $1, uploaded_at DESC");
         let found = client.query(&sql, &[&reader.tenant, &reader.user]).await;
-        Ok(found.map_err(StoreError::reading)?.iter().map(plugin).collect())
+        Ok(found.map_err(StoreError::from_read)?.iter().map(plugin).collect())
     }
 
-    /// Changes a plugin.
+    /// Updates a plugin.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] when it or its new owner is not there.
-    pub async fn plugin_patch(&self, own: &Own, patch: &PluginPatch) -> Result<(), StoreError> {
+    /// [`StoreError::NotFound`] if the plugin or its new owner does not exist.
+    pub async fn plugin_patch(&self, target: &WritableResource, patch: &PluginPatch) -> Result<(), StoreError> {
         let mut creator: Option<i32> = None;
         if let Some(name) = &patch.creator {
             let user = self.user_find(name).await?;
@@ -219,38 +219,39 @@ impl Store {
                 blueprint_labels = coalesce($5, blueprint_labels), resource_tags = coalesce($6, resource_tags)
             WHERE tenant_name = $1 AND id::text = $2";
         let values: [&(dyn ToSql + Sync); 6] = [
-            &own.tenant(),
-            &own.id(),
+            &target.tenant(),
+            &target.id(),
             &creator,
             &patch.labels,
             &patch.blueprint_labels,
             &patch.resource_tags,
         ];
-        match client.execute(sql, &values).await.map_err(StoreError::writing)? {
-            0 => Err(own.unknown()),
+        match client.execute(sql, &values).await.map_err(StoreError::from_write)? {
+            0 => Err(target.not_found()),
             _ => Ok(()),
         }
     }
 
-    /// Forgets a plugin.
+    /// Deletes a plugin's row.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] when there is none.
-    pub async fn plugin_delete(&self, own: &Own) -> Result<(), StoreError> {
+    /// [`StoreError::NotFound`] if the plugin does not exist.
+    pub async fn plugin_delete(&self, target: &WritableResource) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "DELETE FROM plugins WHERE tenant_name = $1 AND id::text = $2";
-        let deleted = client.execute(sql, &[&own.tenant(), &own.id()]).await;
-        match deleted.map_err(StoreError::writing)? {
-            0 => Err(own.unknown()),
+        let deleted = client.execute(sql, &[&target.tenant(), &target.id()]).await;
+        match deleted.map_err(StoreError::from_write)? {
+            0 => Err(target.not_found()),
             _ => Ok(()),
         }
     }
 
-    /// The blueprints whose plans name a plugin's package in its version, as `id`, or `tenant/id` where it is another tenant's.
+    /// Returns the blueprints whose plans refer to this plugin's package and version. Each is given as `id`, or as
+    /// `tenant/id` if it belongs to another tenant.
     ///
     /// # Errors
-    /// When the database cannot be read.
-    pub async fn plugin_users(&self, plugin: &PluginRow) -> Result<Vec<String>, StoreError> {
+    /// Fails if the database cannot be read.
+    pub async fn plugin_blueprints(&self, plugin: &PluginRow) -> Result<Vec<String>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT CASE WHEN tenant_name = $1 THEN id ELSE tenant_name || '/' || id END FROM blueprints
             WHERE (tenant_name = $1 OR $2) AND (plan->'deployment_plugins_to_install' @> $3
@@ -261,16 +262,16 @@ impl Store {
         let is_global = plugin.visibility.is_global();
         let found = client.query(sql, &[&plugin.tenant, &is_global, &entry]).await;
         Ok(found
-            .map_err(StoreError::reading)?
+            .map_err(StoreError::from_read)?
             .iter()
             .map(|row| row.get(0))
             .collect())
     }
 
-    /// Writes down how a plugin's environment is doing on a host.
+    /// Records the installation state of a plugin on a host.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] when there is no such plugin.
+    /// [`StoreError::NotFound`] if the plugin does not exist.
     pub async fn plugin_state_set(
         &self,
         id: Uuid,
@@ -287,16 +288,16 @@ impl Store {
             SELECT id, $2, $3, $4, $5 FROM plugins WHERE id = $1
             ON CONFLICT (plugin_id, is_agent, host) DO UPDATE SET state = EXCLUDED.state, error = EXCLUDED.error";
         let written = client.execute(sql, &[&id, &name, &is_agent, &state, &error]).await;
-        match written.map_err(StoreError::writing)? {
-            0 => Err(StoreError::unknown("Plugin", id)),
+        match written.map_err(StoreError::from_write)? {
+            0 => Err(StoreError::not_found("Plugin", id)),
             _ => Ok(()),
         }
     }
 
-    /// Those that users want a manager to install.
+    /// Returns the plugins that users have requested to install on a manager.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn plugins_pending(&self, manager: &str) -> Result<Vec<PluginRow>, StoreError> {
         let sql = format!(
             "SELECT {COLUMNS} FROM plugins p WHERE id IN (SELECT plugin_id FROM plugin_states WHERE host = $1 AND NOT is_agent AND state = 'pending-install')"
@@ -306,35 +307,36 @@ impl Store {
             .await?
             .query(&sql, &[&manager])
             .await
-            .map_err(StoreError::reading)?
+            .map_err(StoreError::from_read)?
             .iter()
             .map(plugin)
             .collect())
     }
 
-    /// Which rows of deployments are still there: a deployment that was deleted and made again has another one.
+    /// Returns those of the given deployment row IDs that still exist. A deployment that was deleted and recreated has
+    /// a new row ID.
     ///
     /// # Errors
-    /// When the database cannot be read.
-    pub async fn deployments_known(&self, rows: &[i64]) -> Result<Vec<i64>, StoreError> {
+    /// Fails if the database cannot be read.
+    pub async fn deployments_existing(&self, rows: &[i64]) -> Result<Vec<i64>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT row_id FROM deployments WHERE row_id = ANY($1)";
-        let found = client.query(sql, &[&rows]).await.map_err(StoreError::reading)?;
+        let found = client.query(sql, &[&rows]).await.map_err(StoreError::from_read)?;
         Ok(found.iter().map(|row| row.get(0)).collect())
     }
 
-    /// The row of a deployment.
+    /// Returns the row ID of a deployment.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] when there is none.
+    /// [`StoreError::NotFound`] if the deployment does not exist.
     pub async fn deployment_row(&self, tenant: &str, id: &str) -> Result<i64, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2";
         let found = client
             .query_opt(sql, &[&tenant, &id])
             .await
-            .map_err(StoreError::reading)?;
-        let unknown = || StoreError::unknown("Deployment", id);
-        found.map(|row| row.get(0)).ok_or_else(unknown)
+            .map_err(StoreError::from_read)?;
+        let not_found = || StoreError::not_found("Deployment", id);
+        found.map(|row| row.get(0)).ok_or_else(not_found)
     }
 }

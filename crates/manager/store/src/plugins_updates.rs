@@ -1,4 +1,4 @@
-//! Updates of plugins: which deployments they are for, and how far each is.
+//! Plugins updates: the deployments that they apply to, and the progress of each deployment.
 
 use conclave_types::{EventRecord, ExecutionId, ExecutionStatus};
 use serde_json::Value;
@@ -6,77 +6,76 @@ use uuid::Uuid;
 
 use crate::events::insert_events;
 use crate::executions::status;
-use crate::{Reader, Store, StoreError};
+use crate::{Store, StoreError, TenantUser};
 
 /// An update of the plugins of a blueprint's deployments.
 #[derive(Debug, Clone)]
 pub struct NewPluginsUpdate {
-    /// Its id.
     pub id: Uuid,
-    /// The execution that clients follow it by.
+    /// The execution that clients use to track the update.
     pub execution: ExecutionId,
-    /// The tenant.
     pub tenant: String,
-    /// The blueprint's id.
+    /// Blueprint ID.
     pub blueprint: String,
-    /// The user's row.
+    /// Row ID of the requesting user.
     pub creator: i32,
-    /// Whether deployments that are used by others are updated too.
+    /// Whether to also update deployments that other deployments depend on.
     pub is_forced: bool,
-    /// Whether inputs are turned into the types that they are to have.
+    /// Whether to convert inputs to their declared types.
     pub auto_correct_types: bool,
-    /// The blueprint's plan with the new versions; none when no version changes.
+    /// The blueprint's plan with the new plugin versions, or `None` if no version changes.
     pub plan: Option<Value>,
 }
 
-/// How far a deployment is.
+/// The progress of one deployment in a plugins update.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PartState {
-    /// Nothing has been done yet.
+pub enum DeploymentPluginsState {
+    /// The deployment's update has not started.
     Waiting,
-    /// This execution updates it.
+    /// This execution is updating the deployment.
     Running(ExecutionId),
-    /// It has the new versions.
+    /// The deployment has the new versions.
     Updated,
-    /// It has not, and why.
+    /// The deployment was not updated, for the given reason.
     Failed(String),
 }
 
-/// An update of plugins that has not ended.
+/// A plugins update that is in progress.
 #[derive(Debug, Clone, PartialEq)]
-pub struct OpenPluginsUpdate {
-    /// Its id.
+pub struct ActivePluginsUpdate {
     pub id: Uuid,
-    /// The execution that clients follow it by.
+    /// The execution that clients use to track the update.
     pub execution: ExecutionId,
-    /// That one's status.
+    /// Status of that execution.
     pub status: ExecutionStatus,
-    /// Who wants it, in which tenant.
-    pub reader: Reader,
-    /// The user's row.
+    /// The requesting user and tenant.
+    pub reader: TenantUser,
+    /// Row ID of the requesting user.
     pub creator: i32,
-    /// The blueprint's id.
+    /// Blueprint ID.
     pub blueprint: String,
     /// See [`NewPluginsUpdate`].
     pub is_forced: bool,
     /// See [`NewPluginsUpdate`].
     pub auto_correct_types: bool,
-    /// The deployments, by id.
-    pub parts: Vec<(String, PartState)>,
+    /// The state of each deployment, sorted by deployment ID.
+    pub deployments: Vec<(String, DeploymentPluginsState)>,
 }
 
 impl Store {
-    /// Stores an update of plugins for all deployments that the blueprint has. One that changes no version has ended with that.
+    /// Stores a plugins update for all deployments of a blueprint. An update that changes no version is stored as
+    /// already finished.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] for the blueprint, [`StoreError::Conflict`] when another one of it has not ended.
+    /// [`StoreError::NotFound`] if the blueprint does not exist; [`StoreError::Conflict`] if it has another plugins
+    /// update in progress.
     pub async fn plugins_update_create(
         &self,
         new: &NewPluginsUpdate,
         events: &[EventRecord],
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         let state = new
             .plan
             .as_ref()
@@ -90,7 +89,7 @@ impl Store {
         transaction
             .execute(execution, &parameters)
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
         let insert = "INSERT INTO plugins_updates (id, tenant_name, blueprint_row_id, execution_id, state, created_by, is_forced,
                 auto_correct_types, plan)
             SELECT $1, $2, row_id, $4, $5, $6, $7, $8, coalesce($9::jsonb, '{}') FROM blueprints
@@ -112,7 +111,7 @@ impl Store {
                 ],
             )
             .await
-            .map_err(|error| match StoreError::writing(error) {
+            .map_err(|error| match StoreError::from_write(error) {
                 StoreError::Conflict(_) => StoreError::Conflict(format!(
                     "The plugins of the deployments of blueprint {} are already being updated: wait for that \
                      update, or cancel it",
@@ -120,67 +119,70 @@ impl Store {
                 )),
                 other => other,
             })?;
-        let row = row.ok_or_else(|| StoreError::unknown("Blueprint", &new.blueprint))?;
+        let row = row.ok_or_else(|| StoreError::not_found("Blueprint", &new.blueprint))?;
         if new.plan.is_some() {
             let blueprint: i64 = row.get(0);
-            let parts = "INSERT INTO plugins_update_parts (plugins_update_id, deployment_row_id)
+            let deployments_sql = "INSERT INTO plugins_update_parts (plugins_update_id, deployment_row_id)
                 SELECT $1, row_id FROM deployments WHERE blueprint_row_id = $2 AND tenant_name = $3";
             transaction
-                .execute(parts, &[&new.id, &blueprint, &new.tenant])
+                .execute(deployments_sql, &[&new.id, &blueprint, &new.tenant])
                 .await
-                .map_err(StoreError::writing)?;
+                .map_err(StoreError::from_write)?;
         }
         insert_events(&transaction, events).await?;
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// The plan that an update of plugins gives to deployments.
+    /// Returns the plan that a plugins update applies to the deployments.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
+    /// [`StoreError::NotFound`] if the update does not exist.
     pub async fn plugins_update_plan_get(&self, id: Uuid) -> Result<Value, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT plan FROM plugins_updates WHERE id = $1";
-        let row = client.query_opt(sql, &[&id]).await.map_err(StoreError::reading)?;
-        Ok(row.ok_or_else(|| StoreError::unknown("PluginsUpdate", id))?.get(0))
+        let row = client.query_opt(sql, &[&id]).await.map_err(StoreError::from_read)?;
+        Ok(row.ok_or_else(|| StoreError::not_found("PluginsUpdate", id))?.get(0))
     }
 
-    /// The updates of plugins that have not ended.
+    /// Returns the plugins updates that are in progress.
     ///
     /// # Errors
-    /// When the database cannot be read.
-    pub async fn plugins_updates_open(&self) -> Result<Vec<OpenPluginsUpdate>, StoreError> {
+    /// Fails if the database cannot be read.
+    pub async fn plugins_updates_active(&self) -> Result<Vec<ActivePluginsUpdate>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT p.id, p.execution_id, e.status, p.tenant_name, u.username, p.created_by, b.id, p.is_forced, p.auto_correct_types
             FROM plugins_updates p JOIN executions e ON e.id = p.execution_id JOIN users u ON u.id = p.created_by
             JOIN blueprints b ON b.row_id = p.blueprint_row_id WHERE p.state = 'executing_workflow' ORDER BY p.created_at";
-        let parts = "SELECT d.id, x.refusal, x.execution_id, e.status, e.error FROM plugins_update_parts x
+        let deployments_sql = "SELECT d.id, x.refusal, x.execution_id, e.status, e.error FROM plugins_update_parts x
             JOIN deployments d ON d.row_id = x.deployment_row_id LEFT JOIN executions e ON e.id = x.execution_id
             WHERE x.plugins_update_id = $1 ORDER BY d.id";
-        let mut open = Vec::new();
-        for row in client.query(sql, &[]).await.map_err(StoreError::reading)? {
+        let mut active = Vec::new();
+        for row in client.query(sql, &[]).await.map_err(StoreError::from_read)? {
             let id: Uuid = row.get(0);
-            let rows = client.query(parts, &[&id]).await.map_err(StoreError::reading)?;
-            let part = |row: tokio_postgres::Row| -> Result<(String, PartState), StoreError> {
-                let (refusal, execution): (Option<String>, Option<Uuid>) = (row.get(1), row.get(2));
-                let state = match (refusal, execution) {
-                    (Some(why), _) => PartState::Failed(why),
-                    (None, None) => PartState::Waiting,
+            let rows = client
+                .query(deployments_sql, &[&id])
+                .await
+                .map_err(StoreError::from_read)?;
+            let deployment_state = |row: tokio_postgres::Row| -> Result<(String, DeploymentPluginsState), StoreError> {
+                let (rejection, execution): (Option<String>, Option<Uuid>) = (row.get(1), row.get(2));
+                let state = match (rejection, execution) {
+                    (Some(reason), _) => DeploymentPluginsState::Failed(reason),
+                    (None, None) => DeploymentPluginsState::Waiting,
                     (None, Some(execution)) => match status(row.get(3))? {
-                        ExecutionStatus::Terminated => PartState::Updated,
-                        ended if ended.is_end() => {
-                            PartState::Failed(row.get::<_, Option<String>>(4).unwrap_or_else(|| ended.to_string()))
-                        }
-                        _ => PartState::Running(ExecutionId(execution)),
+                        ExecutionStatus::Terminated => DeploymentPluginsState::Updated,
+                        ended if ended.is_final() => DeploymentPluginsState::Failed(
+                            row.get::<_, Option<String>>(4).unwrap_or_else(|| ended.to_string()),
+                        ),
+                        _ => DeploymentPluginsState::Running(ExecutionId(execution)),
                     },
                 };
                 Ok((row.get(0), state))
             };
-            open.push(OpenPluginsUpdate {
+            active.push(ActivePluginsUpdate {
                 id,
                 execution: ExecutionId(row.get(1)),
                 status: status(row.get(2))?,
-                reader: Reader {
+                reader: TenantUser {
                     tenant: row.get(3),
                     user: row.get(4),
                 },
@@ -188,66 +190,66 @@ impl Store {
                 blueprint: row.get(6),
                 is_forced: row.get(7),
                 auto_correct_types: row.get(8),
-                parts: rows.into_iter().map(part).collect::<Result<_, _>>()?,
+                deployments: rows.into_iter().map(deployment_state).collect::<Result<_, _>>()?,
             });
         }
-        Ok(open)
+        Ok(active)
     }
 
-    /// Notes why a deployment cannot get the new versions.
+    /// Records why a deployment cannot get the new plugin versions.
     ///
     /// # Errors
-    /// When the database cannot be written.
-    pub async fn plugins_update_refuse(
+    /// Fails if the database cannot be written.
+    pub async fn plugins_update_reject(
         &self,
         id: Uuid,
         tenant: &str,
         deployment: &str,
-        why: &str,
+        reason: &str,
     ) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "UPDATE plugins_update_parts x SET refusal = $4 FROM deployments d
             WHERE x.plugins_update_id = $1 AND d.row_id = x.deployment_row_id AND d.tenant_name = $2 AND d.id = $3
                 AND x.execution_id IS NULL";
-        let noted = client.execute(sql, &[&id, &tenant, &deployment, &why]).await;
-        noted.map(drop).map_err(StoreError::writing)
+        let updated = client.execute(sql, &[&id, &tenant, &deployment, &reason]).await;
+        updated.map(drop).map_err(StoreError::from_write)
     }
 
-    /// Ends an update of plugins with its execution. When every deployment has the new versions, so has the blueprint. A repetition changes
-    /// nothing.
+    /// Ends a plugins update and its execution. If all deployments were updated, the blueprint gets the new versions
+    /// too. The call is idempotent.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn plugins_update_end(
         &self,
-        update: &OpenPluginsUpdate,
+        update: &ActivePluginsUpdate,
         to: ExecutionStatus,
         error: Option<&str>,
         events: &[EventRecord],
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
-        let is_whole = to == ExecutionStatus::Terminated;
-        let state = if is_whole { "successful" } else { "failed" };
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let is_successful = to == ExecutionStatus::Terminated;
+        let state = if is_successful { "successful" } else { "failed" };
         let end = "UPDATE plugins_updates SET state = $2 WHERE id = $1 AND state = 'executing_workflow'";
         let ended = transaction
             .execute(end, &[&update.id, &state])
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
         if ended > 0 {
             let execution = "UPDATE executions SET status = $2, error = $3, ended_at = now() WHERE id = $1";
             transaction
                 .execute(execution, &[&update.execution.0, &to.as_str(), &error])
                 .await
-                .map_err(StoreError::writing)?;
+                .map_err(StoreError::from_write)?;
             let blueprint = "UPDATE blueprints b SET plan = p.plan, updated_at = now() FROM plugins_updates p
                 WHERE p.id = $1 AND b.row_id = p.blueprint_row_id AND $2";
             transaction
-                .execute(blueprint, &[&update.id, &is_whole])
+                .execute(blueprint, &[&update.id, &is_successful])
                 .await
-                .map_err(StoreError::writing)?;
+                .map_err(StoreError::from_write)?;
             insert_events(&transaction, events).await?;
         }
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 }

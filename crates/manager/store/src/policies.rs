@@ -1,4 +1,4 @@
-//! What metrics and policies need of the record.
+//! Database queries for metrics and policies.
 
 use conclave_types::{EventRecord, ExecutionId};
 use serde_json::Value;
@@ -8,95 +8,108 @@ use crate::events::insert_events;
 use crate::executions::insert_execution;
 use crate::{NewExecution, Store, StoreError};
 
-/// A tenant `t`, told from others that had its name.
-const MARK: &str = "t.name || ' ' || extract(epoch FROM t.created_at)";
+/// SQL for a key that distinguishes tenant `t` from earlier tenants with the same name.
+const TENANT_KEY: &str = "t.name || ' ' || extract(epoch FROM t.created_at)";
 
-/// What the points of a node instance belong to.
+/// The tenant, deployment and node that a node instance's metric points belong to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Measured {
-    /// See [`Store::tenant_mark`].
-    pub tenant_mark: String,
-    /// Its deployment's row.
+pub struct MetricSource {
+    /// See [`Store::tenant_unique_key`].
+    pub tenant_key: String,
+    /// Row ID of the deployment.
     pub deployment: i64,
-    /// Its node.
+    /// Node ID.
     pub node: String,
 }
 
 /// A deployment with policies.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Watched {
-    /// Its tenant.
+pub struct PolicyDeployment {
     pub tenant: String,
-    /// Its id.
     pub id: String,
-    /// Row and name of who has made it: workflows are started as his.
+    /// Row ID and name of the deployment's creator. Policies start workflows as this user.
     pub creator: (i32, String),
-    /// The execution that has made it, which has the events that belong to no other.
+    /// The execution that created the deployment. Events that belong to no other execution are attached to it.
     pub creation: Option<ExecutionId>,
-    /// The folder of its blueprint among the resource files.
+    /// The blueprint's directory within the resource files.
     pub files: String,
     /// `groups`, `policy_types`, `policy_triggers` and `inputs`.
     pub plan: Value,
 }
 
-/// What has to hold for a policy to start workflows.
+/// The conditions under which a policy may start workflows.
 #[derive(Debug, Clone, Copy)]
-pub struct Restraints<'a> {
-    /// What they are for.
+pub struct PolicyConditions<'a> {
+    /// Key that identifies what the workflows are started for.
     pub subject: &'a str,
-    /// Seconds since the last ones for it.
+    /// Minimum time since the policy last fired for this subject, in seconds.
     pub interval: f64,
-    /// An instance that is started.
+    /// A node instance that must be in state `started`.
     pub started: Option<&'a str>,
-    /// Seconds in which no execution of the deployment has ended.
-    pub calm: f64,
+    /// Minimum time since an execution of the deployment last ended, in seconds.
+    pub quiet_period: f64,
 }
 
 impl Store {
-    /// A text that no other tenant has, also none that had or will have its name.
+    /// Returns a string that identifies a tenant uniquely, even among past and future tenants with the same name.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
-    pub async fn tenant_mark(&self, tenant: &str) -> Result<String, StoreError> {
+    /// [`StoreError::NotFound`] if the tenant does not exist.
+    pub async fn tenant_unique_key(&self, tenant: &str) -> Result<String, StoreError> {
         let row = self
             .client()
             .await?
-            .query_opt(&format!("SELECT {MARK} FROM tenants t WHERE name = $1"), &[&tenant])
+            .query_opt(
+                &format!("SELECT {TENANT_KEY} FROM tenants t WHERE name = $1"),
+                &[&tenant],
+            )
             .await;
         Ok(row
-            .map_err(StoreError::reading)?
-            .ok_or_else(|| StoreError::unknown("Tenant", tenant))?
+            .map_err(StoreError::from_read)?
+            .ok_or_else(|| StoreError::not_found("Tenant", tenant))?
             .get(0))
     }
 
-    /// The one instance of this id in a deployment of this id, in any tenant.
+    /// Finds the instance that a metric point refers to, in the tenant of the agent whose account is `sender`.
+    ///
+    /// Without a sender, it finds the instance only if no agent of another tenant could have sent the point.
     ///
     /// # Errors
-    /// When the database cannot be read.
-    pub async fn measured_find(&self, deployment: &str, instance: &str) -> Result<Option<Measured>, StoreError> {
+    /// Fails if the database cannot be read.
+    pub async fn metric_source_find(
+        &self,
+        sender: Option<&str>,
+        deployment: &str,
+        instance: &str,
+    ) -> Result<Option<MetricSource>, StoreError> {
         let sql = format!(
-            "SELECT {MARK}, d.row_id, i.node_id FROM tenants t JOIN node_instances i ON i.tenant_name = t.name
-            JOIN deployments d ON d.row_id = i.deployment_row_id WHERE d.id = $1 AND i.id = $2"
+            "SELECT {TENANT_KEY}, d.row_id, i.node_id FROM tenants t JOIN node_instances i ON i.tenant_name = t.name
+            JOIN deployments d ON d.row_id = i.deployment_row_id WHERE d.id = $1 AND i.id = $2
+            AND COALESCE(t.name = (SELECT tenant_name FROM agents WHERE queue = $3), $3 IS NULL AND NOT EXISTS (
+                SELECT FROM deployments same JOIN agents a ON a.tenant_name = same.tenant_name
+                JOIN node_instances host ON host.tenant_name = a.tenant_name AND host.id = a.node_instance_id
+                WHERE same.id = $1 AND same.tenant_name <> t.name AND host.deployment_row_id = same.row_id))"
         );
         let rows = self
             .client()
             .await?
-            .query(&sql, &[&deployment, &instance])
+            .query(&sql, &[&deployment, &instance, &sender])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         let [row] = rows.as_slice() else { return Ok(None) };
-        Ok(Some(Measured {
-            tenant_mark: row.get(0),
+        Ok(Some(MetricSource {
+            tenant_key: row.get(0),
             deployment: row.get(1),
             node: row.get(2),
         }))
     }
 
-    /// The rows of deployments with policies, each with a number that changes with those.
+    /// Returns the row IDs of the deployments that have policies, each with a hash that changes when the policies
+    /// change.
     ///
     /// # Errors
-    /// When the database cannot be read.
-    pub async fn watched_list(&self) -> Result<Vec<(i64, i64)>, StoreError> {
+    /// Fails if the database cannot be read.
+    pub async fn policy_deployments_list(&self) -> Result<Vec<(i64, i64)>, StoreError> {
         let sql = "SELECT row_id, jsonb_hash_extended(jsonb_build_array(groups, inputs, tenant_name, id, created_by), blueprint_row_id)
             FROM deployments WHERE groups @? '$.*.policies.*'";
         let rows = self
@@ -104,15 +117,15 @@ impl Store {
             .await?
             .query(sql, &[])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
     }
 
-    /// One of them, unless it is gone.
+    /// Returns a deployment with policies, or `None` if it no longer exists.
     ///
     /// # Errors
-    /// When the database cannot be read.
-    pub async fn watched_get(&self, row: i64) -> Result<Option<Watched>, StoreError> {
+    /// Fails if the database cannot be read.
+    pub async fn policy_deployment_get(&self, row: i64) -> Result<Option<PolicyDeployment>, StoreError> {
         let sql = "SELECT d.tenant_name, d.id, u.id, u.username, d.create_execution_id, 'blueprints/' || b.tenant_name || '/' || b.id,
                 jsonb_build_object('groups', d.groups, 'inputs', d.inputs, 'policy_types', b.plan -> 'policy_types',
                     'policy_triggers', b.plan -> 'policy_triggers')
@@ -122,8 +135,8 @@ impl Store {
             .await?
             .query_opt(sql, &[&row])
             .await
-            .map_err(StoreError::reading)?;
-        Ok(found.map(|row| Watched {
+            .map_err(StoreError::from_read)?;
+        Ok(found.map(|row| PolicyDeployment {
             tenant: row.get(0),
             id: row.get(1),
             creator: (row.get(2), row.get(3)),
@@ -133,11 +146,12 @@ impl Store {
         }))
     }
 
-    /// The instances of these deployments, by their ids. Those whose agent works for another cluster are left out.
+    /// Returns the instances of the given deployments, keyed by instance ID. Instances whose agent is connected to
+    /// another cluster are omitted.
     ///
     /// # Errors
-    /// When the database cannot be read.
-    pub async fn watched_instances(&self, rows: &[i64]) -> Result<Vec<(i64, Value)>, StoreError> {
+    /// Fails if the database cannot be read.
+    pub async fn policy_deployment_instances(&self, rows: &[i64]) -> Result<Vec<(i64, Value)>, StoreError> {
         let sql = "SELECT r, coalesce((SELECT json_object_agg(i.id, json_build_object('node', i.node_id, 'host', coalesce(i.host_id, i.id),
                     'is_started', i.state = 'started', 'has_agent', coalesce(a.state = 'started' AND a.life IS NOT NULL, false)))
                 FROM node_instances i LEFT JOIN agents a ON a.tenant_name = i.tenant_name AND a.node_instance_id = i.host_id
@@ -148,17 +162,18 @@ impl Store {
             .await?
             .query(sql, &[&rows])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
     }
 
-    /// Stores executions of one deployment with their first events, if the restraints hold; whether they do.
+    /// Stores executions of one deployment with their first events, if `conditions` are met. Returns whether they were
+    /// met.
     ///
     /// # Errors
-    /// As [`Self::execution_create`]. The interval does not begin then.
+    /// Fails like [`Self::execution_create`]. The failed attempt does not start a new interval.
     pub async fn policy_fire(
         &self,
-        restraints: Restraints<'_>,
+        conditions: PolicyConditions<'_>,
         executions: &[NewExecution],
         events: &[EventRecord],
     ) -> Result<bool, StoreError> {
@@ -166,7 +181,7 @@ impl Store {
             return Ok(false);
         };
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         let row = lock_deployment(&transaction, &first.tenant, &first.deployment).await?;
         let sql = "INSERT INTO policy_firings AS f (deployment_row_id, subject) SELECT $1, $2
             WHERE ($4::text IS NULL OR EXISTS (SELECT FROM node_instances WHERE deployment_row_id = $1 AND id = $4 AND state = 'started'))
@@ -174,16 +189,16 @@ impl Store {
                 AND NOT EXISTS (SELECT FROM executions WHERE deployment_row_id = $1 AND (extract(epoch FROM now() - ended_at) < $5::float8
                     OR workflow_id = 'uninstall' AND status IN ('pending', 'started')))
             ON CONFLICT (deployment_row_id, subject) DO UPDATE SET fired_at = now() WHERE extract(epoch FROM now() - f.fired_at) >= $3::float8";
-        let Restraints {
+        let PolicyConditions {
             subject,
             interval,
             started,
-            calm,
-        } = restraints;
+            quiet_period,
+        } = conditions;
         if transaction
-            .execute(sql, &[&row, &subject, &interval, &started, &calm])
+            .execute(sql, &[&row, &subject, &interval, &started, &quiet_period])
             .await
-            .map_err(StoreError::writing)?
+            .map_err(StoreError::from_write)?
             == 0
         {
             return Ok(false);
@@ -192,7 +207,7 @@ impl Store {
             insert_execution(&transaction, execution).await?;
         }
         insert_events(&transaction, events).await?;
-        transaction.commit().await.map_err(StoreError::writing)?;
+        transaction.commit().await.map_err(StoreError::from_write)?;
         Ok(true)
     }
 }

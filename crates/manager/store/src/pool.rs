@@ -1,4 +1,4 @@
-//! Connections.
+//! The connection pool, schema migrations and retries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,57 +11,56 @@ use tokio::time::Instant;
 use tokio_postgres::{Config, NoTls};
 
 use crate::connection::{self, Connection};
-use crate::list::Totals;
-use crate::{Door, StoreError, Together};
+use crate::list::TotalsCache;
+use crate::{Coalescer, RequestPreconditions, StoreError};
 
 mod embedded {
     refinery::embed_migrations!("migrations");
 }
 
-/// Serialises migrations of managers that start together. Any number that nobody else uses.
+/// Advisory lock key that serializes the migrations of managers that start concurrently. The value is arbitrary but
+/// must not be used for any other lock.
 const MIGRATION_LOCK: i64 = 0x434f_4e43_4c41_5645;
 /// See [`Store::revision`].
 pub(crate) const REVISION: &str = "hashtextextended(pg_current_snapshot()::text, 0)";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Where the database is.
+/// Database connection settings.
 #[derive(Debug, Clone)]
 pub struct StoreOptions {
     /// Address of this node's proxy.
     pub host: String,
-    /// Its port.
+    /// Port of the proxy.
     pub port: u16,
-    /// Role.
+    /// PostgreSQL role.
     pub user: String,
-    /// Its password.
     pub password: String,
-    /// Database.
     pub database: String,
-    /// Most connections at once.
+    /// Maximum number of connections in the pool.
     pub connections: usize,
-    /// How long a caller waits for a connection while there is no primary.
-    pub patience: Duration,
-    /// While true, nobody gets a connection: the primary is about to be another, as planned, and what would be begun now
-    /// would be cut off.
-    pub hold: watch::Receiver<bool>,
+    /// Timeout for getting a connection while there is no primary.
+    pub timeout: Duration,
+    /// While this is true, no connections are handed out. It is set before a planned switchover, which would interrupt
+    /// any newly started work.
+    pub pause: watch::Receiver<bool>,
 }
 
-/// A handle on the record. Cheap to clone.
+/// A handle to the database. It is cheap to clone.
 #[derive(Clone)]
 pub struct Store {
     pool: Pool,
     config: Arc<Config>,
-    patience: Duration,
-    hold: watch::Receiver<bool>,
-    pub(crate) totals: Arc<Totals>,
-    pub(crate) doors: Arc<Together<Door>>,
+    timeout: Duration,
+    pause: watch::Receiver<bool>,
+    pub(crate) totals: Arc<TotalsCache>,
+    pub(crate) preconditions: Arc<Coalescer<RequestPreconditions>>,
 }
 
 impl Store {
-    /// A store that connects when it is first used.
+    /// Creates a store that connects on first use.
     ///
     /// # Errors
-    /// When the options are contradictory.
+    /// Fails if the options are inconsistent.
     pub fn open(options: &StoreOptions) -> Result<Self, StoreError> {
         let mut config = Config::new();
         config
@@ -74,101 +73,103 @@ impl Store {
             .connect_timeout(CONNECT_TIMEOUT)
             .keepalives_idle(Duration::from_secs(5));
         let pool = Pool::builder(Manager::new(config.clone(), NoTls))
-            // The one that was used last has the plans.
+            // LIFO order reuses the most recent connection, which has cached plans.
             .queue_mode(QueueMode::Lifo)
-            .post_create(connection::set_up())
-            .pre_recycle(connection::check())
+            .post_create(connection::post_create_hook())
+            .pre_recycle(connection::pre_recycle_hook())
             .max_size(options.connections)
             .runtime(Runtime::Tokio1)
-            .wait_timeout(Some(options.patience))
+            .wait_timeout(Some(options.timeout))
             .create_timeout(Some(CONNECT_TIMEOUT))
             .build()
             .map_err(|error| StoreError::Internal(error.to_string()))?;
         Ok(Self {
             pool,
             config: config.into(),
-            patience: options.patience,
-            hold: options.hold.clone(),
+            timeout: options.timeout,
+            pause: options.pause.clone(),
             totals: Arc::default(),
-            doors: Arc::new(Together::new(options.patience)),
+            preconditions: Arc::new(Coalescer::new(options.timeout)),
         })
     }
 
-    /// A connection; waits through a failover until the patience is over.
+    /// Returns a pooled connection. During a failover, it retries with backoff until the store's timeout expires.
     pub(crate) async fn client(&self) -> Result<Connection, StoreError> {
-        let end = Instant::now() + self.patience;
+        let deadline = Instant::now() + self.timeout;
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
         loop {
-            let mut hold = self.hold.clone();
-            // A closed channel holds nobody: its owner has ended, and this process with it.
-            if let Err(_elapsed) = tokio::time::timeout_at(end, hold.wait_for(|hold| !hold)).await {
+            let mut pause = self.pause.clone();
+            // A closed channel does not pause callers: its sender has stopped, so this process is shutting down.
+            if let Err(_elapsed) = tokio::time::timeout_at(deadline, pause.wait_for(|pause| !pause)).await {
                 return Err(StoreError::Unavailable(
                     "a failover or switchover is in progress".into(),
                 ));
             }
-            let error = match tokio::time::timeout_at(end, self.pool.get()).await {
-                // The hold began while it was logging in, and this process may have been called quiet since.
-                Ok(Ok(_)) if *hold.borrow() && hold.has_changed().is_ok() => continue,
+            let error = match tokio::time::timeout_at(deadline, self.pool.get()).await {
+                // The pause began while the connection was being opened, and this process may have been reported as
+                // idle since.
+                Ok(Ok(_)) if *pause.borrow() && pause.has_changed().is_ok() => continue,
                 Ok(Ok(client)) => return Ok(Connection(client)),
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => return Err(StoreError::Unavailable("timed out connecting".into())),
             };
-            if Instant::now() >= end {
+            if Instant::now() >= deadline {
                 return Err(StoreError::Unavailable(error));
             }
             tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 
-    /// How long a caller waits while there is no primary.
-    pub fn patience(&self) -> Duration {
-        self.patience
+    /// Returns the timeout for getting a connection while there is no primary.
+    pub fn timeout(&self) -> Duration {
+        self.timeout
     }
 
-    /// Whether nobody in this process has a connection at the moment.
-    pub fn is_quiet(&self) -> bool {
+    /// Returns whether no pooled connection is currently in use.
+    pub fn is_idle(&self) -> bool {
         let status = self.pool.status();
         status.size == status.available
     }
 
-    /// Whether the database answers now, without patience.
+    /// Returns whether the database responds right now. It does not retry.
     pub async fn is_ready(&self) -> bool {
-        let look = async {
+        let check = async {
             let client = self.pool.get().await.ok()?;
-            // In one round trip: it is asked all the time.
+            // This check runs frequently, so it uses a single round trip.
             client.batch_execute("SELECT 1").await.ok()
         };
-        matches!(tokio::time::timeout(Duration::from_secs(1), look).await, Ok(Some(())))
+        matches!(tokio::time::timeout(Duration::from_secs(1), check).await, Ok(Some(())))
     }
 
-    /// A number that is another one after each commit that has changed anything.
+    /// Returns a number that changes after every commit that modified data.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn revision(&self) -> Result<i64, StoreError> {
         let client = self.client().await?;
         let row = client
             .query_one(&format!("SELECT {REVISION}"), &[])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         Ok(row.get(0))
     }
 
-    /// Brings the schema to this program's version. Managers that start together take turns.
+    /// Migrates the schema to this program's version. An advisory lock serializes managers that start concurrently.
     ///
     /// # Errors
-    /// [`StoreError::Unavailable`] while there is no primary; [`StoreError::Illegal`] when the schema is a newer program's.
+    /// [`StoreError::Unavailable`] while there is no primary; [`StoreError::Illegal`] if a newer version of the program
+    /// has migrated the schema.
     pub async fn migrate(&self) -> Result<(), StoreError> {
         let mut client = self.client().await?;
         client
             .execute("SELECT pg_advisory_lock($1)", &[&MIGRATION_LOCK])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         let outcome = embedded::migrations::runner().run_async(&mut **client.0).await;
         client
             .execute("SELECT pg_advisory_unlock($1)", &[&MIGRATION_LOCK])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         outcome.map(drop).map_err(|error| match error.kind() {
             refinery::error::Kind::MissingVersion(unknown) if unknown.applied_on().is_some() => {
                 StoreError::Illegal(format!(
@@ -179,27 +180,8 @@ impl Store {
         })
     }
 
-    /// A connection of its own, outside the pool, for LISTEN.
+    /// Returns the settings for opening a dedicated connection outside the pool, for `LISTEN`.
     pub(crate) fn config(&self) -> &Config {
         &self.config
-    }
-}
-
-/// Repeats what the database could not answer, for as long as it takes. A repetition must change nothing.
-///
-/// # Errors
-/// All but those of a database that is away.
-pub async fn patiently<T, F, Fut>(look: F) -> Result<T, StoreError>
-where
-    F: Fn() -> Fut,
-    Fut: Future<Output = Result<T, StoreError>>,
-{
-    let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
-    loop {
-        match look().await {
-            Err(StoreError::Unavailable(_) | StoreError::UnknownOutcome) => {}
-            other => return other,
-        }
-        tokio::time::sleep(backoff.next_delay()).await;
     }
 }

@@ -1,24 +1,24 @@
-//! What executions wait for.
+//! Reports what an execution is waiting for.
 
 use conclave_types::ExecutionId;
 use serde_json::Value;
 
 use crate::{Store, StoreError};
 
-/// Of each kind that many are named.
-const SHOWN: i64 = 10;
+/// Maximum number of operations that are listed.
+const MAX_LISTED_OPERATIONS: i64 = 10;
 
 impl Store {
-    /// What an execution waits for: a list of `{what, id, since, until}`, empty for one that has ended. `until` is a time before which it does not
-    /// go on.
+    /// Returns what an execution is waiting for, as a list of `{what, id, since, until}`. The list is empty if the
+    /// execution has ended. `until` is the earliest time at which it can continue.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn execution_waits_for(&self, id: ExecutionId) -> Result<Value, StoreError> {
         let client = self.client().await?;
         let sql = "WITH e AS (SELECT * FROM executions WHERE id = $1),
             found AS (
-                SELECT 0 AS place, 'its time' AS what, NULL::uuid AS id, e.created_at AS since, e.scheduled_for AS until
+                SELECT 0 AS place, 'its scheduled time' AS what, NULL::uuid AS id, e.created_at AS since, e.scheduled_for AS until
                 FROM e WHERE status = 'scheduled'
                 UNION ALL
                 SELECT 1, 'execution ' || a.id || ' (' || a.workflow_id || ') of the same deployment', a.id, a.created_at, NULL
@@ -27,7 +27,7 @@ impl Store {
                 WHERE e.status = 'queued' AND NOT e.is_forced
                 UNION ALL
                 SELECT 2, CASE g.concurrency WHEN 0 THEN 'its group, which is paused'
-                    ELSE 'its turn in its group, of which ' || g.concurrency || ' run at once' END, g.id, g.created_at, NULL
+                    ELSE 'a free slot in its group (concurrency ' || g.concurrency || ')' END, g.id, g.created_at, NULL
                 FROM e JOIN execution_groups g ON g.id = e.execution_group_id WHERE e.status = 'queued'
                 UNION ALL
                 SELECT 3, 'a manager', NULL, e.created_at, NULL FROM e WHERE status = 'pending'
@@ -41,7 +41,7 @@ impl Store {
                 ORDER BY o.state DESC, o.position LIMIT $2))
             SELECT coalesce(jsonb_agg(jsonb_build_object('what', what, 'id', id, 'since', api_time(since),
                 'until', CASE WHEN until > now() THEN api_time(until) END) ORDER BY place, since), '[]') FROM found";
-        let row = client.query_one(sql, &[&id.0, &SHOWN]).await;
-        Ok(row.map_err(StoreError::reading)?.get(0))
+        let row = client.query_one(sql, &[&id.0, &MAX_LISTED_OPERATIONS]).await;
+        Ok(row.map_err(StoreError::from_read)?.get(0))
     }
 }

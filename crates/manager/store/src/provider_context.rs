@@ -1,31 +1,31 @@
-//! What the cloud is like that the cluster stands in, as its administrators have written it for plugins.
+//! The provider context: a description of the cloud that the cluster runs in, which administrators supply for plugins.
 
 use serde_json::Value;
 
 use crate::{Store, StoreError};
 
 impl Store {
-    /// Its name and what is said of it, once somebody has.
+    /// Returns the name and content of the provider context, if one is stored.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn provider_context_get(&self) -> Result<Option<(String, Value)>, StoreError> {
         let client = self.client().await?;
         let row = client
             .query_opt("SELECT name, context FROM provider_context", &[])
             .await;
-        Ok(row.map_err(StoreError::reading)?.map(|row| (row.get(0), row.get(1))))
+        Ok(row.map_err(StoreError::from_read)?.map(|row| (row.get(0), row.get(1))))
     }
 
-    /// Stores it. `false` when there is another one, and `replace` is not wanted.
+    /// Stores the provider context. Returns `false` if a different one exists and `replace` is false.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn provider_context_put(&self, name: &str, context: &Value, replace: bool) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "INSERT INTO provider_context AS p (name, context) VALUES ($1, $2)
             ON CONFLICT (singleton) DO UPDATE SET name = $1, context = $2 WHERE $3 OR (p.name, p.context) = ($1, $2)";
         let stored = client.execute(sql, &[&name, &context, &replace]).await;
-        Ok(stored.map_err(StoreError::writing)? == 1)
+        Ok(stored.map_err(StoreError::from_write)? == 1)
     }
 }

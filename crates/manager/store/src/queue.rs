@@ -1,13 +1,15 @@
-//! Executions that wait: for a time, for another one of their deployment, or for their turn in a group.
+//! Starts executions that are waiting for their scheduled time, for another execution of their deployment, or for a
+//! free slot in their group.
 
 use uuid::Uuid;
 
 use crate::connection::Transaction;
-use crate::executions::CHANNEL;
+use crate::executions::EXECUTIONS_CHANNEL;
 use crate::{Store, StoreError};
 
-/// Whose turn it is: the first of each deployment without an active one, and as many of a group as it lets run at once.
-const NEXT: &str = "WITH room AS (
+/// Selects the executions that may start: the first of each deployment that has no active execution, up to each group's
+/// concurrency limit.
+const SELECT_STARTABLE: &str = "WITH room AS (
         SELECT g.id, g.concurrency - count(a.id) AS places FROM execution_groups g
         LEFT JOIN executions a ON a.execution_group_id = g.id
             AND a.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')
@@ -28,55 +30,61 @@ const NEXT: &str = "WITH room AS (
     WHERE placed.execution_group_id IS NULL OR placed.place <= room.places";
 
 impl Store {
-    /// Makes pending what has waited long enough, and wakes the managers. Those that do it at the same time do it once.
+    /// Changes executions that may now start to `pending`, and wakes the managers. If several managers call this
+    /// concurrently, each execution is promoted only once.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn executions_promote(&self) -> Result<(), StoreError> {
         let mut client = self.client().await?;
         let waiting = "SELECT EXISTS (SELECT 1 FROM executions WHERE status = 'queued' OR (status = 'scheduled' AND scheduled_for <= now()))";
-        let is_any: bool = client
+        let has_waiting: bool = client
             .query_one(waiting, &[])
             .await
-            .map_err(StoreError::reading)?
+            .map_err(StoreError::from_read)?
             .get(0);
-        if !is_any {
+        if !has_waiting {
             return Ok(());
         }
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         promote(&transaction).await?;
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 }
 
 pub(crate) async fn promote(transaction: &Transaction<'_>) -> Result<(), StoreError> {
-    // Whoever lets a part of a group begin holds the group: nobody counts the same place twice.
+    // A group must be locked before its executions are started, so that two transactions cannot use the same free slot.
     let groups = "SELECT id FROM execution_groups g WHERE g.concurrency > 0
             AND EXISTS (SELECT FROM executions e WHERE e.execution_group_id = g.id AND e.status = 'queued')
         FOR UPDATE SKIP LOCKED";
-    let groups = transaction.query(groups, &[]).await.map_err(StoreError::reading)?;
+    let groups = transaction.query(groups, &[]).await.map_err(StoreError::from_read)?;
     let groups: Vec<Uuid> = groups.iter().map(|row| row.get(0)).collect();
-    let next = transaction.query(NEXT, &[&groups]).await.map_err(StoreError::reading)?;
+    let next = transaction
+        .query(SELECT_STARTABLE, &[&groups])
+        .await
+        .map_err(StoreError::from_read)?;
     if next.is_empty() {
         return Ok(());
     }
     let ids: Vec<Uuid> = next.iter().map(|row| row.get(0)).collect();
     let deployments: Vec<i64> = next.iter().map(|row| row.get(1)).collect();
-    // Whoever creates an execution holds the deployment's row: "no other is active" holds until the commit.
+    // Creating an execution also locks the deployment's row, so no other execution can become active before the commit.
     let lock = "SELECT row_id FROM deployments WHERE row_id = ANY($1) FOR UPDATE SKIP LOCKED";
     let locked = transaction.query(lock, &[&deployments]).await;
     let locked: Vec<i64> = locked
-        .map_err(StoreError::reading)?
+        .map_err(StoreError::from_read)?
         .iter()
         .map(|row| row.get(0))
         .collect();
-    let begin = "WITH promoted AS (
+    let promote_sql = "WITH promoted AS (
             UPDATE executions e SET status = 'pending'
             WHERE e.id = ANY($1) AND e.deployment_row_id = ANY($2) AND e.status IN ('queued', 'scheduled')
                 AND (e.is_forced OR NOT EXISTS (SELECT FROM executions a WHERE a.deployment_row_id = e.deployment_row_id
                     AND a.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')))
             RETURNING e.id)
         SELECT pg_notify($3, id::text) FROM promoted";
-    let begun = transaction.execute(begin, &[&ids, &locked, &CHANNEL]).await;
-    begun.map(drop).map_err(StoreError::writing)
+    let promoted = transaction
+        .execute(promote_sql, &[&ids, &locked, &EXECUTIONS_CHANNEL])
+        .await;
+    promoted.map(drop).map_err(StoreError::from_write)
 }

@@ -1,9 +1,9 @@
--- Makes the record's rows of `imported`: objects as Cloudify's API shows them, and rows of the tables by which Cloudify joins them.
+-- Fills the manager's tables from `imported`, which has objects in the format of Cloudify's API and rows of Cloudify's join tables.
 
 SET LOCAL timezone = 'UTC';
 SET LOCAL enable_seqscan = on;
 
--- What changed while the snapshot was made is in it again.
+-- An object that changed while the snapshot was created appears more than once.
 DELETE FROM imported WHERE number IN (SELECT number FROM (
     SELECT number, row_number() OVER (PARTITION BY kind, CASE WHEN kind <> 'tenants' THEN tenant END, o ->> 'deployment_id', key ORDER BY number DESC) AS age
     FROM imported, coalesce(o ->> '_storage_id', o ->> 'id', o ->> 'name', CASE kind WHEN 'users' THEN o ->> 'username' END) key
@@ -11,8 +11,8 @@ DELETE FROM imported WHERE number IN (SELECT number FROM (
 CREATE INDEX ON imported (kind, (o ->> 'of'));
 ANALYZE imported;
 
--- A row of `target` for each object `i.o` of some kinds: fields become the columns of their names, and `fields` (names and expressions) replace them.
--- What is missing has its column's default. The user is found by name, and so is the deployment `d`.
+-- Inserts a row into `target` for each object `i.o` of the given kinds. Fields fill the columns of the same name, and `fields` (names and expressions) overrides them.
+-- A missing field gets its column's default. The user and the deployment `d` are looked up by name.
 CREATE OR REPLACE FUNCTION pg_temp.take(target regclass, kinds text[], fields text, more text DEFAULT '') RETURNS void LANGUAGE plpgsql AS $body$
 DECLARE
     names text;
@@ -40,7 +40,7 @@ CREATE OR REPLACE FUNCTION pg_temp.labels(i imported) RETURNS jsonb LANGUAGE sql
 CREATE OR REPLACE FUNCTION pg_temp.blueprint(tenant text, wanted text) RETURNS bigint LANGUAGE sql AS $$
     SELECT row_id FROM blueprints WHERE id = wanted AND (tenant_name = tenant OR visibility = 'global') ORDER BY tenant_name <> tenant LIMIT 1$$;
 
--- Who is who. Roles that this manager does not have give no rights.
+-- Users and tenants. A role that this manager does not define grants no permissions.
 INSERT INTO tenants (name) SELECT o ->> 'name' FROM imported WHERE kind = 'tenants' UNION SELECT 'default_tenant';
 INSERT INTO imported (kind, o)
     SELECT 'users_tenants', jsonb_build_object('username', o -> 'username', 'tenant_name', key, 'role', value)
@@ -54,7 +54,7 @@ SELECT pg_temp.take('users', '{users}', $$'role', CASE WHEN i.o ->> 'role' = 'sy
 SELECT pg_temp.take('user_groups', '{user_groups}', $$'role', CASE WHEN i.o ->> 'role' = 'sys_admin' THEN 'sys_admin' END, 'ldap_dn', nullif(i.o ->> 'ldap_dn', '')$$);
 UPDATE users SET role = 'sys_admin' FROM imported WHERE kind = 'users_roles' AND o ->> 'username' = username AND o ->> 'role' = 'sys_admin';
 UPDATE user_groups SET role = 'sys_admin' FROM imported WHERE kind = 'groups_roles' AND o ->> 'group' = name AND o ->> 'role' = 'sys_admin';
--- Before 4.2 there were no roles in tenants.
+-- Cloudify before 4.2 has no tenant roles.
 DELETE FROM imported WHERE kind IN ('users_tenants', 'groups_tenants')
     AND coalesce(o ->> 'role', o ->> 'role_id', 'user') NOT IN ('manager', 'user', 'operations', 'viewer');
 INSERT INTO tenant_users (tenant_name, user_id, role) SELECT tenant, id, coalesce(o ->> 'role', 'user')
@@ -65,7 +65,7 @@ INSERT INTO tenant_groups (tenant_name, group_id, role) SELECT tenant, id, coale
 INSERT INTO user_group_members (user_id, group_id) SELECT DISTINCT u.id, g.id
     FROM imported JOIN users u ON username = o ->> 'username' JOIN user_groups g ON name = o ->> 'group' WHERE kind = 'users_groups';
 
--- What deployments are made of.
+-- The resources from which deployments are created.
 SELECT pg_temp.take('sites', '{sites}', $$'latitude', coalesce(i.o ->> 'latitude', nullif(split_part(i.o ->> 'location', ',', 1), '')),
     'longitude', coalesce(i.o ->> 'longitude', nullif(split_part(i.o ->> 'location', ',', 2), ''))$$);
 UPDATE imported SET o = o || (o -> 'package') WHERE kind = 'plugins';
@@ -88,7 +88,7 @@ UPDATE imported i SET o = o || jsonb_build_object('position', position - 1, 'ind
         FROM imported WHERE kind IN ('nodes', 'node_instances')) p WHERE p.number = i.number;
 SELECT pg_temp.take('nodes', '{nodes}', $$'plugins', pg_temp.given(i.o -> 'plugins', '[]'), 'plugins_to_install', pg_temp.given(i.o -> 'plugins_to_install', '[]'),
     'relationships', pg_temp.given(i.o -> 'relationships', '[]'), 'properties', pg_temp.given(i.o -> 'properties', '{}'), 'operations', pg_temp.given(i.o -> 'operations', '{}')$$);
--- Of an agent stays how its host is reached; the rest is about the former manager.
+-- Only an agent's host connection settings are kept. Its other fields describe the old manager.
 UPDATE imported SET o = jsonb_set(o, '{runtime_properties,cloudify_agent}', (SELECT coalesce(jsonb_object_agg(key, value), '{}') || '{"is_imported": true}'
         FROM jsonb_each(o #> '{runtime_properties,cloudify_agent}') WHERE key IN ('user', 'key', 'password', 'port', 'ip', 'install_method', 'env', 'windows')))
     WHERE kind = 'node_instances' AND jsonb_typeof(o #> '{runtime_properties,cloudify_agent}') = 'object';
@@ -102,7 +102,7 @@ INSERT INTO imported (kind, o)
 SELECT pg_temp.take('deployment_group_members', '{deployment_groups_deployments}', $$'group_row_id', g.row_id$$,
     $$JOIN deployment_groups g ON g.tenant_name = d.tenant_name AND g.id = i.o ->> 'group'$$);
 
--- What has run. Nothing begins by itself: the former manager may still be at work.
+-- Execution history. Nothing starts automatically, because the old manager may still be running.
 SELECT pg_temp.take('execution_schedules', '{execution_schedules}', $$'enabled', false, 'next_occurrence', NULL,
     'parameters', pg_temp.given(i.o -> 'parameters', '{}'), 'execution_arguments', pg_temp.given(i.o -> 'execution_arguments', '{}')$$);
 SELECT pg_temp.take('execution_groups', '{execution_groups}', $$'deployment_group_row_id', g.row_id$$,

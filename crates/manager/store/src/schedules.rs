@@ -1,4 +1,4 @@
-//! Schedules of deployments. Their occurrences are executions, each unique.
+//! Execution schedules of deployments. Each occurrence creates at most one execution.
 
 use conclave_types::{ExecutionId, ExecutionStatus};
 use jiff::Timestamp;
@@ -7,84 +7,82 @@ use tokio_postgres::Row;
 
 use crate::connection::Transaction;
 use crate::deployments::lock_deployment;
-use crate::evaluation::Reader;
+use crate::evaluation::TenantUser;
 use crate::executions::{insert_execution, status};
 use crate::{NewExecution, Store, StoreError};
 
-/// Schedules that are looked at together.
-const TOGETHER: i64 = 100;
+/// Maximum number of due schedules that are fetched per query.
+const DUE_BATCH_SIZE: i64 = 100;
 
-/// What a schedule starts, and when.
+/// The definition of a schedule: which workflow it starts, and when.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ScheduleTerms {
+pub struct ScheduleSpec {
     /// A workflow of the deployment.
     pub workflow: String,
-    /// Its parameters, as given.
+    /// Workflow parameters, as the user gave them.
     pub parameters: Value,
-    /// How its executions run: `allow_custom_parameters`, `force`, `is_dry_run`, `wait_after_fail`.
+    /// Execution options: `allow_custom_parameters`, `force`, `is_dry_run`, `wait_after_fail`.
     pub arguments: Value,
-    /// Not before.
+    /// Earliest time of an occurrence.
     pub since: Timestamp,
-    /// Not after.
+    /// Latest time of an occurrence.
     pub until: Option<Timestamp>,
-    /// How it repeats.
+    /// The recurrence rule.
     pub rule: Value,
-    /// Minutes that an occurrence may be late.
+    /// Maximum delay of an occurrence, in minutes.
     pub slip: i32,
-    /// Whether it is disabled by the first execution that fails.
+    /// Whether the first failed execution disables the schedule.
     pub stop_on_fail: bool,
-    /// Whether it starts anything.
     pub enabled: bool,
-    /// The next occurrence.
+    /// Time of the next occurrence.
     pub next: Option<Timestamp>,
 }
 
-/// A schedule as it was when it was read.
+/// A schedule as it was read, with its version for optimistic locking.
 #[derive(Debug, Clone, PartialEq)]
 pub struct StoredSchedule {
     row_id: i64,
     version: i32,
-    /// Its id in the deployment.
+    /// Schedule ID, unique within the deployment.
     pub id: String,
-    /// The deployment's id.
+    /// Deployment ID.
     pub deployment: String,
-    /// Who made it, in the deployment's tenant.
-    pub owner: Reader,
-    /// The owner's row.
+    /// The schedule's creator and the deployment's tenant.
+    pub owner: TenantUser,
+    /// Row ID of the owner.
     pub creator: i32,
-    /// What it starts, and when.
-    pub terms: ScheduleTerms,
-    /// How its last execution is, if it has begun any.
+    pub spec: ScheduleSpec,
+    /// Status of the schedule's latest execution, if it has started any.
     pub latest: Option<ExecutionStatus>,
 }
 
-/// What becomes of an occurrence.
+/// The outcome of a due occurrence.
 #[derive(Debug, Clone, Copy)]
 pub enum Occurrence<'e> {
-    /// This execution is it.
-    Begins(Timestamp, &'e NewExecution),
-    /// There is none, and why.
+    /// The occurrence at this time starts this execution.
+    Started(Timestamp, &'e NewExecution),
+    /// The occurrence is skipped for the given reason.
     Missed(&'e str),
 }
 
-const STORED: &str = "SELECT s.row_id, s.version, s.id, d.id, d.tenant_name, u.username, s.created_by, s.workflow_id, s.parameters,
+const SELECT_SCHEDULES: &str = "SELECT s.row_id, s.version, s.id, d.id, d.tenant_name, u.username, s.created_by, s.workflow_id, s.parameters,
         s.execution_arguments, s.since, s.until, s.rule, s.slip, s.stop_on_fail, s.enabled, s.next_occurrence,
         (SELECT e.status FROM executions e WHERE e.schedule_row_id = s.row_id ORDER BY e.occurrence DESC LIMIT 1), now()
     FROM execution_schedules s JOIN deployments d ON d.row_id = s.deployment_row_id JOIN users u ON u.id = s.created_by";
 
-fn stored(row: &Row) -> Result<StoredSchedule, StoreError> {
+fn schedule_from_row(row: &Row) -> Result<StoredSchedule, StoreError> {
     let latest: Option<&str> = row.get(17);
     Ok(StoredSchedule {
         row_id: row.get(0),
         version: row.get(1),
         id: row.get(2),
         deployment: row.get(3),
-        owner: Reader {
+        owner: TenantUser {
             tenant: row.get(4),
             user: row.get(5),
         },
         creator: row.get(6),
-        terms: ScheduleTerms {
+        spec: ScheduleSpec {
             workflow: row.get(7),
             parameters: row.get(8),
             arguments: row.get(9),
@@ -104,44 +102,48 @@ impl Store {
     /// Stores a new schedule.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] for the deployment, [`StoreError::Conflict`] when it has a schedule of this id.
+    /// [`StoreError::NotFound`] if the deployment does not exist; [`StoreError::Conflict`] if it already has a schedule
+    /// with this ID.
     pub async fn schedule_create(
         &self,
         tenant: &str,
         deployment: &str,
         creator: i32,
         id: &str,
-        terms: &ScheduleTerms,
+        spec: &ScheduleSpec,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         let row = lock_deployment(&transaction, tenant, deployment).await?;
-        let inserted = insert_schedule(&transaction, row, creator, id, terms).await;
+        let inserted = insert_schedule(&transaction, row, creator, id, spec).await;
         inserted.map_err(|error| match error {
             StoreError::Conflict(_) => {
                 StoreError::Conflict(format!("deployment `{deployment}` already has a schedule `{id}`"))
             }
             other => other,
         })?;
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// A schedule of a deployment.
+    /// Returns a schedule of a deployment.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
+    /// [`StoreError::NotFound`] if the schedule does not exist.
     pub async fn schedule_get(&self, tenant: &str, deployment: &str, id: &str) -> Result<StoredSchedule, StoreError> {
         let client = self.client().await?;
-        let sql = format!("{STORED} WHERE d.tenant_name = $1 AND d.id = $2 AND s.id = $3");
+        let sql = format!("{SELECT_SCHEDULES} WHERE d.tenant_name = $1 AND d.id = $2 AND s.id = $3");
         let row = client.query_opt(&sql, &[&tenant, &deployment, &id]).await;
-        stored(&row.map_err(StoreError::reading)?.ok_or_else(|| unknown(id))?)
+        schedule_from_row(
+            &row.map_err(StoreError::from_read)?
+                .ok_or_else(|| schedule_not_found(id))?,
+        )
     }
 
-    /// Gives a schedule other terms; `false` when it has changed since it was read.
+    /// Replaces the definition of a schedule. Returns `false` if the schedule has changed since it was read.
     ///
     /// # Errors
-    /// When the database cannot be written.
-    pub async fn schedule_change(&self, seen: &StoredSchedule, terms: &ScheduleTerms) -> Result<bool, StoreError> {
+    /// Fails if the database cannot be written.
+    pub async fn schedule_change(&self, schedule: &StoredSchedule, spec: &ScheduleSpec) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "UPDATE execution_schedules SET workflow_id = $3, parameters = $4, execution_arguments = $5, since = $6, until = $7,
                 rule = $8, slip = $9, stop_on_fail = $10, enabled = $11, next_occurrence = $12, latest_error = NULL,
@@ -151,101 +153,106 @@ impl Store {
             .execute(
                 sql,
                 &[
-                    &seen.row_id,
-                    &seen.version,
-                    &terms.workflow,
-                    &terms.parameters,
-                    &terms.arguments,
-                    &terms.since,
-                    &terms.until,
-                    &terms.rule,
-                    &terms.slip,
-                    &terms.stop_on_fail,
-                    &terms.enabled,
-                    &terms.next,
+                    &schedule.row_id,
+                    &schedule.version,
+                    &spec.workflow,
+                    &spec.parameters,
+                    &spec.arguments,
+                    &spec.since,
+                    &spec.until,
+                    &spec.rule,
+                    &spec.slip,
+                    &spec.stop_on_fail,
+                    &spec.enabled,
+                    &spec.next,
                 ],
             )
             .await;
-        Ok(changed.map_err(StoreError::writing)? > 0)
+        Ok(changed.map_err(StoreError::from_write)? > 0)
     }
 
-    /// Deletes a schedule; what it has started stays.
+    /// Deletes a schedule but not the executions that it started.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
+    /// [`StoreError::NotFound`] if the schedule does not exist.
     pub async fn schedule_delete(&self, tenant: &str, deployment: &str, id: &str) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "DELETE FROM execution_schedules s USING deployments d
             WHERE d.row_id = s.deployment_row_id AND d.tenant_name = $1 AND d.id = $2 AND s.id = $3";
         let deleted = client.execute(sql, &[&tenant, &deployment, &id]).await;
-        match deleted.map_err(StoreError::writing)? {
-            0 => Err(unknown(id)),
+        match deleted.map_err(StoreError::from_write)? {
+            0 => Err(schedule_not_found(id)),
             _ => Ok(()),
         }
     }
 
-    /// Schedules with an occurrence that is due, each with the database's time: managers may have other clocks.
+    /// Returns the schedules that have a due occurrence. Each comes with the database's current time, because the
+    /// managers' clocks may differ from it.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn schedules_due(&self) -> Result<Vec<(StoredSchedule, Timestamp)>, StoreError> {
         let client = self.client().await?;
         let sql = format!(
-            "{STORED} WHERE s.enabled AND s.next_occurrence <= now() AND NOT EXISTS (SELECT FROM maintenance)
-                ORDER BY s.next_occurrence LIMIT {TOGETHER}"
+            "{SELECT_SCHEDULES} WHERE s.enabled AND s.next_occurrence <= now() AND NOT EXISTS (SELECT FROM maintenance)
+                ORDER BY s.next_occurrence LIMIT {DUE_BATCH_SIZE}"
         );
-        let rows = client.query(&sql, &[]).await.map_err(StoreError::reading)?;
-        rows.iter().map(|row| Ok((stored(row)?, row.get(18)))).collect()
+        let rows = client.query(&sql, &[]).await.map_err(StoreError::from_read)?;
+        rows.iter()
+            .map(|row| Ok((schedule_from_row(row)?, row.get(18))))
+            .collect()
     }
 
-    /// Does what was decided about an occurrence; `next` is the one after it. `false` when the schedule has changed since it was read:
-    /// another manager was faster, or its user has other wishes by now.
+    /// Applies the outcome of an occurrence and advances the schedule to `next`. Returns `false` if the schedule has
+    /// changed since it was read, because another manager handled the occurrence first or a user edited the schedule.
     ///
     /// # Errors
-    /// What [`Store::execution_create`] refuses; nothing is decided then.
-    pub async fn schedule_occur(
+    /// Fails like [`Store::execution_create`]. The schedule is unchanged in that case.
+    pub async fn schedule_apply_occurrence(
         &self,
-        seen: &StoredSchedule,
+        schedule: &StoredSchedule,
         occurrence: Occurrence<'_>,
         next: Option<Timestamp>,
     ) -> Result<bool, StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
-        lock_deployment(&transaction, &seen.owner.tenant, &seen.deployment).await?;
-        let why = match occurrence {
-            Occurrence::Begins(..) => None,
-            Occurrence::Missed(why) => Some(why),
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        lock_deployment(&transaction, &schedule.owner.tenant, &schedule.deployment).await?;
+        let reason = match occurrence {
+            Occurrence::Started(..) => None,
+            Occurrence::Missed(reason) => Some(reason),
         };
         let sql = "UPDATE execution_schedules SET next_occurrence = $3, latest_error = $4, version = version + 1
             WHERE row_id = $1 AND version = $2";
-        let decided = transaction
-            .execute(sql, &[&seen.row_id, &seen.version, &next, &why])
+        let advanced = transaction
+            .execute(sql, &[&schedule.row_id, &schedule.version, &next, &reason])
             .await;
-        if decided.map_err(StoreError::writing)? == 0 {
+        if advanced.map_err(StoreError::from_write)? == 0 {
             return Ok(false);
         }
-        if let Occurrence::Begins(at, execution) = occurrence {
+        if let Occurrence::Started(at, execution) = occurrence {
             insert_execution(&transaction, execution).await?;
             let sql = "UPDATE executions SET schedule_row_id = $2, occurrence = $3 WHERE id = $1";
-            let noted = transaction.execute(sql, &[&execution.id.0, &seen.row_id, &at]).await;
-            noted.map_err(StoreError::writing)?;
+            let linked = transaction
+                .execute(sql, &[&execution.id.0, &schedule.row_id, &at])
+                .await;
+            linked.map_err(StoreError::from_write)?;
         }
-        transaction.commit().await.map_err(StoreError::writing)?;
+        transaction.commit().await.map_err(StoreError::from_write)?;
         Ok(true)
     }
 }
 
-fn unknown(id: &str) -> StoreError {
-    StoreError::unknown("ExecutionSchedule", id)
+fn schedule_not_found(id: &str) -> StoreError {
+    StoreError::not_found("ExecutionSchedule", id)
 }
 
-/// Stores a schedule of a new deployment.
+/// Inserts a schedule for a deployment.
 pub(crate) async fn insert_schedule(
     transaction: &Transaction<'_>,
     deployment_row: i64,
     creator: i32,
     id: &str,
-    terms: &ScheduleTerms,
+    spec: &ScheduleSpec,
 ) -> Result<(), StoreError> {
     let sql = "INSERT INTO execution_schedules (deployment_row_id, id, created_by, workflow_id, parameters, execution_arguments, since,
             until, rule, slip, stop_on_fail, enabled, next_occurrence)
@@ -257,27 +264,27 @@ pub(crate) async fn insert_schedule(
                 &deployment_row,
                 &id,
                 &creator,
-                &terms.workflow,
-                &terms.parameters,
-                &terms.arguments,
-                &terms.since,
-                &terms.until,
-                &terms.rule,
-                &terms.slip,
-                &terms.stop_on_fail,
-                &terms.enabled,
-                &terms.next,
+                &spec.workflow,
+                &spec.parameters,
+                &spec.arguments,
+                &spec.since,
+                &spec.until,
+                &spec.rule,
+                &spec.slip,
+                &spec.stop_on_fail,
+                &spec.enabled,
+                &spec.next,
             ],
         )
         .await;
-    inserted.map(drop).map_err(StoreError::writing)
+    inserted.map(drop).map_err(StoreError::from_write)
 }
 
-/// Disables the schedule of an execution that has failed, if it is to stop then.
+/// Disables the schedule of a failed execution, if it has `stop_on_fail` set.
 pub(crate) async fn stop_schedule(transaction: &Transaction<'_>, execution: ExecutionId) -> Result<(), StoreError> {
     let sql = "UPDATE execution_schedules s SET enabled = false, latest_error = 'disabled: execution ' || e.id || ' has failed',
             version = s.version + 1
         FROM executions e WHERE e.id = $1 AND s.row_id = e.schedule_row_id AND s.stop_on_fail AND s.enabled";
     let stopped = transaction.execute(sql, &[&execution.0]).await;
-    stopped.map(drop).map_err(StoreError::writing)
+    stopped.map(drop).map_err(StoreError::from_write)
 }

@@ -1,88 +1,85 @@
-//! Secrets. What is secret of them comes sealed, and is opened elsewhere.
+//! Secrets. Their confidential fields are passed in encrypted, and are decrypted outside this crate.
 
 use std::collections::HashSet;
 
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::access::{claim, seen_row, widen};
+use crate::access::{reserve_id, row_visible_condition, widen_visibility};
 use crate::secrets_providers::ProviderRow;
-use crate::{Own, Resource, Store, StoreError, Visibility};
+use crate::{Resource, Store, StoreError, Visibility, WritableResource};
 
 /// A secret to store.
 #[derive(Debug, Clone, Default)]
 pub struct NewSecret {
-    /// Its tenant.
     pub tenant: String,
-    /// Its key, unique in the tenant and among the global ones.
+    /// Secret key, unique within the tenant and among global secrets.
     pub key: String,
-    /// Sealed; absent where a provider has it.
+    /// The encrypted value, or `None` if a provider holds it.
     pub value: Option<Vec<u8>>,
-    /// What the value must be like, as JSON schema. The value is a text without one, and JSON with one.
+    /// JSON schema that the value must match. The value is a plain string without a schema, and JSON with one.
     pub schema: Option<Value>,
-    /// Whether its creator and administrators alone are shown the value.
+    /// Whether only the creator and administrators can see the value.
     pub is_hidden: bool,
-    /// Who sees it.
     pub visibility: Visibility,
-    /// The user's row.
+    /// Row ID of the creating user.
     pub creator: i32,
-    /// The provider's row.
+    /// Row ID of the secrets provider.
     pub provider: Option<i64>,
-    /// Sealed JSON.
+    /// Encrypted JSON.
     pub provider_options: Option<Vec<u8>>,
-    /// When it was made, if that was elsewhere.
+    /// Original creation time, if the secret is imported.
     pub created_at: Option<Timestamp>,
-    /// When it was last changed, if that was elsewhere.
+    /// Original time of the last update, if the secret is imported.
     pub updated_at: Option<Timestamp>,
 }
 
-/// What is to be another; the rest stays.
+/// Changes to a secret. Fields that are `None` are left unchanged.
 #[derive(Debug, Clone, Default)]
 pub struct SecretChange {
-    /// Sealed.
+    /// The encrypted value.
     pub value: Option<Vec<u8>>,
     /// See [`NewSecret::schema`].
     pub schema: Option<Value>,
     /// See [`NewSecret::is_hidden`].
     pub is_hidden: Option<bool>,
-    /// Who sees it; never fewer than before.
+    /// New visibility, which must not be narrower than the current one.
     pub visibility: Option<Visibility>,
-    /// The user's row.
+    /// Row ID of the new owner.
     pub creator: Option<i32>,
-    /// The provider's row.
+    /// Row ID of the secrets provider.
     pub provider: Option<i64>,
-    /// Sealed JSON.
+    /// Encrypted JSON.
     pub provider_options: Option<Vec<u8>>,
 }
 
 /// A stored secret.
 #[derive(Debug, Clone)]
 pub struct SecretRow {
-    /// Whose it is: a global one may be another tenant's.
+    /// The owning tenant. For a global secret, it may differ from the caller's tenant.
     pub tenant: String,
-    /// Its key.
     pub key: String,
-    /// Sealed.
+    /// The encrypted value.
     pub value: Option<Vec<u8>>,
     /// See [`NewSecret::schema`].
     pub schema: Option<Value>,
     /// See [`NewSecret::is_hidden`].
     pub is_hidden: bool,
-    /// Who sees it.
     pub visibility: Visibility,
-    /// Name of the user that it belongs to.
+    /// Name of the owner.
     pub creator: String,
-    /// Who has the value, if it is not here.
+    /// The provider that holds the value, if it is not stored here.
     pub provider: Option<ProviderRow>,
-    /// Sealed JSON.
+    /// Encrypted JSON.
     pub provider_options: Option<Vec<u8>>,
 }
 
-const SECRET: &str = "SELECT s.tenant_name, s.key, s.value, s.schema, s.is_hidden_value, s.visibility, u.username,
+const SELECT_SECRETS: &str =
+    "SELECT s.tenant_name, s.key, s.value, s.schema, s.is_hidden_value, s.visibility, u.username,
         s.provider_options, p.row_id, p.tenant_name, p.name, p.type, p.connection, p.visibility
     FROM secrets s JOIN users u ON u.id = s.created_by LEFT JOIN secrets_providers p ON p.row_id = s.provider_row_id";
 
-fn secret(row: &tokio_postgres::Row) -> SecretRow {
+fn secret_from_row(row: &tokio_postgres::Row) -> SecretRow {
     let provider: Option<i64> = row.get(8);
     SecretRow {
         tenant: row.get(0),
@@ -90,7 +87,7 @@ fn secret(row: &tokio_postgres::Row) -> SecretRow {
         value: row.get(2),
         schema: row.get(3),
         is_hidden: row.get(4),
-        visibility: Visibility::stored(row.get(5)),
+        visibility: Visibility::from_stored(row.get(5)),
         creator: row.get(6),
         provider_options: row.get(7),
         provider: provider.map(|id| ProviderRow {
@@ -99,7 +96,7 @@ fn secret(row: &tokio_postgres::Row) -> SecretRow {
             name: row.get(10),
             kind: row.get(11),
             connection: row.get(12),
-            visibility: Visibility::stored(row.get(13)),
+            visibility: Visibility::from_stored(row.get(13)),
         }),
     }
 }
@@ -108,16 +105,16 @@ impl Store {
     /// Stores a secret.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] when the key is taken.
+    /// [`StoreError::Conflict`] if the key is taken.
     pub async fn secret_create(&self, new: &NewSecret) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
-        claim(&transaction, Resource::SECRETS, &new.tenant, &new.key, new.visibility).await?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        reserve_id(&transaction, Resource::SECRETS, &new.tenant, &new.key, new.visibility).await?;
         let sql = "INSERT INTO secrets (tenant_name, key, value, schema, is_hidden_value, visibility, created_by,
                 provider_row_id, provider_options, created_at, updated_at)
             VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, coalesce($10, now()), coalesce($11, now()))
             ON CONFLICT DO NOTHING";
-        let made = transaction
+        let inserted = transaction
             .execute(
                 sql,
                 &[
@@ -135,70 +132,79 @@ impl Store {
                 ],
             )
             .await
-            .map_err(StoreError::writing)?;
-        if made == 0 {
+            .map_err(StoreError::from_write)?;
+        if inserted == 0 {
             return Err(StoreError::Conflict(format!(
                 "secret with key={} already exists on tenant `{}`",
                 new.key, new.tenant
             )));
         }
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// The secret that a user sees under this key in a tenant.
+    /// Returns the secret with this key that is visible to a user in a tenant.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn secret_get(&self, tenant: &str, username: &str, key: &str) -> Result<Option<SecretRow>, StoreError> {
         let client = self.client().await?;
-        let seen = seen_row("s", "$1", "$2");
-        let sql = format!("{SECRET} WHERE s.key = $3 AND {seen} ORDER BY s.tenant_name <> $1 LIMIT 1");
+        let visible = row_visible_condition("s", "$1", "$2");
+        let sql = format!("{SELECT_SECRETS} WHERE s.key = $3 AND {visible} ORDER BY s.tenant_name <> $1 LIMIT 1");
         let row = client.query_opt(&sql, &[&tenant, &username, &key]).await;
-        Ok(row.map_err(StoreError::reading)?.as_ref().map(secret))
+        Ok(row.map_err(StoreError::from_read)?.as_ref().map(secret_from_row))
     }
 
-    /// The keys of all secrets that a user sees in a tenant.
+    /// Returns the keys of all secrets that are visible to a user in a tenant.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn secret_keys(&self, tenant: &str, username: &str) -> Result<HashSet<String>, StoreError> {
         let client = self.client().await?;
-        let sql = format!("SELECT s.key FROM secrets s WHERE {}", seen_row("s", "$1", "$2"));
+        let sql = format!(
+            "SELECT s.key FROM secrets s WHERE {}",
+            row_visible_condition("s", "$1", "$2")
+        );
         let rows = client.query(&sql, &[&tenant, &username]).await;
         Ok(rows
-            .map_err(StoreError::reading)?
+            .map_err(StoreError::from_read)?
             .iter()
             .map(|row| row.get(0))
             .collect())
     }
 
-    /// Secrets by tenant and key, in this order; those that are gone are left out.
+    /// Returns the secrets with the given tenants and keys, in the same order. Secrets that no longer exist are
+    /// omitted.
     ///
     /// # Errors
-    /// When the database cannot be read.
-    pub async fn secrets_get(&self, wanted: &[(String, String)]) -> Result<Vec<SecretRow>, StoreError> {
+    /// Fails if the database cannot be read.
+    pub async fn secrets_get(&self, requested: &[(String, String)]) -> Result<Vec<SecretRow>, StoreError> {
         let client = self.client().await?;
-        let (tenants, keys): (Vec<&str>, Vec<&str>) = wanted
+        let (tenants, keys): (Vec<&str>, Vec<&str>) = requested
             .iter()
             .map(|(tenant, key)| (tenant.as_str(), key.as_str()))
             .unzip();
         let sql = format!(
-            "{SECRET} JOIN unnest($1::text[], $2::text[]) WITH ORDINALITY wanted (tenant, key, position)
+            "{SELECT_SECRETS} JOIN unnest($1::text[], $2::text[]) WITH ORDINALITY wanted (tenant, key, position)
                 ON wanted.tenant = s.tenant_name AND wanted.key = s.key ORDER BY wanted.position"
         );
         let rows = client.query(&sql, &[&tenants, &keys]).await;
-        Ok(rows.map_err(StoreError::reading)?.iter().map(secret).collect())
+        Ok(rows
+            .map_err(StoreError::from_read)?
+            .iter()
+            .map(secret_from_row)
+            .collect())
     }
 
-    /// Changes a secret.
+    /// Updates a secret.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`]; as [`Store::visibility_set`] when it is to be seen by others.
-    pub async fn secret_update(&self, own: &Own, change: &SecretChange) -> Result<(), StoreError> {
+    /// [`StoreError::NotFound`] if the secret does not exist. A visibility change can fail like
+    /// [`Store::visibility_set`].
+    pub async fn secret_update(&self, target: &WritableResource, change: &SecretChange) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         if let Some(visibility) = change.visibility {
-            widen(&transaction, own, visibility).await?;
+            widen_visibility(&transaction, target, visibility).await?;
         }
         let sql = "UPDATE secrets SET value = coalesce($3, value), schema = coalesce($4, schema),
                 is_hidden_value = coalesce($5, is_hidden_value), created_by = coalesce($6, created_by),
@@ -208,8 +214,8 @@ impl Store {
             .execute(
                 sql,
                 &[
-                    &own.tenant(),
-                    &own.id(),
+                    &target.tenant(),
+                    &target.id(),
                     &change.value,
                     &change.schema,
                     &change.is_hidden,
@@ -219,23 +225,23 @@ impl Store {
                 ],
             )
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
         if changed == 0 {
-            return Err(own.unknown());
+            return Err(target.not_found());
         }
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
     /// Deletes a secret.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
-    pub async fn secret_delete(&self, own: &Own) -> Result<(), StoreError> {
+    /// [`StoreError::NotFound`] if the secret does not exist.
+    pub async fn secret_delete(&self, target: &WritableResource) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "DELETE FROM secrets WHERE tenant_name = $1 AND key = $2";
-        let deleted = client.execute(sql, &[&own.tenant(), &own.id()]).await;
-        match deleted.map_err(StoreError::writing)? {
-            0 => Err(own.unknown()),
+        let deleted = client.execute(sql, &[&target.tenant(), &target.id()]).await;
+        match deleted.map_err(StoreError::from_write)? {
+            0 => Err(target.not_found()),
             _ => Ok(()),
         }
     }

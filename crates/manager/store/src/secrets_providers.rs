@@ -1,39 +1,35 @@
-//! Places outside that secrets are read from.
+//! Secrets providers: external services from which secret values are read.
 
-use crate::access::{claim, seen_row, widen};
-use crate::{Own, Resource, Store, StoreError, Visibility};
+use crate::access::{reserve_id, row_visible_condition, widen_visibility};
+use crate::{Resource, Store, StoreError, Visibility, WritableResource};
 
 /// A provider to store.
 #[derive(Debug, Clone)]
 pub struct NewProvider {
-    /// Its tenant.
     pub tenant: String,
-    /// Its name, unique in the tenant.
+    /// Provider name, unique within the tenant.
     pub name: String,
-    /// local, vault or cloudify.
+    /// `local`, `vault` or `cloudify`.
     pub kind: String,
-    /// How it is reached: sealed JSON.
+    /// Connection parameters, as encrypted JSON.
     pub connection: Option<Vec<u8>>,
-    /// Who sees it.
     pub visibility: Visibility,
-    /// The user's row.
+    /// Row ID of the creating user.
     pub creator: i32,
 }
 
 /// A stored provider.
 #[derive(Debug, Clone)]
 pub struct ProviderRow {
-    /// Row id.
+    /// Row ID.
     pub row: i64,
-    /// Whose it is: a global one may be another tenant's.
+    /// The owning tenant. For a global provider, it may differ from the caller's tenant.
     pub tenant: String,
-    /// Its name.
     pub name: String,
-    /// local, vault or cloudify.
+    /// `local`, `vault` or `cloudify`.
     pub kind: String,
-    /// How it is reached: sealed JSON.
+    /// Connection parameters, as encrypted JSON.
     pub connection: Option<Vec<u8>>,
-    /// Who sees it.
     pub visibility: Visibility,
 }
 
@@ -41,15 +37,15 @@ impl Store {
     /// Stores a provider.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] when the name is taken.
+    /// [`StoreError::Conflict`] if the name is taken.
     pub async fn provider_create(&self, new: &NewProvider) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         let resource = Resource::SECRETS_PROVIDERS;
-        claim(&transaction, resource, &new.tenant, &new.name, new.visibility).await?;
+        reserve_id(&transaction, resource, &new.tenant, &new.name, new.visibility).await?;
         let sql = "INSERT INTO secrets_providers (tenant_name, name, type, connection, visibility, created_by)
             VALUES ($1, $2, $3, $4, $5, $6) ON CONFLICT DO NOTHING";
-        let made = transaction
+        let inserted = transaction
             .execute(
                 sql,
                 &[
@@ -62,78 +58,79 @@ impl Store {
                 ],
             )
             .await
-            .map_err(StoreError::writing)?;
-        if made == 0 {
+            .map_err(StoreError::from_write)?;
+        if inserted == 0 {
             let (name, tenant) = (&new.name, &new.tenant);
             return Err(StoreError::Conflict(format!(
                 "secrets provider with name={name} already exists on tenant `{tenant}`"
             )));
         }
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// The provider that a user sees under this name in a tenant.
+    /// Returns the provider with this name that is visible to a user in a tenant.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
+    /// [`StoreError::NotFound`] if the provider does not exist or is not visible.
     pub async fn provider_get(&self, tenant: &str, username: &str, name: &str) -> Result<ProviderRow, StoreError> {
         let client = self.client().await?;
         let sql = format!(
             "SELECT s.row_id, s.tenant_name, s.name, s.type, s.connection, s.visibility FROM secrets_providers s
              WHERE s.name = $3 AND {} ORDER BY s.tenant_name <> $1 LIMIT 1",
-            seen_row("s", "$1", "$2")
+            row_visible_condition("s", "$1", "$2")
         );
         let row = client.query_opt(&sql, &[&tenant, &username, &name]).await;
         let row = row
-            .map_err(StoreError::reading)?
-            .ok_or_else(|| StoreError::unknown("SecretsProvider", name))?;
+            .map_err(StoreError::from_read)?
+            .ok_or_else(|| StoreError::not_found("SecretsProvider", name))?;
         Ok(ProviderRow {
             row: row.get(0),
             tenant: row.get(1),
             name: row.get(2),
             kind: row.get(3),
             connection: row.get(4),
-            visibility: Visibility::stored(row.get(5)),
+            visibility: Visibility::from_stored(row.get(5)),
         })
     }
 
-    /// Changes what is given of a provider.
+    /// Updates the given fields of a provider.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`]; as [`Store::visibility_set`] when it is to be seen by others.
+    /// [`StoreError::NotFound`] if the provider does not exist. A visibility change can fail like
+    /// [`Store::visibility_set`].
     pub async fn provider_update(
         &self,
-        own: &Own,
+        target: &WritableResource,
         kind: Option<&str>,
         connection: Option<&[u8]>,
         visibility: Option<Visibility>,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         if let Some(visibility) = visibility {
-            widen(&transaction, own, visibility).await?;
+            widen_visibility(&transaction, target, visibility).await?;
         }
         let sql = "UPDATE secrets_providers SET type = coalesce($3, type), connection = coalesce($4, connection), updated_at = now()
             WHERE tenant_name = $1 AND name = $2";
         let changed = transaction
-            .execute(sql, &[&own.tenant(), &own.id(), &kind, &connection])
+            .execute(sql, &[&target.tenant(), &target.id(), &kind, &connection])
             .await;
-        if changed.map_err(StoreError::writing)? == 0 {
-            return Err(own.unknown());
+        if changed.map_err(StoreError::from_write)? == 0 {
+            return Err(target.not_found());
         }
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
     /// Deletes a provider that no secret uses.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], or [`StoreError::Conflict`] when secrets use it.
-    pub async fn provider_delete(&self, own: &Own) -> Result<(), StoreError> {
+    /// [`StoreError::NotFound`] if the provider does not exist; [`StoreError::Conflict`] if secrets use it.
+    pub async fn provider_delete(&self, target: &WritableResource) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "DELETE FROM secrets_providers WHERE tenant_name = $1 AND name = $2";
-        let deleted = client.execute(sql, &[&own.tenant(), &own.id()]).await;
-        match deleted.map_err(StoreError::writing)? {
-            0 => Err(own.unknown()),
+        let deleted = client.execute(sql, &[&target.tenant(), &target.id()]).await;
+        match deleted.map_err(StoreError::from_write)? {
+            0 => Err(target.not_found()),
             _ => Ok(()),
         }
     }

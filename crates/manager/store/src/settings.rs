@@ -1,39 +1,43 @@
-//! What administrators have set for the whole cluster.
+//! Cluster-wide settings and permission overrides that administrators have set.
 
 use serde_json::Value;
 
 use crate::{Store, StoreError};
 
 impl Store {
-    /// The settings of a scope by name, each with `value`, `updated_at` and `updater_name`.
+    /// Returns the settings of a scope by name, each with `value`, `updated_at` and `updater_name`.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn settings_get(&self, scope: &str) -> Result<Value, StoreError> {
         let sql = "SELECT coalesce(jsonb_object_agg(name, jsonb_build_object(
             'value', value, 'updated_at', api_time(updated_at), 'updater_name', updated_by)), '{}') FROM settings WHERE scope = $1";
         let row = self.client().await?.query_one(sql, &[&scope]).await;
-        Ok(row.map_err(StoreError::reading)?.get(0))
+        Ok(row.map_err(StoreError::from_read)?.get(0))
     }
 
-    /// Sets one. Null stands for none.
+    /// Stores a setting. A null value means that it is unset.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn setting_put(&self, scope: &str, name: &str, value: &Value, user: &str) -> Result<(), StoreError> {
         let sql = "INSERT INTO settings (scope, name, value, updated_by) VALUES ($1, $2, $3, $4)
             ON CONFLICT (scope, name) DO UPDATE SET value = $3, updated_by = $4, updated_at = now()";
         let stored = self.client().await?.execute(sql, &[&scope, &name, value, &user]).await;
-        stored.map(drop).map_err(StoreError::writing)
+        stored.map(drop).map_err(StoreError::from_write)
     }
 
-    /// Gives a role a permission, or takes it away. It holds from the next request on.
+    /// Grants a permission to a role, or revokes it. The change applies from the next request on.
     ///
     /// # Errors
-    /// When the database cannot be written.
-    pub async fn permission_set(&self, role: &str, permission: &str, is_held: bool) -> Result<(), StoreError> {
+    /// Fails if the database cannot be written.
+    pub async fn permission_set(&self, role: &str, permission: &str, is_granted: bool) -> Result<(), StoreError> {
         let sql = "INSERT INTO permission_changes VALUES ($1, $2, $3) ON CONFLICT (role, permission) DO UPDATE SET is_held = $3";
-        let stored = self.client().await?.execute(sql, &[&role, &permission, &is_held]).await;
-        stored.map(drop).map_err(StoreError::writing)
+        let stored = self
+            .client()
+            .await?
+            .execute(sql, &[&role, &permission, &is_granted])
+            .await;
+        stored.map(drop).map_err(StoreError::from_write)
     }
 }

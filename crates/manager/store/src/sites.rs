@@ -1,39 +1,36 @@
-//! Sites: places where deployments are.
+//! Sites: the locations of deployments.
 
-use crate::access::{claim, fit, seen_row, widen};
+use crate::access::{check_visibility_not_wider, reserve_id, row_visible_condition, widen_visibility};
 use crate::connection::Transaction;
-use crate::{Own, Resource, Store, StoreError, Visibility};
+use crate::{Resource, Store, StoreError, Visibility, WritableResource};
 
-/// Degrees: latitude, then longitude.
+/// Latitude and longitude, in degrees.
 pub type Location = (f64, f64);
 
 /// A site to store.
 #[derive(Debug, Clone)]
 pub struct NewSite {
-    /// Its tenant.
     pub tenant: String,
-    /// Its name, unique in the tenant.
+    /// Site name, unique within the tenant.
     pub name: String,
-    /// Where it is, if somebody has said so.
+    /// Coordinates, if they were specified.
     pub location: Option<Location>,
-    /// Who sees it.
     pub visibility: Visibility,
-    /// The user's row.
+    /// Row ID of the creating user.
     pub creator: i32,
 }
 
-/// What changes of a site; what is `None` stays.
+/// Changes to a site. Fields that are `None` are left unchanged.
 #[derive(Debug, Clone, Default)]
 pub struct SiteChange {
-    /// Another name. Its deployments go along.
+    /// New name. The site's deployments stay assigned to it.
     pub name: Option<String>,
-    /// Another place, or that nobody knows it any more.
+    /// New coordinates. `Some(None)` clears them.
     pub location: Option<Option<Location>>,
-    /// Who sees it.
     pub visibility: Option<Visibility>,
 }
 
-fn exists(name: &str, tenant: &str) -> StoreError {
+fn already_exists_error(name: &str, tenant: &str) -> StoreError {
     StoreError::Conflict(format!("site with name={name} already exists on tenant `{tenant}`"))
 }
 
@@ -41,104 +38,111 @@ impl Store {
     /// Stores a site.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] when the name is taken.
+    /// [`StoreError::Conflict`] if the name is taken.
     pub async fn site_create(&self, new: &NewSite) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
-        claim(&transaction, Resource::SITES, &new.tenant, &new.name, new.visibility).await?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        reserve_id(&transaction, Resource::SITES, &new.tenant, &new.name, new.visibility).await?;
         let sql = "INSERT INTO sites (tenant_name, name, visibility, latitude, longitude, created_by)
             VALUES ($1, $2, $3, $4, $5, $6) ON CONFLICT DO NOTHING";
         let (latitude, longitude) = new.location.unzip();
         let (visibility, creator) = (new.visibility.as_str(), new.creator);
-        let made = transaction
+        let inserted = transaction
             .execute(
                 sql,
                 &[&new.tenant, &new.name, &visibility, &latitude, &longitude, &creator],
             )
             .await;
-        if made.map_err(StoreError::writing)? == 0 {
-            return Err(exists(&new.name, &new.tenant));
+        if inserted.map_err(StoreError::from_write)? == 0 {
+            return Err(already_exists_error(&new.name, &new.tenant));
         }
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// Changes what is given of a site.
+    /// Applies the fields of `change` that are set.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] when the new name is taken; as [`Store::visibility_set`] when it is to be seen by others.
-    pub async fn site_update(&self, own: &Own, change: &SiteChange) -> Result<(), StoreError> {
+    /// [`StoreError::Conflict`] if the new name is taken. A visibility change can fail like [`Store::visibility_set`].
+    pub async fn site_update(&self, target: &WritableResource, change: &SiteChange) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         if let Some(visibility) = change.visibility {
-            widen(&transaction, own, visibility).await?;
+            widen_visibility(&transaction, target, visibility).await?;
         }
         if let Some(location) = change.location {
             let (latitude, longitude) = location.unzip();
             let sql = "UPDATE sites SET latitude = $3, longitude = $4 WHERE tenant_name = $1 AND name = $2";
             let moved = transaction
-                .execute(sql, &[&own.tenant(), &own.id(), &latitude, &longitude])
+                .execute(sql, &[&target.tenant(), &target.id(), &latitude, &longitude])
                 .await;
-            moved.map_err(StoreError::writing)?;
+            moved.map_err(StoreError::from_write)?;
         }
-        if let Some(name) = change.name.as_deref().filter(|name| *name != own.id()) {
-            rename(&transaction, own, name).await?;
+        if let Some(name) = change.name.as_deref().filter(|name| *name != target.id()) {
+            rename(&transaction, target, name).await?;
         }
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// Deletes a site. Its deployments are nowhere from then on.
+    /// Deletes a site. Its deployments are left without a site.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
-    pub async fn site_delete(&self, own: &Own) -> Result<(), StoreError> {
+    /// [`StoreError::NotFound`] if the site does not exist.
+    pub async fn site_delete(&self, target: &WritableResource) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "DELETE FROM sites WHERE tenant_name = $1 AND name = $2";
-        let deleted = client.execute(sql, &[&own.tenant(), &own.id()]).await;
-        match deleted.map_err(StoreError::writing)? {
-            0 => Err(own.unknown()),
+        let deleted = client.execute(sql, &[&target.tenant(), &target.id()]).await;
+        match deleted.map_err(StoreError::from_write)? {
+            0 => Err(target.not_found()),
             _ => Ok(()),
         }
     }
 
-    /// Puts a deployment at a site that the user of this row sees, or nowhere.
+    /// Assigns a deployment to a site, or clears its site. The site must be visible to the user with row ID `user`.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] for either; [`StoreError::Illegal`] when some see the deployment who don't see the site.
-    pub async fn deployment_site_set(&self, own: &Own, user: i32, site: Option<&str>) -> Result<(), StoreError> {
+    /// [`StoreError::NotFound`] if the deployment or site does not exist; [`StoreError::Illegal`] if the deployment is
+    /// more visible than the site.
+    pub async fn deployment_site_set(
+        &self,
+        target: &WritableResource,
+        user: i32,
+        site: Option<&str>,
+    ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         let find = "SELECT visibility FROM deployments WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
-        let row = transaction.query_opt(find, &[&own.tenant(), &own.id()]).await;
-        let row = row.map_err(StoreError::reading)?.ok_or_else(|| own.unknown())?;
-        let deployment = (own.tenant(), own.id(), Visibility::stored(row.get(0)));
-        place(&transaction, deployment, user, site).await?;
-        transaction.commit().await.map_err(StoreError::writing)
+        let row = transaction.query_opt(find, &[&target.tenant(), &target.id()]).await;
+        let row = row.map_err(StoreError::from_read)?.ok_or_else(|| target.not_found())?;
+        let deployment = (target.tenant(), target.id(), Visibility::from_stored(row.get(0)));
+        assign_site(&transaction, deployment, user, site).await?;
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 }
 
 /// Renames a site.
-async fn rename(transaction: &Transaction<'_>, own: &Own, name: &str) -> Result<(), StoreError> {
+async fn rename(transaction: &Transaction<'_>, target: &WritableResource, name: &str) -> Result<(), StoreError> {
     let find = "SELECT visibility FROM sites WHERE tenant_name = $1 AND name = $2 FOR UPDATE";
-    let row = transaction.query_opt(find, &[&own.tenant(), &own.id()]).await;
-    let row = row.map_err(StoreError::reading)?.ok_or_else(|| own.unknown())?;
-    claim(
+    let row = transaction.query_opt(find, &[&target.tenant(), &target.id()]).await;
+    let row = row.map_err(StoreError::from_read)?.ok_or_else(|| target.not_found())?;
+    reserve_id(
         transaction,
         Resource::SITES,
-        own.tenant(),
+        target.tenant(),
         name,
-        Visibility::stored(row.get(0)),
+        Visibility::from_stored(row.get(0)),
     )
     .await?;
     let sql = "UPDATE sites SET name = $3 WHERE tenant_name = $1 AND name = $2";
-    let renamed = transaction.execute(sql, &[&own.tenant(), &own.id(), &name]).await;
-    renamed.map(drop).map_err(|error| match StoreError::writing(error) {
-        StoreError::Conflict(_) => exists(name, own.tenant()),
+    let renamed = transaction.execute(sql, &[&target.tenant(), &target.id(), &name]).await;
+    renamed.map(drop).map_err(|error| match StoreError::from_write(error) {
+        StoreError::Conflict(_) => already_exists_error(name, target.tenant()),
         other => other,
     })
 }
 
-/// Puts a deployment, of which it is told the tenant, the id and who sees it, at a site; see [`Store::deployment_site_set`].
-pub(crate) async fn place(
+/// Implements [`Store::deployment_site_set`] within a transaction. The deployment is given as its tenant, ID and
+/// visibility.
+pub(crate) async fn assign_site(
     transaction: &Transaction<'_>,
     (tenant, id, visibility): (&str, &str, Visibility),
     user: i32,
@@ -148,15 +152,15 @@ pub(crate) async fn place(
     if let Some(site) = site {
         let find = format!(
             "SELECT tenant_name, visibility FROM sites s WHERE name = $2 AND {} ORDER BY tenant_name <> $1 LIMIT 1 FOR SHARE",
-            seen_row("s", "$1", "(SELECT u.username FROM users u WHERE u.id = $3)")
+            row_visible_condition("s", "$1", "(SELECT u.username FROM users u WHERE u.id = $3)")
         );
         let row = transaction.query_opt(&find, &[&tenant, &site, &user]).await;
-        let row = row.map_err(StoreError::reading)?;
-        let row = row.ok_or_else(|| StoreError::unknown(Resource::SITES.name(), site))?;
-        fit(id, visibility, ("site", site), Visibility::stored(row.get(1)))?;
+        let row = row.map_err(StoreError::from_read)?;
+        let row = row.ok_or_else(|| StoreError::not_found(Resource::SITES.name(), site))?;
+        check_visibility_not_wider(id, visibility, ("site", site), Visibility::from_stored(row.get(1)))?;
         site_tenant = Some(row.get(0));
     }
     let sql = "UPDATE deployments SET site_tenant = $3, site_name = $4 WHERE tenant_name = $1 AND id = $2";
-    let placed = transaction.execute(sql, &[&tenant, &id, &site_tenant, &site]).await;
-    placed.map(drop).map_err(StoreError::writing)
+    let updated = transaction.execute(sql, &[&tenant, &id, &site_tenant, &site]).await;
+    updated.map(drop).map_err(StoreError::from_write)
 }

@@ -1,4 +1,5 @@
-//! Snapshots: which there are, and who makes or restores one. What is in them is read and written in `record_read.rs` and `record_load.rs`.
+//! Snapshot metadata, and the jobs that create and restore snapshots. `dump.rs` and `restore.rs` read and write the
+//! snapshot contents.
 
 use conclave_types::{EventRecord, ExecutionId, ExecutionStatus};
 use serde_json::Value;
@@ -6,62 +7,59 @@ use serde_json::Value;
 use crate::connection::Transaction;
 use crate::events::insert_events;
 use crate::executions::status;
-use crate::{Own, Store, StoreError, Visibility};
+use crate::{Store, StoreError, Visibility, WritableResource};
 
-/// The workflows that clients know these executions by.
+/// The workflow names under which clients see snapshot executions.
 const CREATE: &str = "create_snapshot";
 const RESTORE: &str = "restore_snapshot";
 
-/// A snapshot to remember.
+/// A snapshot to register.
 #[derive(Debug, Clone)]
 pub struct NewSnapshot {
-    /// Its id, unique in the manager.
+    /// Snapshot ID, unique across all tenants.
     pub id: String,
-    /// The tenant that it was asked for in.
+    /// The tenant in which the snapshot was requested.
     pub tenant: String,
-    /// Who sees it, of those who may.
+    /// Visibility among the users who have permission to see snapshots.
     pub visibility: Visibility,
-    /// Name of the user that it belongs to.
+    /// Name of the owner.
     pub creator: String,
 }
 
-/// An execution that makes or restores a snapshot.
+/// An execution that creates or restores a snapshot.
 #[derive(Debug, Clone)]
 pub struct NewSnapshotJob {
-    /// Its id.
     pub execution: ExecutionId,
-    /// The user's row.
+    /// Row ID of the requesting user.
     pub creator: i32,
-    /// What was asked for.
+    /// Parameters of the request.
     pub parameters: Value,
 }
 
-/// What is done with a snapshot.
+/// The action that a snapshot job performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SnapshotTask {
-    /// It is made.
+    /// Creates the snapshot.
     Create,
-    /// The manager gets what is in it.
+    /// Restores the manager from the snapshot.
     Restore,
 }
 
-/// An execution of that kind which this manager owns from now on.
+/// A snapshot execution that this manager has claimed.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SnapshotJob {
-    /// The execution.
     pub execution: ExecutionId,
-    /// The epoch to write under.
+    /// The owner epoch, which fences all writes of this job.
     pub owner_epoch: i64,
-    /// What is to be done.
     pub task: SnapshotTask,
-    /// With which snapshot.
+    /// Snapshot ID.
     pub snapshot: String,
-    /// What was asked for.
+    /// Parameters of the request.
     pub parameters: Value,
 }
 
-/// Whether the execution `e` has begun, or is to begin at once.
-const ACTIVE: &str = "e.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')";
+/// SQL condition: execution `e` has started or is about to start.
+const IS_ACTIVE: &str = "e.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')";
 
 async fn insert_job(
     transaction: &Transaction<'_>,
@@ -78,11 +76,11 @@ async fn insert_job(
             &[&job.execution.0, &tenant, &workflow, &job.parameters, &job.creator],
         )
         .await;
-    inserted.map(drop).map_err(StoreError::writing)
+    inserted.map(drop).map_err(StoreError::from_write)
 }
 
 impl SnapshotTask {
-    /// The workflow that clients know it by.
+    /// Returns the workflow name that clients see.
     #[must_use]
     pub fn workflow(self) -> &'static str {
         match self {
@@ -93,22 +91,22 @@ impl SnapshotTask {
 }
 
 impl Store {
-    /// Remembers a snapshot: one that `job` is to make, or one whose archive has been uploaded.
+    /// Registers a snapshot that `job` will create or, without a job, one whose archive has been uploaded.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] when the id is taken.
+    /// [`StoreError::Conflict`] if the ID is taken.
     pub async fn snapshot_create(&self, new: &NewSnapshot, job: Option<&NewSnapshotJob>) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         let execution = job.map(|job| job.execution.0);
         let sql = "INSERT INTO snapshots (id, tenant_name, visibility, created_by, status, execution_id)
             VALUES ($1, $2, $3, $4, CASE WHEN $5::uuid IS NULL THEN 'uploaded' ELSE 'creating' END, $5) ON CONFLICT DO NOTHING";
         let visibility = new.visibility.as_str();
-        let made = transaction
+        let inserted = transaction
             .execute(sql, &[&new.id, &new.tenant, &visibility, &new.creator, &execution])
             .await
-            .map_err(StoreError::writing)?;
-        if made == 0 {
+            .map_err(StoreError::from_write)?;
+        if inserted == 0 {
             return Err(StoreError::Conflict(format!(
                 "Snapshot with id={} already exists",
                 new.id
@@ -117,72 +115,81 @@ impl Store {
         if let Some(job) = job {
             insert_job(&transaction, job, CREATE, &new.tenant).await?;
         }
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// Whether there is a snapshot of this id, in any tenant.
+    /// Returns whether a snapshot with this ID exists in any tenant.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn snapshot_exists(&self, id: &str) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT EXISTS (SELECT FROM snapshots WHERE id = $1)";
-        let row = client.query_one(sql, &[&id]).await.map_err(StoreError::reading)?;
+        let row = client.query_one(sql, &[&id]).await.map_err(StoreError::from_read)?;
         Ok(row.get(0))
     }
 
-    /// Sets what is said of a snapshot.
+    /// Sets the status and error message of a snapshot.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
-    pub async fn snapshot_update(&self, own: &Own, status: &str, error: &str) -> Result<(), StoreError> {
+    /// [`StoreError::NotFound`] if the snapshot does not exist.
+    pub async fn snapshot_update(
+        &self,
+        target: &WritableResource,
+        status: &str,
+        error: &str,
+    ) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "UPDATE snapshots SET status = $2, error = $3 WHERE id = $1";
-        let changed = client.execute(sql, &[&own.id(), &status, &error]).await;
-        match changed.map_err(StoreError::writing)? {
-            0 => Err(own.unknown()),
+        let changed = client.execute(sql, &[&target.id(), &status, &error]).await;
+        match changed.map_err(StoreError::from_write)? {
+            0 => Err(target.not_found()),
             _ => Ok(()),
         }
     }
 
-    /// Forgets a snapshot. Its files are somebody else's matter.
+    /// Deletes a snapshot's row. Its files are not deleted here.
     ///
     /// # Errors
-    /// [`StoreError::InUse`] while it is made or restored, [`StoreError::NotFound`].
-    pub async fn snapshot_delete(&self, own: &Own) -> Result<(), StoreError> {
+    /// [`StoreError::InUse`] while the snapshot is being created or restored; [`StoreError::NotFound`] if it does not
+    /// exist.
+    pub async fn snapshot_delete(&self, target: &WritableResource) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = format!(
-            "WITH used AS (SELECT e.id, e.workflow_id FROM executions e WHERE e.is_system_workflow AND {ACTIVE}
+            "WITH used AS (SELECT e.id, e.workflow_id FROM executions e WHERE e.is_system_workflow AND {IS_ACTIVE}
                     AND (e.id = (SELECT execution_id FROM snapshots WHERE id = $1)
                         OR e.id = (SELECT execution_id FROM restoration WHERE snapshot_id = $1))),
                 gone AS (DELETE FROM snapshots WHERE id = $1 AND NOT EXISTS (SELECT FROM used) RETURNING id)
             SELECT (SELECT count(*) FROM gone), (SELECT min(id::text || ' (' || workflow_id || ')') FROM used)"
         );
         let row = client
-            .query_one(&sql, &[&own.id()])
+            .query_one(&sql, &[&target.id()])
             .await
-            .map_err(StoreError::writing)?;
-        let (gone, used): (i64, Option<String>) = (row.get(0), row.get(1));
+            .map_err(StoreError::from_write)?;
+        let (deleted, used): (i64, Option<String>) = (row.get(0), row.get(1));
         match used {
             Some(execution) => Err(StoreError::InUse(format!(
                 "Snapshot `{}` is in use by execution {execution}: wait for it to finish, or cancel it",
-                own.id()
+                target.id()
             ))),
-            None if gone == 0 => Err(own.unknown()),
+            None if deleted == 0 => Err(target.not_found()),
             None => Ok(()),
         }
     }
 
-    /// Orders that a snapshot is restored: from now on nobody else works with the manager.
+    /// Requests the restore of a snapshot. From then on, the manager is closed to other work.
     ///
     /// # Errors
-    /// [`StoreError::Illegal`] when the snapshot cannot be restored now; says why.
+    /// [`StoreError::Illegal`], with the reason, if the snapshot cannot be restored now.
     pub async fn snapshot_restore(&self, id: &str, force: bool, job: &NewSnapshotJob) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         let find = "SELECT tenant_name, status FROM snapshots WHERE id = $1 FOR UPDATE";
-        let found = transaction.query_opt(find, &[&id]).await.map_err(StoreError::reading)?;
-        let found = found.ok_or_else(|| StoreError::unknown("Snapshot", id))?;
+        let found = transaction
+            .query_opt(find, &[&id])
+            .await
+            .map_err(StoreError::from_read)?;
+        let found = found.ok_or_else(|| StoreError::not_found("Snapshot", id))?;
         let (tenant, status): (String, String) = (found.get(0), found.get(1));
         match status.as_str() {
             "failed" => return Err(StoreError::Illegal("Failed snapshot cannot be restored".into())),
@@ -195,9 +202,9 @@ impl Store {
         }
         let sql = format!(
             "SELECT EXISTS (SELECT FROM blueprints), (SELECT string_agg(e.id::text || ' (' || e.workflow_id || ')', ', ')
-                FROM executions e WHERE {ACTIVE})"
+                FROM executions e WHERE {IS_ACTIVE})"
         );
-        let state = transaction.query_one(&sql, &[]).await.map_err(StoreError::reading)?;
+        let state = transaction.query_one(&sql, &[]).await.map_err(StoreError::from_read)?;
         let (has_blueprints, active): (bool, Option<String>) = (state.get(0), state.get(1));
         if let Some(active) = active {
             return Err(StoreError::Illegal(format!(
@@ -212,44 +219,48 @@ impl Store {
             ));
         }
         insert_job(&transaction, job, RESTORE, &tenant).await?;
-        let close = "INSERT INTO restoration (snapshot_id, execution_id) VALUES ($1, $2)";
-        let closed = transaction.execute(close, &[&id, &job.execution.0]).await;
-        closed.map_err(|error| match StoreError::writing(error) {
+        let start_restore_sql = "INSERT INTO restoration (snapshot_id, execution_id) VALUES ($1, $2)";
+        let started = transaction.execute(start_restore_sql, &[&id, &job.execution.0]).await;
+        started.map_err(|error| match StoreError::from_write(error) {
             StoreError::Conflict(_) => StoreError::Illegal("A snapshot is already being restored".into()),
             other => other,
         })?;
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// Whether a snapshot is being restored.
+    /// Returns whether a snapshot is being restored.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn is_restoring(&self) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT EXISTS (SELECT FROM restoration)";
-        Ok(client.query_one(sql, &[]).await.map_err(StoreError::reading)?.get(0))
+        Ok(client.query_one(sql, &[]).await.map_err(StoreError::from_read)?.get(0))
     }
 
-    /// Makes `me` the owner of something that is to be done with a snapshot and that none of the managers `others` does, if there is such.
+    /// Claims for `owner` the oldest active snapshot job that none of the `excluded_owners` owns, if there is one.
     ///
     /// # Errors
-    /// When the database cannot be written.
-    pub async fn snapshot_job_claim(&self, me: &str, others: &[String]) -> Result<Option<SnapshotJob>, StoreError> {
+    /// Fails if the database cannot be written.
+    pub async fn snapshot_job_claim(
+        &self,
+        owner: &str,
+        excluded_owners: &[String],
+    ) -> Result<Option<SnapshotJob>, StoreError> {
         let client = self.client().await?;
         let sql = format!(
             "UPDATE executions x SET owner = $1, owner_epoch = owner_epoch + 1, started_at = coalesce(started_at, now()),
                 status = CASE status WHEN 'pending' THEN 'started' ELSE status END
-            WHERE x.id = (SELECT e.id FROM executions e WHERE {ACTIVE} AND e.is_system_workflow
+            WHERE x.id = (SELECT e.id FROM executions e WHERE {IS_ACTIVE} AND e.is_system_workflow
                 AND e.workflow_id IN ('{CREATE}', '{RESTORE}') AND (e.owner IS NULL OR NOT e.owner = ANY($2))
                 ORDER BY e.created_at, e.id LIMIT 1 FOR UPDATE SKIP LOCKED)
             RETURNING x.id, x.owner_epoch, x.parameters, x.parameters ->> 'snapshot_id',
                 x.workflow_id"
         );
         let row = client
-            .query_opt(&sql, &[&me, &others])
+            .query_opt(&sql, &[&owner, &excluded_owners])
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
         Ok(row.map(|row| SnapshotJob {
             execution: ExecutionId(row.get(0)),
             owner_epoch: row.get(1),
@@ -262,33 +273,33 @@ impl Store {
         }))
     }
 
-    /// The status of its execution, if this manager still owns it.
+    /// Returns the status of the job's execution, if this manager still owns it.
     ///
     /// # Errors
-    /// [`StoreError::Fenced`].
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn snapshot_job_status(&self, job: &SnapshotJob) -> Result<ExecutionStatus, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT status FROM executions WHERE id = $1 AND owner_epoch = $2";
         let row = client.query_opt(sql, &[&job.execution.0, &job.owner_epoch]).await;
-        let row = row.map_err(StoreError::reading)?;
+        let row = row.map_err(StoreError::from_read)?;
         status(row.ok_or(StoreError::Fenced(job.execution))?.get(0))
     }
 
-    /// Whether the record is that of the snapshot which `job` restores.
+    /// Returns whether the database already contains the data of the snapshot that `job` restores.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn snapshot_is_loaded(&self, job: &SnapshotJob) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT coalesce(bool_or(is_loaded), false) FROM restoration WHERE execution_id = $1";
         let row = client.query_one(sql, &[&job.execution.0]).await;
-        Ok(row.map_err(StoreError::reading)?.get(0))
+        Ok(row.map_err(StoreError::from_read)?.get(0))
     }
 
-    /// Ends what was done with a snapshot, and lets everybody work with the manager again.
+    /// Ends a snapshot job and, after a restore, reopens the manager to other work.
     ///
     /// # Errors
-    /// [`StoreError::Fenced`].
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn snapshot_job_end(
         &self,
         job: &SnapshotJob,
@@ -297,30 +308,30 @@ impl Store {
         events: &[EventRecord],
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         let end = "UPDATE executions SET status = $3, error = $4, ended_at = now(), owner = NULL
             WHERE id = $1 AND owner_epoch = $2";
         let ended = transaction
             .execute(end, &[&job.execution.0, &job.owner_epoch, &to.as_str(), &error])
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
         if ended == 0 {
             return Err(StoreError::Fenced(job.execution));
         }
-        let is_made = to == ExecutionStatus::Terminated;
-        let made =
+        let is_created = to == ExecutionStatus::Terminated;
+        let update_snapshot_sql =
             "UPDATE snapshots SET status = CASE WHEN $2 THEN 'created' ELSE 'failed' END, error = coalesce($3, '')
             WHERE execution_id = $1 AND status = 'creating'";
         transaction
-            .execute(made, &[&job.execution.0, &is_made, &error])
+            .execute(update_snapshot_sql, &[&job.execution.0, &is_created, &error])
             .await
-            .map_err(StoreError::writing)?;
-        let open = "DELETE FROM restoration WHERE execution_id = $1";
+            .map_err(StoreError::from_write)?;
+        let end_restore_sql = "DELETE FROM restoration WHERE execution_id = $1";
         transaction
-            .execute(open, &[&job.execution.0])
+            .execute(end_restore_sql, &[&job.execution.0])
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
         insert_events(&transaction, events).await?;
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 }

@@ -1,19 +1,19 @@
-//! Tenants, and who has which role in them.
+//! Tenants, and the roles of users and groups in them.
 
 use crate::{Store, StoreError};
 
-/// Who has a role in a tenant, by name.
+/// A user or group that has a role in a tenant, identified by name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Member<'a> {
-    /// A user, whatever its capitals.
+    /// A user. The name is case-insensitive.
     User(&'a str),
     /// All members of a group.
     Group(&'a str),
 }
 
 impl Member<'_> {
-    /// Table and column of its memberships.
-    fn place(self) -> (&'static str, &'static str) {
+    /// Returns the membership table and its member column.
+    fn table_and_column(self) -> (&'static str, &'static str) {
         match self {
             Self::User(_) => ("tenant_users", "user_id"),
             Self::Group(_) => ("tenant_groups", "group_id"),
@@ -31,78 +31,80 @@ impl std::fmt::Display for Member<'_> {
 }
 
 impl Store {
-    /// Whether there is such a tenant.
+    /// Returns whether a tenant exists.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn tenant_exists(&self, name: &str) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT EXISTS (SELECT FROM tenants WHERE name = $1)";
         let found = client.query_one(sql, &[&name]).await;
-        Ok(found.map_err(StoreError::reading)?.get(0))
+        Ok(found.map_err(StoreError::from_read)?.get(0))
     }
 
     /// Creates a tenant.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] when the name is taken.
+    /// [`StoreError::Conflict`] if the name is taken.
     pub async fn tenant_create(&self, name: &str) -> Result<(), StoreError> {
         let client = self.client().await?;
         client
             .execute("INSERT INTO tenants (name) VALUES ($1)", &[&name])
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
         Ok(())
     }
 
-    /// Deletes a tenant that holds nothing.
+    /// Deletes an empty tenant.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], or [`StoreError::Conflict`] when it holds something.
+    /// [`StoreError::NotFound`] if the tenant does not exist; [`StoreError::Conflict`] if it has members or resources.
     pub async fn tenant_delete(&self, name: &str) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         let members = "SELECT EXISTS (SELECT FROM tenant_users WHERE tenant_name = $1)
             OR EXISTS (SELECT FROM tenant_groups WHERE tenant_name = $1)";
         let row = transaction.query_one(members, &[&name]).await;
-        if row.map_err(StoreError::reading)?.get(0) {
+        if row.map_err(StoreError::from_read)?.get(0) {
             return Err(StoreError::Conflict(format!(
                 "tenant `{name}` has users or groups: remove them first"
             )));
         }
-        // What has ended and belongs to nothing any more, such as the upload of a blueprint that is gone.
+        // Finished executions without a deployment, such as the upload of a deleted blueprint, are deleted with the
+        // tenant.
         let ended = "DELETE FROM executions WHERE tenant_name = $1 AND deployment_row_id IS NULL
             AND status IN ('terminated', 'failed', 'cancelled')";
         transaction
             .execute(ended, &[&name])
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
         let deleted = transaction
             .execute("DELETE FROM tenants WHERE name = $1", &[&name])
             .await
-            .map_err(|error| match StoreError::writing(error) {
+            .map_err(|error| match StoreError::from_write(error) {
                 StoreError::Conflict(_) => StoreError::Conflict(format!(
                     "tenant `{name}` is not empty: delete its deployments, blueprints and other resources first"
                 )),
                 other => other,
             })?;
         if deleted == 0 {
-            return Err(StoreError::unknown("Tenant", name));
+            return Err(StoreError::not_found("Tenant", name));
         }
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// Gives a user or group a role in a tenant.
+    /// Assigns a role in a tenant to a user or group.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], or [`StoreError::Conflict`] when it has one already.
+    /// [`StoreError::NotFound`] if the tenant, user or group does not exist; [`StoreError::Conflict`] if the member
+    /// already has a role there.
     pub async fn member_add(&self, tenant: &str, member: Member<'_>, role: &str) -> Result<(), StoreError> {
         let id = self.member_id(tenant, member).await?;
-        let (table, column) = member.place();
+        let (table, column) = member.table_and_column();
         let sql =
             format!("INSERT INTO {table} (tenant_name, {column}, role) VALUES ($1, $2, $3) ON CONFLICT DO NOTHING");
         let added = self.client().await?.execute(&sql, &[&tenant, &id, &role]).await;
-        match added.map_err(StoreError::writing)? {
+        match added.map_err(StoreError::from_write)? {
             0 => Err(StoreError::Conflict(format!(
                 "{member} is already associated with tenant `{tenant}`"
             ))),
@@ -110,25 +112,25 @@ impl Store {
         }
     }
 
-    /// Gives a member of a tenant another role.
+    /// Changes the role of a tenant member.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], also when it is no member.
+    /// [`StoreError::NotFound`] if the tenant, user or group does not exist, or if the user or group is not a member.
     pub async fn member_update(&self, tenant: &str, member: Member<'_>, role: &str) -> Result<(), StoreError> {
         let id = self.member_id(tenant, member).await?;
-        let (table, column) = member.place();
+        let (table, column) = member.table_and_column();
         let sql = format!("UPDATE {table} SET role = $3 WHERE tenant_name = $1 AND {column} = $2");
         let updated = self.client().await?.execute(&sql, &[&tenant, &id, &role]).await;
         found(updated, tenant, member)
     }
 
-    /// Takes a member out of a tenant.
+    /// Removes a member from a tenant.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], also when it is no member.
+    /// [`StoreError::NotFound`] if the tenant, user or group does not exist, or if the user or group is not a member.
     pub async fn member_remove(&self, tenant: &str, member: Member<'_>) -> Result<(), StoreError> {
         let id = self.member_id(tenant, member).await?;
-        let (table, column) = member.place();
+        let (table, column) = member.table_and_column();
         let sql = format!("DELETE FROM {table} WHERE tenant_name = $1 AND {column} = $2");
         let removed = self.client().await?.execute(&sql, &[&tenant, &id]).await;
         found(removed, tenant, member)
@@ -136,7 +138,7 @@ impl Store {
 
     async fn member_id(&self, tenant: &str, member: Member<'_>) -> Result<i32, StoreError> {
         if !self.tenant_exists(tenant).await? {
-            return Err(StoreError::unknown("Tenant", tenant));
+            return Err(StoreError::not_found("Tenant", tenant));
         }
         match member {
             Member::User(name) => self.user_id(name).await,
@@ -146,7 +148,7 @@ impl Store {
 }
 
 fn found(changed: Result<u64, tokio_postgres::Error>, tenant: &str, member: Member<'_>) -> Result<(), StoreError> {
-    match changed.map_err(StoreError::writing)? {
+    match changed.map_err(StoreError::from_write)? {
         0 => Err(StoreError::NotFound(format!("{member} in tenant `{tenant}`"))),
         _ => Ok(()),
     }

@@ -1,4 +1,4 @@
-//! Updates of deployments: from the wish to the end, or to what was before.
+//! Deployment updates, from the request until they are finished or rolled back.
 
 use serde_json::Value;
 use tokio_postgres::types::Json;
@@ -7,94 +7,90 @@ use uuid::Uuid;
 use crate::connection::Transaction;
 use crate::dependencies::{NewDependency, insert_dependencies};
 use crate::deployments::{insert_instances, lock_deployment, put_nodes};
+use crate::execution_ownership::{ClaimedExecution, fence};
 use crate::executions::{NewExecution, insert_execution};
-use crate::journal::{ClaimedExecution, fence};
-use crate::modifications::settle_numbers;
+use crate::modifications::reconcile_instance_counts;
 use crate::{NewInstance, NewNode, Store, StoreError};
 
-/// An update as it is foreseen: that of a preview, or of an execution.
+/// A planned deployment update, for a preview or an execution.
 #[derive(Debug, Clone)]
 pub struct NewUpdate {
-    /// Unique.
+    /// Unique ID of the update.
     pub id: String,
     /// The deployment's tenant.
     pub tenant: String,
-    /// The deployment's id.
+    /// Deployment ID.
     pub deployment: String,
-    /// The user's row.
+    /// Row ID of the requesting user.
     pub creator: i32,
-    /// The blueprint that it has.
+    /// The current blueprint.
     pub old_blueprint: String,
-    /// The blueprint that it gets.
+    /// The blueprint after the update.
     pub new_blueprint: String,
-    /// The inputs that it has.
+    /// The current inputs.
     pub old_inputs: Value,
-    /// The inputs that it gets.
+    /// The inputs after the update.
     pub new_inputs: Value,
-    /// Whether functions are evaluated when they are asked for only.
+    /// Whether intrinsic functions are only evaluated on demand.
     pub runtime_only_evaluation: bool,
-    /// What it does beside the plan.
+    /// Changes to labels and schedules.
     pub side_effects: SideEffects,
-    /// The update of plugins that it is a part of.
+    /// The plugins update that this update belongs to.
     pub plugins_update: Option<Uuid>,
-    /// What it does.
-    pub foreseen: Foreseen,
+    pub planned: PlannedChanges,
 }
 
-/// What an update does to what a blueprint gives a deployment to begin with. As the API shows it.
+/// An update's changes to the labels and schedules that a blueprint declares for its deployments, in API format.
 #[derive(Debug, Clone, Default)]
 pub struct SideEffects {
-    /// They come when it begins.
+    /// Labels that are added when the update starts.
     pub labels: Vec<Value>,
-    /// They come when it has succeeded.
+    /// Schedules that are created when the update succeeds.
     pub schedules: Vec<Value>,
-    /// Ids of the schedules that go then.
+    /// IDs of the schedules that are deleted when the update succeeds.
     pub former_schedules: Vec<String>,
 }
 
-/// What an update does, for people.
+/// The description of an update that is shown to users.
 #[derive(Debug, Clone)]
-pub struct Foreseen {
+pub struct PlannedChanges {
     /// The new plan.
     pub plan: Value,
-    /// Its steps, in order.
+    /// The update steps, in order.
     pub steps: Value,
-    /// The lists of instances that come, go, and get or lose relationships.
+    /// Lists of the instances that are added, are removed, or gain or lose relationships.
     pub node_instances: Value,
 }
 
-/// What an update makes of a deployment while it is under way: what comes is there, what goes still is.
+/// The state of a deployment during an update: the added parts already exist, and the removed parts still exist.
 #[derive(Debug, Clone)]
 pub struct UpdateStart {
-    /// See [`Foreseen`].
-    pub foreseen: Foreseen,
-    /// What the workflow plans its phases from.
+    /// See [`PlannedChanges`].
+    pub planned: PlannedChanges,
+    /// The diff from which the workflow plans its phases.
     pub difference: Value,
     /// New values of the deployment's `description`, `inputs`, `outputs`, `capabilities`, `workflows`, `groups`, `scaling_groups`,
     /// `resource_tags` and `runtime_only_evaluation`.
     pub sections: Value,
-    /// All nodes of the new plan. Those that there were have their former relationships too.
+    /// All nodes of the new plan. Existing nodes also keep their previous relationships.
     pub nodes: Vec<NewNode>,
     /// New instances.
     pub added: Vec<NewInstance>,
-    /// Instances with other relationships, each with all that it has.
+    /// Instances whose relationships change, each with its complete list of relationships.
     pub relationships: Vec<(String, Value)>,
-    /// The other deployments that functions of the new plan name.
+    /// Dependencies on the deployments that the new plan's intrinsic functions refer to.
     pub dependencies: Vec<NewDependency>,
-    /// What is done in the end.
     pub end: UpdateEnd,
 }
 
-/// What is done at the end of an update.
+/// The changes that are applied when an update finishes.
 #[derive(Debug, Clone, Default)]
 pub struct UpdateEnd {
-    /// Nodes that go.
     pub removed_nodes: Vec<String>,
-    /// Instances that go.
     pub removed_instances: Vec<String>,
-    /// The relationships that nodes keep.
+    /// The final relationships of nodes.
     pub nodes: Vec<(String, Value)>,
-    /// The relationships that instances keep.
+    /// The final relationships of instances.
     pub instances: Vec<(String, Value)>,
 }
 
@@ -109,26 +105,26 @@ impl UpdateEnd {
     }
 }
 
-/// The update that an execution carries out.
+/// The update that an execution performs.
 #[derive(Debug, Clone, PartialEq)]
 pub struct StoredUpdate {
-    /// Its id.
     pub id: String,
-    /// What its workflow plans its phases from, once it has begun.
+    /// The diff from which the workflow plans its phases. It is `None` until the update has started.
     pub difference: Option<Value>,
 }
 
-/// What depends on a deployment through functions is made anew with them; what components and shared resources have noted stays.
-const OF_FUNCTIONS: &str = "dependency_creator LIKE '%.get_capability'";
+/// SQL condition for dependencies that come from intrinsic functions. An update recreates these, and keeps those that
+/// components and shared resources have recorded.
+const IS_FUNCTION_DEPENDENCY: &str = "dependency_creator LIKE '%.get_capability'";
 
 impl Store {
-    /// Stores an update with the execution that carries it out, or a preview.
+    /// Stores an update with the execution that performs it, or a preview if there is no execution.
     ///
     /// # Errors
     /// See [`Store::execution_create`].
     pub async fn update_create(&self, new: &NewUpdate, execution: Option<&NewExecution>) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         let deployment = lock_deployment(&transaction, &new.tenant, &new.deployment).await?;
         if let Some(execution) = execution {
             insert_execution(&transaction, execution).await?;
@@ -154,67 +150,69 @@ impl Store {
                     &new.new_inputs,
                     &new.runtime_only_evaluation,
                     &Json(&new.side_effects.labels),
-                    &new.foreseen.plan,
-                    &new.foreseen.steps,
-                    &new.foreseen.node_instances,
+                    &new.planned.plan,
+                    &new.planned.steps,
+                    &new.planned.node_instances,
                     &dependents,
                     &Json(&new.side_effects.schedules),
                     &Json(&new.side_effects.former_schedules),
                 ],
             )
             .await
-            .map_err(StoreError::writing)?;
-        if let (Some(whole), Some(execution)) = (new.plugins_update, execution) {
+            .map_err(StoreError::from_write)?;
+        if let (Some(plugins_update_id), Some(execution)) = (new.plugins_update, execution) {
             let part = "UPDATE plugins_update_parts SET execution_id = $3
                 WHERE plugins_update_id = $1 AND deployment_row_id = $2 AND execution_id IS NULL AND refusal IS NULL";
-            if execute(&transaction, part, &[&whole, &deployment, &execution.id.0]).await? == 0 {
-                let begun = format!(
+            if execute(&transaction, part, &[&plugins_update_id, &deployment, &execution.id.0]).await? == 0 {
+                let message = format!(
                     "another manager has started the update of deployment {}",
                     new.deployment
                 );
-                return Err(StoreError::Conflict(begun));
+                return Err(StoreError::Conflict(message));
             }
         }
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// The plan that an update gives its deployment.
+    /// Returns the plan that an update applies to its deployment.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
+    /// [`StoreError::NotFound`] if the update does not exist.
     pub async fn update_plan_get(&self, id: &str) -> Result<Value, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT plan FROM deployment_updates WHERE id = $1";
-        let row = client.query_opt(sql, &[&id]).await.map_err(StoreError::reading)?;
-        Ok(row.ok_or_else(|| StoreError::unknown("DeploymentUpdate", id))?.get(0))
+        let row = client.query_opt(sql, &[&id]).await.map_err(StoreError::from_read)?;
+        Ok(row.ok_or_else(|| StoreError::not_found("DeploymentUpdate", id))?.get(0))
     }
 
-    /// The update that an execution carries out, if it does.
+    /// Returns the update that an execution performs, if any.
     ///
     /// # Errors
-    /// When the database cannot be read.
-    pub async fn update_of(&self, claim: &ClaimedExecution) -> Result<Option<StoredUpdate>, StoreError> {
+    /// Fails if the database cannot be read.
+    pub async fn update_for_execution(&self, claim: &ClaimedExecution) -> Result<Option<StoredUpdate>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT id, CASE WHEN state <> 'updating' THEN difference END FROM deployment_updates WHERE execution_id = $1";
         let row = client
             .query_opt(sql, &[&claim.id.0])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         Ok(row.map(|row| StoredUpdate {
             id: row.get(0),
             difference: row.get(1),
         }))
     }
 
-    /// Begins an update: the deployment is what the new plan says, and has what goes as well. A repetition changes nothing.
+    /// Starts an update. The deployment then matches the new plan, but still contains the parts that will be removed.
+    /// The call is idempotent.
     ///
     /// # Errors
-    /// [`StoreError::Fenced`]; [`StoreError::NotFound`] when the new blueprint is gone.
+    /// [`StoreError::Fenced`] if another manager now owns the execution; [`StoreError::NotFound`] if the new blueprint
+    /// no longer exists.
     pub async fn update_start(&self, claim: &ClaimedExecution, start: &UpdateStart) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         fence(&transaction, claim).await?;
-        let keep = format!(
+        let save_state_sql = format!(
             "UPDATE deployment_updates u SET state = 'executing_workflow', former_blueprint_row_id = d.blueprint_row_id, after = $2,
                 difference = $3, plan = $4, steps = $5, node_instances = $6, before = jsonb_build_object(
                     'deployment', to_jsonb(d),
@@ -222,26 +220,26 @@ impl Store {
                     'instances', (SELECT jsonb_object_agg(i.id, i.relationships) FROM node_instances i
                         WHERE i.deployment_row_id = d.row_id),
                     'dependencies', (SELECT jsonb_agg(to_jsonb(x)) FROM inter_deployment_dependencies x
-                        WHERE x.source_row_id = d.row_id AND {OF_FUNCTIONS}))
+                        WHERE x.source_row_id = d.row_id AND {IS_FUNCTION_DEPENDENCY}))
             FROM deployments d WHERE u.execution_id = $1 AND u.state = 'updating' AND d.row_id = u.deployment_row_id
             RETURNING d.row_id, d.created_by, u.new_blueprint_id, u.labels_to_create"
         );
-        let foreseen = &start.foreseen;
-        let kept = transaction
+        let planned = &start.planned;
+        let saved = transaction
             .query_opt(
-                &keep,
+                &save_state_sql,
                 &[
                     &claim.id.0,
                     &start.end.to_json(),
                     &start.difference,
-                    &foreseen.plan,
-                    &foreseen.steps,
-                    &foreseen.node_instances,
+                    &planned.plan,
+                    &planned.steps,
+                    &planned.node_instances,
                 ],
             )
             .await
-            .map_err(StoreError::writing)?;
-        if let Some(row) = kept {
+            .map_err(StoreError::from_write)?;
+        if let Some(row) = saved {
             let deployment: i64 = row.get(0);
             set_sections(
                 &transaction,
@@ -252,11 +250,17 @@ impl Store {
             )
             .await?;
             put_nodes(&transaction, deployment, &start.nodes).await?;
-            let behind = "UPDATE nodes SET position = position + $3 WHERE deployment_row_id = $1 AND id = ANY($2)";
+            let move_to_end_sql =
+                "UPDATE nodes SET position = position + $3 WHERE deployment_row_id = $1 AND id = ANY($2)";
             let count = i32::try_from(start.nodes.len()).unwrap_or(i32::MAX / 2);
-            execute(&transaction, behind, &[&deployment, &start.end.removed_nodes, &count]).await?;
+            execute(
+                &transaction,
+                move_to_end_sql,
+                &[&deployment, &start.end.removed_nodes, &count],
+            )
+            .await?;
             insert_instances(&transaction, &claim.tenant, deployment, &start.added).await?;
-            relate(
+            set_instance_relationships(
                 &transaction,
                 deployment,
                 &start
@@ -267,9 +271,10 @@ impl Store {
                     .into(),
             )
             .await?;
-            let forget =
-                format!("DELETE FROM inter_deployment_dependencies WHERE source_row_id = $1 AND {OF_FUNCTIONS}");
-            execute(&transaction, &forget, &[&deployment]).await?;
+            let delete_sql = format!(
+                "DELETE FROM inter_deployment_dependencies WHERE source_row_id = $1 AND {IS_FUNCTION_DEPENDENCY}"
+            );
+            execute(&transaction, &delete_sql, &[&deployment]).await?;
             insert_dependencies(
                 &transaction,
                 &claim.tenant,
@@ -279,30 +284,30 @@ impl Store {
             )
             .await?;
         }
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// Ends the update of an execution: what goes is gone; or everything but the states and runtime properties of instances is as it was
-    /// before. A repetition changes nothing.
+    /// Ends the update of an execution. Finishing deletes the removed parts. Rolling back restores everything except
+    /// the states and runtime properties of instances. The call is idempotent.
     ///
     /// # Errors
-    /// [`StoreError::Fenced`].
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn update_end(&self, claim: &ClaimedExecution, is_finished: bool) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         fence(&transaction, claim).await?;
         let find = "SELECT deployment_row_id, before, after FROM deployment_updates WHERE execution_id = $1 AND before IS NOT NULL";
         let row = transaction
             .query_opt(find, &[&claim.id.0])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         if let Some(row) = row {
             let (deployment, before, after): (i64, Value, Value) = (row.get(0), row.get(1), row.get(2));
             if is_finished {
                 finish(&transaction, deployment, &after).await?;
-                reschedule(&transaction, claim).await?;
+                replace_schedules(&transaction, claim).await?;
             } else {
-                restore(&transaction, deployment, &before).await?;
+                roll_back(&transaction, deployment, &before).await?;
             }
             let state = if is_finished { "successful" } else { "failed" };
             let end =
@@ -310,14 +315,17 @@ impl Store {
                 WHERE execution_id = $1";
             execute(&transaction, end, &[&claim.id.0, &state]).await?;
         }
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 }
 
 type Parameters<'p> = &'p [&'p (dyn tokio_postgres::types::ToSql + Sync)];
 
 async fn execute(transaction: &Transaction<'_>, sql: &str, parameters: Parameters<'_>) -> Result<u64, StoreError> {
-    transaction.execute(sql, parameters).await.map_err(StoreError::writing)
+    transaction
+        .execute(sql, parameters)
+        .await
+        .map_err(StoreError::from_write)
 }
 
 async fn set_sections(
@@ -340,13 +348,17 @@ async fn set_sections(
     )
     .await?
     {
-        0 => Err(StoreError::unknown("Blueprint", blueprint)),
+        0 => Err(StoreError::not_found("Blueprint", blueprint)),
         _ => Ok(()),
     }
 }
 
-/// Sets the relationships of instances, by id.
-async fn relate(transaction: &Transaction<'_>, deployment: i64, relationships: &Value) -> Result<(), StoreError> {
+/// Sets the relationships of instances, keyed by instance ID.
+async fn set_instance_relationships(
+    transaction: &Transaction<'_>,
+    deployment: i64,
+    relationships: &Value,
+) -> Result<(), StoreError> {
     let sql = "UPDATE node_instances i SET relationships = r.value, version = version + 1 FROM jsonb_each($2) r
         WHERE i.deployment_row_id = $1 AND i.id = r.key AND i.relationships <> r.value";
     execute(transaction, sql, &[&deployment, relationships]).await.map(drop)
@@ -360,13 +372,13 @@ async fn finish(transaction: &Transaction<'_>, deployment: i64, after: &Value) -
     for sql in [instances, nodes, kept] {
         execute(transaction, sql, &[&deployment, after]).await?;
     }
-    relate(transaction, deployment, &after["instances"]).await?;
-    settle_numbers(transaction, deployment, true).await?;
+    set_instance_relationships(transaction, deployment, &after["instances"]).await?;
+    reconcile_instance_counts(transaction, deployment, true).await?;
     let updated = "UPDATE deployments SET updated_at = now() WHERE row_id = $1";
     execute(transaction, updated, &[&deployment]).await.map(drop)
 }
 
-async fn reschedule(transaction: &Transaction<'_>, claim: &ClaimedExecution) -> Result<(), StoreError> {
+async fn replace_schedules(transaction: &Transaction<'_>, claim: &ClaimedExecution) -> Result<(), StoreError> {
     let former = "DELETE FROM execution_schedules s USING deployment_updates u
         WHERE u.execution_id = $1 AND s.deployment_row_id = u.deployment_row_id AND u.schedules_to_delete ? s.id";
     let new = "INSERT INTO execution_schedules (deployment_row_id, id, created_by, workflow_id, parameters, execution_arguments, since, until,
@@ -379,13 +391,13 @@ async fn reschedule(transaction: &Transaction<'_>, claim: &ClaimedExecution) -> 
     execute(transaction, new, &[&claim.id.0]).await.map(drop)
 }
 
-async fn restore(transaction: &Transaction<'_>, deployment: i64, before: &Value) -> Result<(), StoreError> {
+async fn roll_back(transaction: &Transaction<'_>, deployment: i64, before: &Value) -> Result<(), StoreError> {
     let sections = "UPDATE deployments d SET blueprint_row_id = b.blueprint_row_id, description = b.description, inputs = b.inputs,
             outputs = b.outputs, capabilities = b.capabilities, workflows = b.workflows, groups = b.groups,
             scaling_groups = b.scaling_groups, runtime_only_evaluation = b.runtime_only_evaluation, labels = b.labels,
             resource_tags = b.resource_tags
         FROM jsonb_populate_record(NULL::deployments, $2::jsonb -> 'deployment') b WHERE d.row_id = $1";
-    // What goes goes in the end only: all nodes that there were are there.
+    // Nodes are only deleted when an update finishes, so all previous nodes still exist.
     let nodes = "UPDATE nodes n SET position = b.position, type = b.type, type_hierarchy = b.type_hierarchy, host_id = b.host_id,
             properties = b.properties, operations = b.operations, relationships = b.relationships, plugins = b.plugins,
             plugins_to_install = coalesce(b.plugins_to_install, 'null'), number_of_instances = b.number_of_instances,
@@ -401,18 +413,19 @@ async fn restore(transaction: &Transaction<'_>, deployment: i64, before: &Value)
         execute(transaction, sql, &[&deployment, before]).await?;
     }
     if before["instances"].is_object() {
-        relate(transaction, deployment, &before["instances"]).await?;
+        set_instance_relationships(transaction, deployment, &before["instances"]).await?;
     }
-    let forget = format!("DELETE FROM inter_deployment_dependencies WHERE source_row_id = $1 AND {OF_FUNCTIONS}");
-    execute(transaction, &forget, &[&deployment]).await?;
-    let remember = "INSERT INTO inter_deployment_dependencies SELECT b.* FROM jsonb_populate_recordset(
+    let delete_sql =
+        format!("DELETE FROM inter_deployment_dependencies WHERE source_row_id = $1 AND {IS_FUNCTION_DEPENDENCY}");
+    execute(transaction, &delete_sql, &[&deployment]).await?;
+    let insert_sql = "INSERT INTO inter_deployment_dependencies SELECT b.* FROM jsonb_populate_recordset(
         NULL::inter_deployment_dependencies, coalesce(nullif($1::jsonb, 'null'), '[]')) b";
-    execute(transaction, remember, &[&before["dependencies"]])
+    execute(transaction, insert_sql, &[&before["dependencies"]])
         .await
         .map(drop)
 }
 
-/// The deployments that use one, also by way of others, as clients are shown them.
+/// Returns the deployments that depend on a deployment, directly or indirectly, in API format.
 async fn dependents(transaction: &Transaction<'_>, deployment: i64) -> Result<Value, StoreError> {
     let sql = "WITH RECURSIVE users_of (row_id, id, tenant_name, creator) AS (
             SELECT s.row_id, s.id, s.tenant_name, i.dependency_creator FROM deployments t
@@ -428,6 +441,6 @@ async fn dependents(transaction: &Transaction<'_>, deployment: i64) -> Result<Va
     let row = transaction
         .query_one(sql, &[&deployment])
         .await
-        .map_err(StoreError::reading)?;
+        .map_err(StoreError::from_read)?;
     Ok(row.get(0))
 }

@@ -1,4 +1,4 @@
-//! Groups of users.
+//! User groups.
 
 use crate::{Store, StoreError};
 
@@ -6,36 +6,36 @@ impl Store {
     /// Creates a group.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] when the name or the LDAP group is taken.
+    /// [`StoreError::Conflict`] if the name or the LDAP group is taken.
     pub async fn user_group_create(&self, name: &str, role: &str, ldap_dn: Option<&str>) -> Result<(), StoreError> {
         let sql = "INSERT INTO user_groups (name, role, ldap_dn) VALUES ($1, $2, $3)";
         let created = self.client().await?.execute(sql, &[&name, &role, &ldap_dn]).await;
-        created.map_err(StoreError::writing)?;
+        created.map_err(StoreError::from_write)?;
         Ok(())
     }
 
-    /// Gives a group, and so its members, another system role.
+    /// Changes the system role of a group, and therefore of its members.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
+    /// [`StoreError::NotFound`] if the group does not exist.
     pub async fn user_group_update(&self, name: &str, role: &str) -> Result<(), StoreError> {
         let sql = "UPDATE user_groups SET role = $2 WHERE name = $1";
         let updated = self.client().await?.execute(sql, &[&name, &role]).await;
-        match updated.map_err(StoreError::writing)? {
-            0 => Err(StoreError::unknown("Group", name)),
+        match updated.map_err(StoreError::from_write)? {
+            0 => Err(StoreError::not_found("Group", name)),
             _ => Ok(()),
         }
     }
 
-    /// Deletes a group that has no members and is in no tenant.
+    /// Deletes a group that has no members and is not in any tenant.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] or [`StoreError::InUse`].
+    /// [`StoreError::NotFound`] if the group does not exist; [`StoreError::InUse`] if it has members or is in a tenant.
     pub async fn user_group_delete(&self, name: &str) -> Result<(), StoreError> {
         let sql = "DELETE FROM user_groups WHERE name = $1";
         let deleted = self.client().await?.execute(sql, &[&name]).await;
-        match deleted.map_err(StoreError::writing) {
-            Ok(0) => Err(StoreError::unknown("Group", name)),
+        match deleted.map_err(StoreError::from_write) {
+            Ok(0) => Err(StoreError::not_found("Group", name)),
             Ok(_) => Ok(()),
             Err(StoreError::Conflict(_)) => Err(StoreError::InUse(format!(
                 "group `{name}` has users or is in tenants: remove them first"
@@ -44,15 +44,16 @@ impl Store {
         }
     }
 
-    /// Makes a user a member.
+    /// Adds a user to a group.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], or [`StoreError::Conflict`] when it is one already.
+    /// [`StoreError::NotFound`] if the user or group does not exist; [`StoreError::Conflict`] if the user is already a
+    /// member.
     pub async fn user_group_add(&self, group: &str, username: &str) -> Result<(), StoreError> {
         let (group_id, user_id) = (self.user_group_id(group).await?, self.user_id(username).await?);
         let sql = "INSERT INTO user_group_members (group_id, user_id) VALUES ($1, $2) ON CONFLICT DO NOTHING";
         let added = self.client().await?.execute(sql, &[&group_id, &user_id]).await;
-        match added.map_err(StoreError::writing)? {
+        match added.map_err(StoreError::from_write)? {
             0 => Err(StoreError::Conflict(format!(
                 "user `{username}` is already associated with group `{group}`"
             ))),
@@ -60,15 +61,15 @@ impl Store {
         }
     }
 
-    /// Ends a user's membership.
+    /// Removes a user from a group.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], also when it is no member.
+    /// [`StoreError::NotFound`] if the user or group does not exist, or if the user is not a member.
     pub async fn user_group_remove(&self, group: &str, username: &str) -> Result<(), StoreError> {
         let (group_id, user_id) = (self.user_group_id(group).await?, self.user_id(username).await?);
         let sql = "DELETE FROM user_group_members WHERE group_id = $1 AND user_id = $2";
         let removed = self.client().await?.execute(sql, &[&group_id, &user_id]).await;
-        match removed.map_err(StoreError::writing)? {
+        match removed.map_err(StoreError::from_write)? {
             0 => Err(StoreError::NotFound(format!("user `{username}` in group `{group}`"))),
             _ => Ok(()),
         }
@@ -77,7 +78,7 @@ impl Store {
     pub(crate) async fn user_group_id(&self, name: &str) -> Result<i32, StoreError> {
         let sql = "SELECT id FROM user_groups WHERE name = $1";
         let row = self.client().await?.query_opt(sql, &[&name]).await;
-        let row = row.map_err(StoreError::reading)?;
-        Ok(row.ok_or_else(|| StoreError::unknown("Group", name))?.get(0))
+        let row = row.map_err(StoreError::from_read)?;
+        Ok(row.ok_or_else(|| StoreError::not_found("Group", name))?.get(0))
     }
 }

@@ -1,4 +1,5 @@
-//! What has changed in some lists, in an order that all nodes agree on (docs/decisions/0057-changes-are-numbered-after-their-commit.md).
+//! The change feed for some lists, in an order that all nodes agree on
+//! (docs/decisions/0057-changes-are-numbered-after-their-commit.md).
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -8,17 +9,17 @@ use serde_json::Value;
 use super::{ListQuery, Resource, conditions};
 use crate::{Store, StoreError, TenantScope};
 
-/// A list whose changes are noted.
+/// A list whose changes are recorded in the change feed.
 #[derive(Debug, Clone, Copy)]
-pub struct Changing {
-    /// Its table.
+pub struct TrackedList {
+    /// Table name.
     pub name: &'static str,
     resource: Resource,
-    /// What finds the object of the change `c`.
+    /// SQL condition that finds the object of change `c`.
     key: &'static str,
 }
 
-impl Changing {
+impl TrackedList {
     /// Deployments, executions, node instances, operations and events.
     pub const ALL: [Self; 5] = [
         Self {
@@ -50,24 +51,26 @@ impl Changing {
 }
 
 impl Store {
-    /// The positions after which all changes are known. They are noted for 15 minutes from the last call on.
+    /// Returns the range of positions after which all changes are available. Changes keep being recorded for 15 minutes
+    /// after the last call.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn changes_follow(&self) -> Result<RangeInclusive<i64>, StoreError> {
         let feed = self
             .client()
             .await?
             .query_one("SELECT oldest, latest FROM follow_changes()", &[])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         Ok(feed.get(0)..=feed.get(1))
     }
 
-    /// The position of the present. It waits for the transactions that are under way: they may not have noted what they change.
+    /// Returns the current position of the feed. It first waits for running transactions, because they may not have
+    /// recorded their changes.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn changes_begin(&self) -> Result<i64, StoreError> {
         self.changes_follow().await?;
         let transaction = async |sql: &str| {
@@ -76,7 +79,7 @@ impl Store {
                     .await?
                     .query_one(sql, &[])
                     .await
-                    .map_err(StoreError::reading)?
+                    .map_err(StoreError::from_read)?
                     .get(0),
             )
         };
@@ -87,18 +90,19 @@ impl Store {
         Ok(*self.changes_follow().await?.end())
     }
 
-    /// The changes at some positions that are seen, each with its object as that is now. Of what is gone there is the deletion alone.
+    /// Returns the changes in a range of positions that are visible in `scope`, each with the current state of its
+    /// object. For a deleted object, only the deletion is returned.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn changes(
         &self,
-        kind: Changing,
+        kind: TrackedList,
         scope: &TenantScope,
         positions: &RangeInclusive<i64>,
     ) -> Result<Vec<(i64, Value)>, StoreError> {
-        let seen = |resource| conditions(resource, &ListQuery::all(scope.clone()));
-        let (mut object, deployment) = (seen(kind.resource)?, seen(Resource::DEPLOYMENTS)?.text());
+        let visible = |resource| conditions(resource, &ListQuery::all(scope.clone()));
+        let (mut object, deployment) = (visible(kind.resource)?, visible(Resource::DEPLOYMENTS)?.where_clause());
         object.clauses.push(kind.key.into());
         let (from, to, name, view) = (
             object.bind(*positions.start()),
@@ -106,7 +110,7 @@ impl Store {
             kind.name,
             kind.resource.view(),
         );
-        // Other tenants see a global deployment, and not its executions.
+        // Other tenants can see a global deployment but not its executions.
         let sql = format!(
             "WITH c AS MATERIALIZED (SELECT * FROM changes WHERE position BETWEEN ${from} AND ${to} AND kind = '{name}')
             SELECT c.position, jsonb_build_object('action', c.action, 'id', c.key, 'tenant_name', coalesce(c.tenant_name, v.tenant_name), 'state', c.state, 'object', v.object)
@@ -116,14 +120,14 @@ impl Store {
                     CASE WHEN c.kind = 'executions' AND d.visibility = 'global' THEN 'tenant' ELSE coalesce(c.visibility, d.visibility) END AS visibility
                 FROM (SELECT) one LEFT JOIN deployments d ON d.row_id = c.deployment_row_id JOIN users u ON u.id = coalesce(c.created_by, d.created_by)
             ) {}{deployment})",
-            object.text(), Resource::DEPLOYMENTS.view()
+            object.where_clause(), Resource::DEPLOYMENTS.view()
         );
         let rows = self
             .client()
             .await?
             .query(&sql, &object.parameters())
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
     }
 }

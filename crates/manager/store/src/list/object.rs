@@ -1,47 +1,47 @@
-//! The fields of the objects that the views build, for the API's description. A test holds them against the views.
+//! The fields of the objects that the views build, for the OpenAPI description. A test checks them against the views.
 
-use Kind::{Any, Flag, List, Mapping, Number, Text};
+use JsonKind::{Any, Boolean, List, Mapping, Number, Text};
 
 use super::Resource;
 
-/// What a field of JSON holds, where it is not null.
+/// The JSON type of a field that is not null.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum JsonKind {
     /// A string.
     Text,
     /// A boolean.
-    Flag,
+    Boolean,
     /// A number.
     Number,
     /// An array.
     List,
     /// An object.
     Mapping,
-    /// It depends.
+    /// Any type.
     Any,
 }
 
-/// Of what belongs to a tenant.
-const OWNER: (Kind, &str) = (Text, "tenant_name created_by visibility resource_availability");
-const PRIVATE: (Kind, &str) = (Flag, "private_resource");
+/// Fields of objects that belong to a tenant.
+const OWNER: (JsonKind, &str) = (Text, "tenant_name created_by visibility resource_availability");
+const PRIVATE: (JsonKind, &str) = (Boolean, "private_resource");
 
 impl Resource {
-    /// The fields of an object.
-    pub fn object(self) -> impl Iterator<Item = (&'static str, Kind)> {
+    /// Returns the name and type of each field of this resource's objects.
+    pub fn object_fields(self) -> impl Iterator<Item = (&'static str, JsonKind)> {
         let entry = FIELDS.iter().filter(move |(resources, _)| resources.contains(&self));
-        let lines = entry.flat_map(|(_, lines)| *lines);
-        lines.flat_map(|(kind, names)| names.split(' ').map(move |name| (name, *kind)))
+        let groups = entry.flat_map(|(_, groups)| *groups);
+        groups.flat_map(|(kind, names)| names.split(' ').map(move |name| (name, *kind)))
     }
 }
 
-/// Field names of one kind, separated by spaces.
-type Line = (Kind, &'static str);
+/// Space-separated names of fields that have the same type.
+type FieldGroup = (JsonKind, &'static str);
 
 #[rustfmt::skip]
-const FIELDS: &[(&[Resource], &[Line])] = &[
+const FIELDS: &[(&[Resource], &[FieldGroup])] = &[
     (&[Resource::BLUEPRINTS], &[
         (Text, "id created_at description error error_traceback main_file_name state updated_at"),
-        (Flag, "is_hidden"),
+        (Boolean, "is_hidden"),
         (List, "labels"),
         (Mapping, "upload_execution"),
         (Any, "requirements"),
@@ -54,7 +54,7 @@ const FIELDS: &[(&[Resource], &[Line])] = &[
         (Text, "latest_execution_workflow_id site_name sub_environments_status sub_services_status updated_at"),
         (Number, "drifted_instances latest_execution_finished_operations latest_execution_total_operations"),
         (Number, "sub_environments_count sub_services_count unavailable_instances"),
-        (Flag, "has_sub_deployments runtime_only_evaluation"),
+        (Boolean, "has_sub_deployments runtime_only_evaluation"),
         (List, "deployment_groups labels"),
         (Mapping, "capabilities groups inputs outputs policy_triggers policy_types resource_tags scaling_groups"),
         (Mapping, "workflows"),
@@ -75,7 +75,7 @@ const FIELDS: &[(&[Resource], &[Line])] = &[
     (&[Resource::NODE_INSTANCES], &[
         (Text, "id deployment_id host_id node_id state"),
         (Number, "index version"),
-        (Flag, "has_configuration_drift is_status_check_ok"),
+        (Boolean, "has_configuration_drift is_status_check_ok"),
         (List, "relationships scaling_groups"),
         (Mapping, "runtime_properties system_properties"),
         OWNER,
@@ -94,13 +94,13 @@ const FIELDS: &[(&[Resource], &[Line])] = &[
     (&[Resource::SWITCHES], &[
         (Text, "at former node"),
         (Number, "epoch pause_ms"),
-        (Flag, "is_planned"),
+        (Boolean, "is_planned"),
     ]),
     (&[Resource::EXECUTIONS], &[
         (Text, "id blueprint_id created_at deployment_display_name deployment_id ended_at error execution_group_id"),
         (Text, "scheduled_for started_at status status_display workflow_id"),
         (Number, "finished_operations total_operations"),
-        (Flag, "allow_custom_parameters is_dry_run is_system_workflow resume"),
+        (Boolean, "allow_custom_parameters is_dry_run is_system_workflow resume"),
         (Mapping, "parameters"),
         OWNER,
         PRIVATE,
@@ -116,7 +116,7 @@ const FIELDS: &[(&[Resource], &[Line])] = &[
         (Text, "id created_at deployment_id latest_error latest_execution_status next_occurrence since until"),
         (Text, "workflow_id"),
         (Number, "slip"),
-        (Flag, "enabled stop_on_fail"),
+        (Boolean, "enabled stop_on_fail"),
         (Mapping, "execution_arguments parameters rule"),
         OWNER,
         PRIVATE,
@@ -147,7 +147,7 @@ const FIELDS: &[(&[Resource], &[Line])] = &[
     ]),
     (&[Resource::UPDATES], &[
         (Text, "id created_at deployment_id execution_id new_blueprint_id old_blueprint_id state"),
-        (Flag, "preview runtime_only_evaluation"),
+        (Boolean, "preview runtime_only_evaluation"),
         (List, "labels_to_create recursive_dependencies schedules_to_create schedules_to_delete steps"),
         (Mapping, "deployment_update_node_instances new_inputs old_inputs"),
         (Any, "central_plugins_to_install central_plugins_to_uninstall deployment_plan deployment_update_deployment"),
@@ -179,7 +179,7 @@ const FIELDS: &[(&[Resource], &[Line])] = &[
     ]),
     (&[Resource::PLUGINS_UPDATES], &[
         (Text, "id blueprint_id created_at execution_id state temp_blueprint_id"),
-        (Flag, "all_tenants forced"),
+        (Boolean, "all_tenants forced"),
         (List, "deployments_to_update"),
         (Mapping, "deployments_not_updated deployments_per_tenant"),
         OWNER,
@@ -192,7 +192,7 @@ const FIELDS: &[(&[Resource], &[Line])] = &[
     ]),
     (&[Resource::USERS, Resource::USERS_WITH_DATA], &[
         (Text, "username created_at first_login_at last_login_at password_hash role"),
-        (Flag, "active is_locked show_getting_started"),
+        (Boolean, "active is_locked show_getting_started"),
         (Mapping, "group_system_roles tenant_roles"),
         (Any, "groups tenants"),
     ]),
@@ -211,7 +211,7 @@ const FIELDS: &[(&[Resource], &[Line])] = &[
     ]),
     (&[Resource::SECRETS], &[
         (Text, "key created_at provider_name updated_at"),
-        (Flag, "is_hidden_value"),
+        (Boolean, "is_hidden_value"),
         (Any, "provider_options schema"),
         OWNER,
         PRIVATE,
@@ -235,7 +235,7 @@ const FIELDS: &[(&[Resource], &[Line])] = &[
     ]),
     (&[Resource::BLUEPRINTS_FILTERS, Resource::DEPLOYMENTS_FILTERS], &[
         (Text, "id created_at updated_at"),
-        (Flag, "is_system_filter"),
+        (Boolean, "is_system_filter"),
         (List, "attrs_filter_rules labels_filter_rules value"),
         OWNER,
         PRIVATE,

@@ -1,29 +1,29 @@
-//! Deleting what a list shows.
+//! Deletes the objects that match a list query.
 
 use jiff::Timestamp;
 
-use super::{ListQuery, Resource, bad_value, conditions};
+use super::{ListQuery, Resource, classify_query_error, conditions};
 use crate::{Store, StoreError};
 
 impl Store {
-    /// Deletes the events and logs of a query, whatever its page. Answers how many are gone.
+    /// Deletes the events and logs that match a query, ignoring its pagination. Returns the number deleted.
     ///
     /// # Errors
-    /// [`StoreError::BadQuery`] when a field is not offered.
+    /// [`StoreError::BadQuery`] if the query uses an unsupported field.
     pub async fn events_delete(&self, query: &ListQuery) -> Result<u64, StoreError> {
         self.remove(Resource::EVENTS, ("storage_id", "_storage_id"), query)
             .await
     }
 
-    /// The same for records of who has changed what.
+    /// Deletes the audit log records that match a query, ignoring its pagination. Returns the number deleted.
     ///
     /// # Errors
-    /// As [`Store::events_delete`].
+    /// Fails like [`Store::events_delete`].
     pub async fn audit_truncate(&self, query: &ListQuery) -> Result<u64, StoreError> {
         self.remove(Resource::AUDIT_LOG, ("id", "id"), query).await
     }
 
-    /// `key` is what names a row: in the table, and in the view.
+    /// Deletes the rows that match a query. `key` is the name of the key column in the table and in the view.
     async fn remove(&self, resource: Resource, key: (&str, &str), query: &ListQuery) -> Result<u64, StoreError> {
         let conditions = conditions(resource, query)?;
         let sql = format!(
@@ -32,17 +32,21 @@ impl Store {
             key.0,
             key.1,
             resource.view(),
-            conditions.text()
+            conditions.where_clause()
         );
         let client = self.client().await?;
-        client.execute(&sql, &conditions.parameters()).await.map_err(bad_value)
+        client
+            .execute(&sql, &conditions.parameters())
+            .await
+            .map_err(classify_query_error)
     }
 
-    /// Deletes executions that have ended, with their events: those created until a time, and without the last `keep` ones. What somebody still needs
-    /// stays: that a deployment was created, and what a change of a deployment that stopped half-way goes on with. Answers how many are gone.
+    /// Deletes ended executions and their events, if they were created no later than `until` and are not among the
+    /// latest `keep`. Executions that are still needed are kept: those that created a deployment, and those of
+    /// unfinished updates and modifications. Returns the number deleted.
     ///
     /// # Errors
-    /// [`StoreError::BadQuery`] when a field is not offered.
+    /// [`StoreError::BadQuery`] if the query uses an unsupported field.
     pub async fn executions_delete(
         &self,
         query: &ListQuery,
@@ -61,9 +65,12 @@ impl Store {
                     AND NOT EXISTS (SELECT FROM plugins_update_parts p JOIN plugins_updates u ON u.id = p.plugins_update_id
                         WHERE p.execution_id = e.id AND u.state = 'executing_workflow')
                 ORDER BY e.created_at DESC, e.id OFFSET ${keep})",
-            conditions.text()
+            conditions.where_clause()
         );
         let client = self.client().await?;
-        client.execute(&sql, &conditions.parameters()).await.map_err(bad_value)
+        client
+            .execute(&sql, &conditions.parameters())
+            .await
+            .map_err(classify_query_error)
     }
 }

@@ -1,25 +1,25 @@
-//! What can be listed.
+//! The resource types that can be listed.
 
 use crate::StoreError;
-use crate::access::Guard;
+use crate::access::VisibilitySource;
 
-/// A kind of object that is listed. Names of views and columns come from here alone, never from a request.
+/// A type of object that can be listed. View and column names come only from this type, never from a request.
 #[derive(Debug, Clone, Copy, Eq)]
 pub struct Resource {
     name: &'static str,
-    /// Called after its table, where it has one of its own.
+    /// The view that builds the objects. If the resource has its own table, the view is named after it.
     view: &'static str,
-    /// The first one names an object.
+    /// Columns for filtering and sorting. The first one identifies an object.
     columns: &'static [&'static str],
     search: &'static str,
     order: &'static str,
-    guard: Guard,
-    /// For what there is much of: the columns that are UUIDs, by which an index finds it. See `V16__lists.sql`.
+    guard: VisibilitySource,
+    /// Set for resources with many rows: the UUID columns that are indexed. See `V16__lists.sql`.
     large: Option<&'static [&'static str]>,
 }
 
-// Not derived, so that the constants cannot be used as patterns. The compiler expands such a pattern to a comparison of every
-// column name, and one `match` over all resources took over a minute to borrow-check.
+// `PartialEq` is not derived, so that the constants cannot be used as patterns. The compiler expands such a pattern to
+// a comparison of every column name, and one `match` over all resources took over a minute to borrow-check.
 impl PartialEq for Resource {
     fn eq(&self, other: &Self) -> bool {
         (self.name, self.view) == (other.name, other.view)
@@ -45,20 +45,20 @@ macro_rules! resource {
 impl Resource {
     resource!(
         /// Blueprints.
-        BLUEPRINTS, "Blueprint", "api_blueprints", search "id", order "created_at, id", seen by Guard::Own,
+        BLUEPRINTS, "Blueprint", "api_blueprints", search "id", order "created_at, id", seen by VisibilitySource::Itself,
         ["id", "tenant_name", "created_at", "updated_at", "visibility", "state", "created_by", "main_file_name", "description"],
         large Some(&[])
     );
     resource!(
         /// Deployments.
-        DEPLOYMENTS, "Deployment", "api_deployments", search "id", order "created_at, id", seen by Guard::Own,
+        DEPLOYMENTS, "Deployment", "api_deployments", search "id", order "created_at, id", seen by VisibilitySource::Itself,
         ["id", "tenant_name", "created_at", "updated_at", "visibility", "display_name", "site_name", "blueprint_id",
          "created_by", "latest_execution_status", "environment_type"],
         large Some(&[])
     );
     resource!(
         /// Nodes of deployments.
-        NODES, "Node", "api_nodes", search "id", order "deployment_row_id, position", seen by Guard::Own,
+        NODES, "Node", "api_nodes", search "id", order "deployment_row_id, position", seen by VisibilitySource::Itself,
         ["id", "tenant_name", "deployment_id", "blueprint_id", "type", "host_id", "created_by", "visibility",
          "number_of_instances"],
         large Some(&[])
@@ -66,28 +66,28 @@ impl Resource {
     resource!(
         /// Node instances.
         NODE_INSTANCES, "NodeInstance", "api_node_instances", search "id", order "deployment_row_id, node_id, index",
-        seen by Guard::Own,
+        seen by VisibilitySource::Itself,
         ["id", "tenant_name", "deployment_id", "node_id", "host_id", "state", "index", "version", "visibility", "created_by"],
         large Some(&[])
     );
     resource!(
         /// Agents, without their credentials.
-        AGENTS, "Agent", "api_agents", search "name", order "created_at, tenant_name, name", seen by Guard::Own,
+        AGENTS, "Agent", "api_agents", search "name", order "created_at, tenant_name, name", seen by VisibilitySource::Itself,
         ["name", "id", "tenant_name", "created_at", "visibility", "created_by", "state", "install_method", "ip", "system", "version",
             "last_seen", "node_instance_id", "node_id", "deployment_id"]
     );
     resource!(
-        /// Logs of all nodes.
-        LOG_BUNDLES, "LogBundle", "api_log_bundles", search "id", order "created_at, id", seen by Guard::None,
+        /// Log bundles, which contain the logs of all nodes.
+        LOG_BUNDLES, "LogBundle", "api_log_bundles", search "id", order "created_at, id", seen by VisibilitySource::None,
         ["id", "created_at", "created_by", "status"]
     );
     resource!(
-        /// Changes of the primary.
-        SWITCHES, "Switch", "api_switches", search "node", order "at", seen by Guard::None, ["at", "node", "former", "is_planned", "pause_ms", "epoch"]
+        /// Database failovers and switchovers.
+        SWITCHES, "Switch", "api_switches", search "node", order "at", seen by VisibilitySource::None, ["at", "node", "former", "is_planned", "pause_ms", "epoch"]
     );
     resource!(
         /// Executions.
-        EXECUTIONS, "Execution", "api_executions", search "id", order "created_at, id", seen by Guard::Execution("id"),
+        EXECUTIONS, "Execution", "api_executions", search "id", order "created_at, id", seen by VisibilitySource::Execution("id"),
         ["id", "tenant_name", "workflow_id", "status", "status_display", "created_at", "started_at", "ended_at",
          "scheduled_for", "is_system_workflow", "visibility", "deployment_id", "blueprint_id", "created_by", "error",
          "is_dry_run", "execution_group_id"],
@@ -96,20 +96,20 @@ impl Resource {
     resource!(
         /// Groups of executions.
         EXECUTION_GROUPS, "ExecutionGroup", "api_execution_groups", search "id", order "created_at, id",
-        seen by Guard::Own,
+        seen by VisibilitySource::Itself,
         ["id", "tenant_name", "created_at", "visibility", "created_by", "workflow_id", "deployment_group_id", "concurrency"]
     );
     resource!(
         /// Schedules of deployments.
         SCHEDULES, "ExecutionSchedule", "api_execution_schedules", search "id", order "created_at, deployment_id, id",
-        seen by Guard::Deployment("deployment_id"),
+        seen by VisibilitySource::Deployment("deployment_id"),
         ["id", "tenant_name", "created_at", "visibility", "created_by", "deployment_id", "workflow_id", "since", "until",
          "next_occurrence", "slip", "stop_on_fail", "enabled", "latest_execution_status", "recurrence"]
     );
     resource!(
         /// Events and logs.
         EVENTS, "Event", "api_events", search "message", order "reported_timestamp, _storage_id",
-        seen by Guard::Execution("execution_id"),
+        seen by VisibilitySource::Execution("execution_id"),
         ["_storage_id", "timestamp", "reported_timestamp", "type", "event_type", "logger", "level", "message", "operation",
          "node_instance_id", "node_id", "node_name", "source_id", "target_id", "manager_name", "agent_name", "execution_id",
          "execution_group_id", "deployment_id", "blueprint_id", "workflow_id"],
@@ -118,46 +118,46 @@ impl Resource {
     resource!(
         /// Stored tasks graphs.
         TASKS_GRAPHS, "Tasks graph", "api_tasks_graphs", search "name", order "id_uuid",
-        seen by Guard::Execution("execution_id"),
+        seen by VisibilitySource::Execution("execution_id"),
         ["id", "name", "created_at", "execution_id"],
         large Some(&["id", "execution_id"])
     );
     resource!(
         /// Operations of stored graphs.
         OPERATIONS, "Operation", "api_operations", search "name", order "graph_id_uuid, position",
-        seen by Guard::Execution("execution_id"),
+        seen by VisibilitySource::Execution("execution_id"),
         ["id", "name", "state", "type", "created_at", "graph_id", "execution_id"],
         large Some(&["id", "graph_id", "execution_id"])
     );
     resource!(
         /// Modifications of deployments.
         MODIFICATIONS, "DeploymentModification", "api_deployment_modifications", search "id", order "created_at",
-        seen by Guard::Deployment("deployment_id"),
+        seen by VisibilitySource::Deployment("deployment_id"),
         ["id", "tenant_name", "created_at", "ended_at", "deployment_id", "status", "visibility"]
     );
     resource!(
         /// Updates of deployments, and previews of them.
         UPDATES, "DeploymentUpdate", "api_deployment_updates", search "id", order "created_at, id",
-        seen by Guard::Deployment("deployment_id"),
+        seen by VisibilitySource::Deployment("deployment_id"),
         ["id", "tenant_name", "created_at", "visibility", "created_by", "deployment_id", "execution_id", "state",
          "old_blueprint_id", "new_blueprint_id"]
     );
     resource!(
-        /// That deployments use others.
+        /// Dependencies between deployments.
         DEPENDENCIES, "InterDeploymentDependencies", "api_inter_deployment_dependencies", search "id", order "created_at, id",
-        seen by Guard::Deployment("source_deployment_id"),
+        seen by VisibilitySource::Deployment("source_deployment_id"),
         ["id", "tenant_name", "created_at", "visibility", "created_by", "dependency_creator", "source_deployment_id",
          "target_deployment_id"]
     );
     resource!(
         /// Groups of deployments.
         DEPLOYMENT_GROUPS, "DeploymentGroup", "api_deployment_groups", search "id", order "created_at, id",
-        seen by Guard::Own,
+        seen by VisibilitySource::Itself,
         ["id", "tenant_name", "created_at", "visibility", "created_by", "description"]
     );
     resource!(
         /// Plugins.
-        PLUGINS, "Plugin", "api_plugins", search "package_name", order "uploaded_at, id", seen by Guard::Own,
+        PLUGINS, "Plugin", "api_plugins", search "package_name", order "uploaded_at, id", seen by VisibilitySource::Itself,
         ["id", "tenant_name", "visibility", "created_by", "uploaded_at", "title", "package_name", "package_version",
          "archive_name", "package_source", "supported_platform", "distribution", "distribution_version",
          "distribution_release"]
@@ -165,88 +165,88 @@ impl Resource {
     resource!(
         /// Updates of the plugins of a blueprint's deployments.
         PLUGINS_UPDATES, "PluginsUpdate", "api_plugins_updates", search "id", order "created_at, id",
-        seen by Guard::Blueprint("blueprint_id"),
+        seen by VisibilitySource::Blueprint("blueprint_id"),
         ["id", "tenant_name", "created_at", "visibility", "created_by", "blueprint_id", "state", "execution_id"]
     );
     resource!(
         /// Tenants.
-        TENANTS, "Tenant", "api_tenants", search "name", order "created_at, name", seen by Guard::None,
+        TENANTS, "Tenant", "api_tenants", search "name", order "created_at, name", seen by VisibilitySource::None,
         ["name", "created_at"]
     );
     resource!(
         /// Tenants with their members.
         TENANTS_WITH_DATA, "Tenant", "api_tenants_with_data", search "name", order "created_at, name",
-        seen by Guard::None,
+        seen by VisibilitySource::None,
         ["name", "created_at"]
     );
     resource!(
         /// Users.
-        USERS, "User", "api_users", search "username", order "created_at, username", seen by Guard::None,
+        USERS, "User", "api_users", search "username", order "created_at, username", seen by VisibilitySource::None,
         ["username", "role", "created_at", "active"]
     );
     resource!(
         /// Users with their tenants and groups.
         USERS_WITH_DATA, "User", "api_users_with_data", search "username", order "created_at, username",
-        seen by Guard::None,
+        seen by VisibilitySource::None,
         ["username", "role", "created_at", "active"]
     );
     resource!(
         /// Groups of users.
-        USER_GROUPS, "Group", "api_user_groups", search "name", order "created_at, name", seen by Guard::None,
+        USER_GROUPS, "Group", "api_user_groups", search "name", order "created_at, name", seen by VisibilitySource::None,
         ["name", "role", "created_at"]
     );
     resource!(
         /// Groups of users with their members and tenants.
         USER_GROUPS_WITH_DATA, "Group", "api_user_groups_with_data", search "name", order "created_at, name",
-        seen by Guard::None,
+        seen by VisibilitySource::None,
         ["name", "role", "created_at"]
     );
     resource!(
-        /// Who has changed what.
-        AUDIT_LOG, "AuditLog", "api_audit_log", search "ref_table", order "created_at, id", seen by Guard::None,
+        /// The audit log.
+        AUDIT_LOG, "AuditLog", "api_audit_log", search "ref_table", order "created_at, id", seen by VisibilitySource::None,
         ["id", "created_at", "creator_name", "execution_id", "operation", "ref_table"]
     );
     resource!(
         /// API tokens, without their secrets.
-        TOKENS, "Token", "api_tokens", search "id", order "created_at", seen by Guard::None,
+        TOKENS, "Token", "api_tokens", search "id", order "created_at", seen by VisibilitySource::None,
         ["id", "username", "created_at"]
     );
 
     resource!(
         /// Secrets, without their values.
-        SECRETS, "Secret", "api_secrets", search "key", order "created_at, tenant_name, key", seen by Guard::Own,
+        SECRETS, "Secret", "api_secrets", search "key", order "created_at, tenant_name, key", seen by VisibilitySource::Itself,
         ["key", "tenant_name", "created_at", "updated_at", "visibility", "created_by", "is_hidden_value", "provider_name"]
     );
     resource!(
-        /// Places outside that secrets are read from, without what is secret of them.
+        /// Secrets providers, without their confidential fields.
         SECRETS_PROVIDERS, "SecretsProvider", "api_secrets_providers", search "name", order "created_at, tenant_name, name",
-        seen by Guard::Own,
+        seen by VisibilitySource::Itself,
         ["name", "tenant_name", "created_at", "updated_at", "visibility", "created_by", "type"]
     );
     resource!(
-        /// Places where deployments are.
-        SITES, "Site", "api_sites", search "name", order "created_at, tenant_name, name", seen by Guard::Own,
+        /// Sites, the locations of deployments.
+        SITES, "Site", "api_sites", search "name", order "created_at, tenant_name, name", seen by VisibilitySource::Itself,
         ["name", "tenant_name", "created_at", "visibility", "created_by", "latitude", "longitude"]
     );
     resource!(
         /// Snapshots of the manager.
-        SNAPSHOTS, "Snapshot", "api_snapshots", search "id", order "created_at, id", seen by Guard::Own,
+        SNAPSHOTS, "Snapshot", "api_snapshots", search "id", order "created_at, id", seen by VisibilitySource::Itself,
         ["id", "tenant_name", "created_at", "visibility", "created_by", "status", "error"]
     );
     resource!(
         /// Filters of blueprints.
         BLUEPRINTS_FILTERS, "BlueprintsFilter", "api_blueprints_filters", search "id", order "created_at, tenant_name, id",
-        seen by Guard::Own,
+        seen by VisibilitySource::Itself,
         ["id", "tenant_name", "created_at", "updated_at", "visibility", "created_by"]
     );
     resource!(
         /// Filters of deployments.
         DEPLOYMENTS_FILTERS, "DeploymentsFilter", "api_deployments_filters", search "id", order "created_at, tenant_name, id",
-        seen by Guard::Own,
+        seen by VisibilitySource::Itself,
         ["id", "tenant_name", "created_at", "updated_at", "visibility", "created_by"]
     );
 
-    /// As the API names it.
+    /// Returns the type name that the API uses.
     pub fn name(self) -> &'static str {
         self.name
     }
@@ -259,31 +259,31 @@ impl Resource {
         self.view.trim_start_matches("api_")
     }
 
-    /// The column that names an object.
+    /// Returns the column that identifies an object.
     pub(crate) fn key(self) -> &'static str {
         self.columns[0]
     }
 
-    pub(crate) fn guard(self) -> Guard {
+    pub(crate) fn guard(self) -> VisibilitySource {
         self.guard
     }
 
-    /// What clients may filter and sort by.
+    /// Returns the fields that clients may filter and sort by.
     pub fn fields(self) -> &'static [&'static str] {
         self.columns
     }
 
-    /// Whether clients may filter and sort by this field.
-    pub fn offers(self, field: &str) -> bool {
+    /// Returns whether clients may filter and sort by this field.
+    pub fn supports_field(self, field: &str) -> bool {
         self.columns.contains(&field)
     }
 
-    /// Whether `column` has a twin of type UUID, called after it.
+    /// Returns whether the view has a copy of `column` with type UUID and the suffix `_uuid`.
     pub(super) fn is_uuid(self, column: &str) -> bool {
         self.large.is_some_and(|uuids| uuids.contains(&column))
     }
 
-    /// Whether an index chooses a page before its objects are built.
+    /// Returns whether a page's rows are selected through an index before their objects are built.
     pub(super) fn is_large(self) -> bool {
         self.large.is_some()
     }
@@ -296,7 +296,7 @@ impl Resource {
         self.order
     }
 
-    /// The SQL of what a rule compares: a column, or what no column gives.
+    /// Returns the SQL expression for a field: a column, or a computed value that has no column.
     pub(super) fn attribute(self, field: &str) -> Result<&'static str, StoreError> {
         match field {
             "installation_status" if self == Self::DEPLOYMENTS => Ok(

@@ -1,72 +1,71 @@
-//! Rules of filters as conditions. Keys and values are parameters; what else a condition says stands here.
+//! Translates filter rules to SQL conditions. Keys and values are bound as parameters, and the rest of the SQL is
+//! defined in this file.
 
 use serde_json::{Value, json};
 
-use super::{Conditions, Resource, literal, searchable};
+use super::{Conditions, Resource, escape_like, trigram_expression};
 use crate::StoreError;
 
-/// What rules call the operations of nodes.
+/// The field name that rules use for the operations of nodes.
 const OPERATION_NAME: &str = "operation_name";
 
-/// What a field must be like.
+/// A comparison operator for a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operator {
-    /// One of the values.
+    /// The field equals one of the values.
     AnyOf,
-    /// None of the values.
+    /// The field equals none of the values.
     NotAnyOf,
-    /// One of the values is a part of it.
+    /// The field contains one of the values.
     Contains,
-    /// None of the values is a part of it.
+    /// The field contains none of the values.
     NotContains,
-    /// It begins with one of the values, whatever their capitals.
+    /// The field starts with one of the values, ignoring case.
     StartsWith,
-    /// It ends with one of the values, whatever their capitals.
+    /// The field ends with one of the values, ignoring case.
     EndsWith,
-    /// There is something.
+    /// The field is not empty.
     IsNotEmpty,
 }
 
-/// What the labels of a key must be like.
+/// A comparison operator for the labels with a given key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LabelOperator {
-    /// One has one of the values.
+    /// At least one label has one of the values.
     AnyOf,
-    /// One has another value.
+    /// At least one label has a value that is not among the values.
     NotAnyOf,
-    /// None has one of the values.
+    /// No label has one of the values.
     IsNot,
-    /// There is none.
+    /// No label has the key.
     IsNull,
-    /// There is one.
+    /// At least one label has the key.
     IsNotNull,
 }
 
 /// A rule of a filter.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Rule {
-    /// About a field.
+pub enum FilterRule {
+    /// A rule on a field.
     Field {
-        /// Its name.
+        /// Field name.
         field: String,
-        /// What it must be like.
         operator: Operator,
-        /// What it is compared with.
+        /// Values to compare the field with.
         values: Vec<String>,
     },
-    /// About labels.
+    /// A rule on labels.
     Label {
-        /// Their key.
+        /// Label key.
         key: String,
-        /// What they must be like.
         operator: LabelOperator,
-        /// What they are compared with.
+        /// Values to compare the labels with.
         values: Vec<String>,
     },
 }
 
-impl Rule {
-    /// That a field has one of these values.
+impl FilterRule {
+    /// Creates a rule that a field equals one of `values`.
     pub fn any_of(field: &str, values: Vec<String>) -> Self {
         Self::Field {
             field: field.to_owned(),
@@ -77,14 +76,14 @@ impl Rule {
 }
 
 impl Conditions {
-    pub(super) fn rule(&mut self, resource: Resource, rule: &Rule) -> Result<(), StoreError> {
+    pub(super) fn rule(&mut self, resource: Resource, rule: &FilterRule) -> Result<(), StoreError> {
         match rule {
-            Rule::Field {
+            FilterRule::Field {
                 field,
                 operator,
                 values,
             } if resource == Resource::NODES && field == OPERATION_NAME => self.operation_rule(*operator, values),
-            Rule::Field {
+            FilterRule::Field {
                 field,
                 operator,
                 values,
@@ -92,7 +91,7 @@ impl Conditions {
                 let column = format!("coalesce({}::text, '')", resource.attribute(field)?);
                 self.field_rule(&column, *operator, values);
             }
-            Rule::Label { key, operator, values } => {
+            FilterRule::Label { key, operator, values } => {
                 let condition = self.label_condition(key, *operator, values);
                 let (view, table) = (resource.view(), resource.table());
                 self.clauses.push(format!(
@@ -103,7 +102,8 @@ impl Conditions {
         Ok(())
     }
 
-    /// About the names of a node's operations: one of them has to be like that, or none.
+    /// Adds a rule on the names of a node's operations. At least one name must match or, for a negated operator, none
+    /// may match.
     fn operation_rule(&mut self, operator: Operator, values: &[String]) {
         let (negation, operator) = match operator {
             Operator::NotAnyOf => ("NOT ", Operator::AnyOf),
@@ -121,10 +121,10 @@ impl Conditions {
         let patterns = |before: &str, after: &str| -> Vec<String> {
             let values = values.iter();
             values
-                .map(|value| format!("{before}{}{after}", literal(value)))
+                .map(|value| format!("{before}{}{after}", escape_like(value)))
                 .collect()
         };
-        let text = searchable(column);
+        let text = trigram_expression(column);
         match operator {
             Operator::AnyOf => self.add(|n| format!("{column} = ANY(${n})"), values.to_vec()),
             Operator::NotAnyOf => self.add(|n| format!("{column} <> ALL(${n})"), values.to_vec()),
@@ -136,7 +136,7 @@ impl Conditions {
         }
     }
 
-    /// A condition on the labels of a row `t`.
+    /// Returns an SQL condition on the labels of row `t`.
     fn label_condition(&mut self, key: &str, operator: LabelOperator, values: &[String]) -> String {
         let with_values = || -> Vec<Value> {
             let values = values.iter();

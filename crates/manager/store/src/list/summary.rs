@@ -1,15 +1,16 @@
-//! How many objects there are, by what they have in common.
+//! Counts objects, grouped by field values.
 
 use serde_json::Value;
 
-use super::{ListQuery, Resource, bad_value, conditions};
+use super::{ListQuery, Resource, classify_query_error, conditions};
 use crate::{Store, StoreError};
 
 impl Store {
-    /// Counts the objects of a query by the values of some fields: these values, in their order, each with the number of objects that have them.
+    /// Counts the objects that match a query, grouped by `fields`. Returns each combination of values with its count,
+    /// sorted by the values.
     ///
     /// # Errors
-    /// [`StoreError::BadQuery`] when a field is not offered.
+    /// [`StoreError::BadQuery`] if the query uses an unsupported field.
     pub async fn summary(
         &self,
         resource: Resource,
@@ -22,10 +23,13 @@ impl Store {
         let sql = format!(
             "SELECT jsonb_build_array({columns}), count(*) FROM {}{} GROUP BY {columns} ORDER BY {columns}",
             resource.view(),
-            conditions.text()
+            conditions.where_clause()
         );
         let client = self.client().await?;
-        let rows = client.query(&sql, &conditions.parameters()).await.map_err(bad_value)?;
+        let rows = client
+            .query(&sql, &conditions.parameters())
+            .await
+            .map_err(classify_query_error)?;
         let counted = rows.into_iter().map(|row| match row.get(0) {
             Value::Array(values) => (values, row.get(1)),
             other => (vec![other], row.get(1)),

@@ -1,4 +1,4 @@
-//! No list reads all there is: with 100,000 of everything, as PostgreSQL counts what it reads.
+//! Checks that no list query scans a whole table, using 100,000 rows per resource and PostgreSQL's buffer counts.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use serde_json::Value;
 use super::*;
 use crate::StoreOptions;
 
-/// Pages of 8 KiB that a list of ten may read. The smallest of the tables has more than a thousand.
-const PAGES_MAX: i64 = 700;
+/// Maximum number of 8 KiB pages that a list of ten items may read. The smallest table has more than a thousand.
+const MAX_PAGES_READ: i64 = 700;
 
-async fn filled(server: &TestPostgres) -> Store {
+async fn populated_store(server: &TestPostgres) -> Store {
     let store = Store::open(&StoreOptions {
         host: "127.0.0.1".into(),
         port: server.port,
@@ -20,13 +20,13 @@ async fn filled(server: &TestPostgres) -> Store {
         password: TestPostgres::PASSWORD.into(),
         database: TestPostgres::DATABASE.into(),
         connections: 2,
-        patience: Duration::from_secs(10),
-        hold: tokio::sync::watch::channel(false).1,
+        timeout: Duration::from_secs(10),
+        pause: tokio::sync::watch::channel(false).1,
     })
     .unwrap();
     store.migrate().await.unwrap();
     let client = store.client().await.unwrap();
-    // It would draw new statistics in the midst of the test.
+    // Autovacuum would update the statistics in the middle of the test.
     for statement in ["ALTER SYSTEM SET autovacuum = off", "SELECT pg_reload_conf()"] {
         client.batch_execute(statement).await.unwrap();
     }
@@ -34,9 +34,9 @@ async fn filled(server: &TestPostgres) -> Store {
     store
 }
 
-/// What a page costs: the pages that were read, and the plan.
+/// Returns the number of database pages that a list query reads, and its plan.
 async fn cost(store: &Store, resource: Resource, query: &ListQuery) -> (i64, String) {
-    let is_counted = totals::is_kept(resource, query);
+    let is_counted = totals::is_precounted(resource, query);
     let found = store
         .list(
             resource,
@@ -48,12 +48,12 @@ async fn cost(store: &Store, resource: Resource, query: &ListQuery) -> (i64, Str
         .await
         .unwrap();
     assert!(!found.items.is_empty(), "{} {query:?}", resource.name());
-    let (sql, conditions) = page(resource, query, is_counted.then_some(found.total)).unwrap();
+    let (sql, conditions) = page_statement(resource, query, is_counted.then_some(found.total)).unwrap();
     let client = store.client().await.unwrap();
     let explain = format!("EXPLAIN (ANALYZE, BUFFERS, TIMING OFF, FORMAT JSON) {sql}");
     let row = client.query_one(&explain, &conditions.parameters()).await.unwrap();
-    let told: Value = row.get(0);
-    let plan = &told[0]["Plan"];
+    let explained: Value = row.get(0);
+    let plan = &explained[0]["Plan"];
     let pages = |key: &str| plan[key].as_i64().unwrap();
     (
         pages("Shared Hit Blocks") + pages("Shared Read Blocks"),
@@ -61,9 +61,9 @@ async fn cost(store: &Store, resource: Resource, query: &ListQuery) -> (i64, Str
     )
 }
 
-/// One that few have the labels for, and one that nearly all have.
-fn labelled() -> [Rule; 2] {
-    let rule = |operator| Rule::Label {
+/// Returns one label rule that matches few objects and one that matches nearly all.
+fn label_rules() -> [FilterRule; 2] {
+    let rule = |operator| FilterRule::Label {
         key: "number".into(),
         operator,
         values: vec!["77".into()],
@@ -71,9 +71,9 @@ fn labelled() -> [Rule; 2] {
     [rule(LabelOperator::AnyOf), rule(LabelOperator::IsNot)]
 }
 
-/// The lists that a word of the table below stands for.
-fn narrowed(all: &ListQuery, word: &str) -> Vec<ListQuery> {
-    let (name, value) = word.split_once('=').unwrap();
+/// Returns the queries for one `name=value` entry of the test table below.
+fn narrowed(all: &ListQuery, entry: &str) -> Vec<ListQuery> {
+    let (name, value) = entry.split_once('=').unwrap();
     let changed = |change: &dyn Fn(&mut ListQuery)| {
         let mut query = all.clone();
         change(&mut query);
@@ -83,7 +83,7 @@ fn narrowed(all: &ListQuery, word: &str) -> Vec<ListQuery> {
         "sort" => [false, true]
             .map(|down| changed(&|query| query.sort.push((value.into(), down))))
             .into(),
-        "labels" => labelled()
+        "labels" => label_rules()
             .map(|rule| changed(&|query| query.rules.push(rule.clone())))
             .into(),
         "search" => vec![changed(&|query| query.search = Some(value.into()))],
@@ -93,9 +93,9 @@ fn narrowed(all: &ListQuery, word: &str) -> Vec<ListQuery> {
 }
 
 #[tokio::test]
-async fn no_list_reads_all_there_is() {
+async fn no_list_reads_all_rows() {
     let server = TestPostgres::start().await;
-    let store = filled(&server).await;
+    let store = populated_store(&server).await;
     let client = store.client().await.unwrap();
     let row = client
         .query_one(
@@ -115,7 +115,7 @@ async fn no_list_reads_all_there_is() {
         .await
         .unwrap()
         .get(0);
-    // Beside its own order: what `cfy` and the console ask of each.
+    // Each list is tested with its default order, and with the queries that `cfy` and the console send.
     let lists = [
         (
             Resource::BLUEPRINTS,
@@ -190,53 +190,57 @@ async fn no_list_reads_all_there_is() {
     ];
     let scopes = [
         TenantScope::All,
-        TenantScope::Seen {
+        TenantScope::VisibleTo {
             tenants: vec!["default_tenant".into()],
             user: "ada".into(),
         },
     ];
-    let mut dear = Vec::new();
-    for (resource, asked) in lists {
-        objects_are_as_described(&store, resource).await;
+    let mut too_expensive = Vec::new();
+    for (resource, entries) in lists {
+        objects_match_declared_fields(&store, resource).await;
         for scope in &scopes {
             let all = ListQuery {
                 size: Some(10),
                 ..ListQuery::all(scope.clone())
             };
-            let narrowed = asked.split(' ').flat_map(|word| narrowed(&all, word));
-            for query in std::iter::once(all.clone()).chain(narrowed) {
+            let filtered = entries.split(' ').flat_map(|entry| narrowed(&all, entry));
+            for query in std::iter::once(all.clone()).chain(filtered) {
                 let (pages, plan) = cost(&store, resource, &query).await;
-                if pages > PAGES_MAX {
-                    dear.push(format!("{pages} pages for {} {query:?}\n{plan}", resource.name()));
+                if pages > MAX_PAGES_READ {
+                    too_expensive.push(format!("{pages} pages for {} {query:?}\n{plan}", resource.name()));
                 }
             }
         }
     }
-    assert!(dear.is_empty(), "{}", dear.join("\n"));
-    a_rare_level_is_planned_for_each_time(&store).await;
+    assert!(too_expensive.is_empty(), "{}", too_expensive.join("\n"));
+    level_filter_is_replanned_each_time(&store).await;
     deployments_are_sorted_by_a_label(&store).await;
     a_small_tenant_does_not_read_the_events_of_others(&store).await;
-    far_pages_of_events_are_right_and_cheap(&store).await;
-    who_reaches_the_end_is_told_the_true_total(&store).await;
-    the_end_of_a_large_execution_is_not_looked_for_among_later_events(&store, &execution).await;
-    trigrams_serve_searches_alone(&store).await;
+    event_pages_at_large_offsets_are_correct_and_cheap(&store).await;
+    last_page_reports_exact_total(&store).await;
+    last_page_of_large_execution_does_not_scan_later_events(&store, &execution).await;
+    trigram_index_is_not_used_for_equality(&store).await;
     a_workflow_is_listed_once(&store).await;
 }
 
-/// The costs above are those of plans for the very values.
-async fn a_rare_level_is_planned_for_each_time(store: &Store) {
-    // The pool is left with one connection.
+/// Checks that selective filters are re-planned each time, because the costs above assume plans for the actual values.
+async fn level_filter_is_replanned_each_time(store: &Store) {
+    // Holding this connection leaves the pool with only one.
     let _other = store.client().await.unwrap();
-    for (field, value, kept) in [("level", "error", 0), ("node_instance_id", "rare", 1)] {
+    for (field, value, cached_statements) in [("level", "error", 0), ("node_instance_id", "rare", 1)] {
         store.client().await.unwrap().0.statement_cache.clear();
         let page = store.list(Resource::EVENTS, &ten_from(0).with(field, value)).await;
         assert_eq!(page.unwrap().total, 1);
-        assert_eq!(store.client().await.unwrap().0.statement_cache.size(), kept, "{field}");
+        assert_eq!(
+            store.client().await.unwrap().0.statement_cache.size(),
+            cached_statements,
+            "{field}"
+        );
     }
-    assert!(ten_from(0).with("is_system_workflow", "false").has_one_best_plan());
+    assert!(ten_from(0).with("is_system_workflow", "false").can_use_generic_plan());
 }
 
-async fn trigrams_serve_searches_alone(store: &Store) {
+async fn trigram_index_is_not_used_for_equality(store: &Store) {
     let mut client = store.client().await.unwrap();
     let trial = client.transaction().await.unwrap();
     trial.batch_execute("DROP INDEX node_instances_id").await.unwrap();
@@ -252,7 +256,7 @@ async fn a_workflow_is_listed_once(store: &Store) {
     let mut query = ten_from(0);
     query.equal.push(("id".into(), vec!["dep77".into(), "dep78".into()]));
     let listed = store
-        .parts(Resource::DEPLOYMENTS, &crate::Part::Workflows, &[], &query)
+        .list_nested(Resource::DEPLOYMENTS, &crate::NestedItem::Workflows, &[], &query)
         .await
         .unwrap();
     assert_eq!((listed.total, &listed.items[0]["name"]), (1, &"greet".into()));
@@ -266,29 +270,29 @@ fn ten_from(offset: i64) -> ListQuery {
     }
 }
 
-async fn objects_are_as_described(store: &Store, resource: Resource) {
+async fn objects_match_declared_fields(store: &Store, resource: Resource) {
     let mut query = ten_from(0);
     query.is_counted = false;
     let object = store.list(resource, &query).await.unwrap().items.remove(0);
-    let described: HashMap<&str, Kind> = resource.object().collect();
+    let described: HashMap<&str, JsonKind> = resource.object_fields().collect();
     for (name, value) in object.as_object().unwrap() {
         let kind = match value {
             Value::Null => None,
-            Value::Bool(_) => Some(Kind::Flag),
-            Value::Number(_) => Some(Kind::Number),
-            Value::String(_) => Some(Kind::Text),
-            Value::Array(_) => Some(Kind::List),
-            Value::Object(_) => Some(Kind::Mapping),
+            Value::Bool(_) => Some(JsonKind::Boolean),
+            Value::Number(_) => Some(JsonKind::Number),
+            Value::String(_) => Some(JsonKind::Text),
+            Value::Array(_) => Some(JsonKind::List),
+            Value::Object(_) => Some(JsonKind::Mapping),
         };
-        let fits = |said: &Kind| *said == Kind::Any || kind.is_none_or(|kind| kind == *said);
-        let said = described.get(name.as_str());
+        let fits = |declared: &JsonKind| *declared == JsonKind::Any || kind.is_none_or(|kind| kind == *declared);
+        let declared = described.get(name.as_str());
         assert!(
-            said.is_some_and(fits),
-            "{}.{name} is {value}, not {said:?}",
+            declared.is_some_and(fits),
+            "{}.{name} is {value}, not {declared:?}",
             resource.name()
         );
     }
-    // The events here are log lines.
+    // The test's events are log lines, which have no `event_type`.
     let is_missing = |name: &&&str| object.get(name).is_none() && **name != "event_type";
     let missing: Vec<_> = described.keys().filter(is_missing).collect();
     assert!(missing.is_empty(), "{} has no {missing:?}", resource.name());
@@ -306,7 +310,7 @@ async fn deployments_are_sorted_by_a_label(store: &Store) {
 }
 
 async fn a_small_tenant_does_not_read_the_events_of_others(store: &Store) {
-    let scope = TenantScope::Seen {
+    let scope = TenantScope::VisibleTo {
         tenants: vec!["other".into()],
         user: "ben".into(),
     };
@@ -315,29 +319,33 @@ async fn a_small_tenant_does_not_read_the_events_of_others(store: &Store) {
         ..ListQuery::all(scope)
     };
     let (pages, plan) = cost(store, Resource::EVENTS, &query).await;
-    assert!(pages <= PAGES_MAX, "{plan}");
+    assert!(pages <= MAX_PAGES_READ, "{plan}");
 }
 
-async fn far_pages_of_events_are_right_and_cheap(store: &Store) {
+async fn event_pages_at_large_offsets_are_correct_and_cheap(store: &Store) {
     let changes = "DELETE FROM events WHERE message = 'line 7'; DELETE FROM deployments WHERE row_id = 3";
     store.client().await.unwrap().batch_execute(changes).await.unwrap();
     let total = 900 * 99 + 1;
-    for offset in [FAR, total / 2 + 1, total - 10, total - 3, total, total + 5] {
+    for offset in [LARGE_OFFSET, total / 2 + 1, total - 10, total - 3, total, total + 5] {
         for is_down in [false, true] {
             let mut query = ten_from(offset);
             query.sort.push(("reported_timestamp".into(), is_down));
-            let kept = store.list(Resource::EVENTS, &query).await.unwrap();
-            // The same events, by a condition that makes them be read and counted.
+            let precounted = store.list(Resource::EVENTS, &query).await.unwrap();
+            // This search matches the same events, but forces them to be read and counted.
             query.search = Some("line".into());
-            assert_eq!(kept, store.list(Resource::EVENTS, &query).await.unwrap(), "{offset}");
-            assert_eq!(kept.total, total);
+            assert_eq!(
+                precounted,
+                store.list(Resource::EVENTS, &query).await.unwrap(),
+                "{offset}"
+            );
+            assert_eq!(precounted.total, total);
         }
     }
     let (pages, plan) = cost(store, Resource::EVENTS, &ten_from(total - 10)).await;
-    assert!(pages <= PAGES_MAX, "{plan}");
+    assert!(pages <= MAX_PAGES_READ, "{plan}");
 }
 
-async fn who_reaches_the_end_is_told_the_true_total(store: &Store) {
+async fn last_page_reports_exact_total(store: &Store) {
     let before = store.list(Resource::BLUEPRINTS, &ten_from(0)).await.unwrap().total;
     let more = "INSERT INTO blueprints (tenant_name, id, created_by, state) VALUES ('other', 'last', 7, 'uploaded')";
     store.client().await.unwrap().batch_execute(more).await.unwrap();
@@ -345,7 +353,7 @@ async fn who_reaches_the_end_is_told_the_true_total(store: &Store) {
     assert_eq!(page.total, before + 1);
 }
 
-async fn the_end_of_a_large_execution_is_not_looked_for_among_later_events(store: &Store, execution: &str) {
+async fn last_page_of_large_execution_does_not_scan_later_events(store: &Store, execution: &str) {
     let lines = |execution: &str| {
         format!(
             "INSERT INTO events (message_id, execution_id, tenant_name, type, reported_timestamp, message)
@@ -358,5 +366,5 @@ async fn the_end_of_a_large_execution_is_not_looked_for_among_later_events(store
     store.client().await.unwrap().batch_execute(&changes).await.unwrap();
     let query = ten_from(49_990).with("execution_id", execution);
     let (pages, plan) = cost(store, Resource::EVENTS, &query).await;
-    assert!(pages <= PAGES_MAX, "{plan}");
+    assert!(pages <= MAX_PAGES_READ, "{plan}");
 }

@@ -1,4 +1,5 @@
-//! How long lists are. Events count themselves as they come and go; other lists are counted, long ones now and then.
+//! Totals for lists. The database maintains event counts as events are inserted and deleted. Other lists are counted
+//! with a query, and large totals are cached.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -6,20 +7,21 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Conditions, ListQuery, Resource, bad_value, conditions};
+use super::{Conditions, ListQuery, Resource, classify_query_error, conditions};
 use crate::StoreError;
 use crate::connection::Connection;
 
-/// A total is exact unless so many objects come after the page: who goes through a list page by page finds its true end.
-const MANY: i64 = 2000;
-/// A total is kept so many times as long as its counting took, within these bounds.
-const KEPT_TIMES: u32 = 50;
-const KEPT_MIN: Duration = Duration::from_secs(1);
-const KEPT_MAX: Duration = Duration::from_secs(10);
-/// Requests can make any number of lists.
-const LISTS_MAX: usize = 256;
-/// What `api_event_counts` tells events apart by.
-const KEPT_BY: [&str; 6] = [
+/// A cached total is only used if at least this many objects follow the page, so that a client that pages through a
+/// list finds its true end.
+const CACHE_THRESHOLD: i64 = 2000;
+/// The TTL of a cached total is the duration of its count query times this factor, clamped to `MIN_TTL` and `MAX_TTL`.
+const TTL_FACTOR: u32 = 50;
+const MIN_TTL: Duration = Duration::from_secs(1);
+const MAX_TTL: Duration = Duration::from_secs(10);
+/// Maximum number of cached totals. Requests can generate any number of distinct lists.
+const MAX_CACHE_ENTRIES: usize = 256;
+/// The fields by which `api_event_counts` groups events.
+const EVENT_COUNT_FIELDS: [&str; 6] = [
     "type",
     "execution_id",
     "execution_group_id",
@@ -28,88 +30,93 @@ const KEPT_BY: [&str; 6] = [
     "workflow_id",
 ];
 
-/// Copies of what the database has counted, by statement and parameters, with the viewer among them. Time alone invalidates them.
+/// Cache of list totals, keyed by the statement and its parameters, which include the user. Entries are only
+/// invalidated by their TTL.
 #[derive(Default)]
-pub(crate) struct Totals(Mutex<HashMap<String, Counted>>);
+pub(crate) struct TotalsCache(Mutex<HashMap<String, CachedTotal>>);
 
-struct Counted {
+struct CachedTotal {
     total: i64,
     at: Instant,
-    kept_for: Duration,
-    /// Whether somebody is counting anew.
-    is_renewed: bool,
+    ttl: Duration,
+    /// Whether a caller is already refreshing this entry.
+    is_refreshing: bool,
 }
 
-/// Whether the list's total is known without reading its rows.
-pub(super) fn is_kept(resource: Resource, query: &ListQuery) -> bool {
+/// Returns whether the list's total is available from `api_event_counts`, without reading its rows.
+pub(super) fn is_precounted(resource: Resource, query: &ListQuery) -> bool {
     resource == Resource::EVENTS
-        && query.equal.iter().all(|(field, _)| KEPT_BY.contains(&field.as_str()))
+        && query
+            .equal
+            .iter()
+            .all(|(field, _)| EVENT_COUNT_FIELDS.contains(&field.as_str()))
         && query.like.is_empty()
         && query.range.is_empty()
         && query.rules.is_empty()
         && query.search.is_none()
 }
 
-/// The statement that gives the exact total, and its parameters.
-pub(super) fn statement(resource: Resource, query: &ListQuery) -> Result<(String, Conditions), StoreError> {
+/// Returns the statement that computes the exact total, and its parameters.
+pub(super) fn count_statement(resource: Resource, query: &ListQuery) -> Result<(String, Conditions), StoreError> {
     let conditions = conditions(resource, query)?;
-    let counted = if is_kept(resource, query) {
+    let counted = if is_precounted(resource, query) {
         "coalesce(sum(count), 0)::bigint FROM api_event_counts AS"
     } else {
         "count(*) FROM"
     };
     Ok((
-        format!("SELECT {counted} {}{}", resource.view(), conditions.text()),
+        format!("SELECT {counted} {}{}", resource.view(), conditions.where_clause()),
         conditions,
     ))
 }
 
-impl Totals {
-    /// The total of a list, on whose page so many were `found`.
-    pub(super) async fn of(
+impl TotalsCache {
+    /// Returns the total of a list whose current page has `found` items.
+    pub(super) async fn get_or_count(
         &self,
         client: &Connection,
         resource: Resource,
         query: &ListQuery,
         found: i64,
     ) -> Result<i64, StoreError> {
-        let (sql, conditions) = statement(resource, query)?;
+        let (sql, conditions) = count_statement(resource, query)?;
         let key = format!("{sql}{:?}", conditions.values);
-        let is_far_from_end = |total: &i64| found > 0 && total - query.offset - found >= MANY;
-        if let Some(total) = self.recall(&key).filter(is_far_from_end) {
+        let is_far_from_end = |total: &i64| found > 0 && total - query.offset - found >= CACHE_THRESHOLD;
+        if let Some(total) = self.get_cached(&key).filter(is_far_from_end) {
             return Ok(total);
         }
         let at = Instant::now();
         let row = client.query_one(&sql, &conditions.parameters()).await;
-        let total = row.map_err(bad_value)?.get(0);
-        let mut known = self.lock();
-        known.retain(|other, counted| *other != key && counted.at.elapsed() < counted.kept_for);
-        if total >= MANY && known.len() < LISTS_MAX {
-            known.insert(
+        let total = row.map_err(classify_query_error)?.get(0);
+        let mut cache = self.lock();
+        cache.retain(|other, counted| *other != key && counted.at.elapsed() < counted.ttl);
+        if total >= CACHE_THRESHOLD && cache.len() < MAX_CACHE_ENTRIES {
+            cache.insert(
                 key,
-                Counted {
+                CachedTotal {
                     total,
                     at,
-                    kept_for: (at.elapsed() * KEPT_TIMES).clamp(KEPT_MIN, KEPT_MAX),
-                    is_renewed: false,
+                    ttl: (at.elapsed() * TTL_FACTOR).clamp(MIN_TTL, MAX_TTL),
+                    is_refreshing: false,
                 },
             );
         }
         Ok(total)
     }
 
-    /// Towards the end of its time one caller is told nothing, and counts for all.
-    fn recall(&self, key: &str) -> Option<i64> {
-        let mut known = self.lock();
-        let counted = known
+    /// Returns a cached total. In the last third of the TTL, one caller gets `None` and refreshes the entry for all
+    /// others.
+    fn get_cached(&self, key: &str) -> Option<i64> {
+        let mut cache = self.lock();
+        let counted = cache
             .get_mut(key)
-            .filter(|counted| counted.at.elapsed() < counted.kept_for)?;
-        let renews = counted.at.elapsed() > counted.kept_for * 2 / 3 && !counted.is_renewed;
-        counted.is_renewed |= renews;
-        (!renews).then_some(counted.total)
+            .filter(|counted| counted.at.elapsed() < counted.ttl)?;
+        let should_refresh = counted.at.elapsed() > counted.ttl * 2 / 3 && !counted.is_refreshing;
+        counted.is_refreshing |= should_refresh;
+        (!should_refresh).then_some(counted.total)
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Counted>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, CachedTotal>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,8 +1,8 @@
-//! Rules of filters, and filters with a name, against a real PostgreSQL.
+//! Tests filter rules and saved filters against a real PostgreSQL server.
 
 use conclave_store::{
-    LabelOperator, ListQuery, NewBlueprint, NewFilter, Operator, Reader, Resource, Rule, StoreError, TenantScope,
-    Visibility,
+    FilterRule, LabelOperator, ListQuery, NewBlueprint, NewFilter, Operator, Resource, StoreError, TenantScope,
+    TenantUser, Visibility,
 };
 use conclave_testkit::TestDatabase;
 use conclave_types::ExecutionId;
@@ -11,15 +11,15 @@ use uuid::Uuid;
 
 const TENANT: &str = "default_tenant";
 
-fn admin() -> Reader {
-    Reader {
+fn admin() -> TenantUser {
+    TenantUser {
         tenant: TENANT.into(),
         user: "admin".into(),
     }
 }
 
 #[tokio::test]
-async fn rules_choose_by_labels_and_fields() {
+async fn rules_filter_by_labels_and_fields() {
     let server = TestDatabase::create().await;
     let store = server.store().await;
     let label = |key: &str, value: &str| json!({"key": key, "value": value});
@@ -41,12 +41,12 @@ async fn rules_choose_by_labels_and_fields() {
         };
         store.blueprint_create(&blueprint).await.unwrap();
     }
-    let by_label = |operator, values: &[&str]| Rule::Label {
+    let by_label = |operator, values: &[&str]| FilterRule::Label {
         key: "team".into(),
         operator,
         values: values.iter().map(|value| (*value).to_owned()).collect(),
     };
-    let by_field = |operator, value: &str| Rule::Field {
+    let by_field = |operator, value: &str| FilterRule::Field {
         field: "id".into(),
         operator,
         values: vec![value.into()],
@@ -61,7 +61,7 @@ async fn rules_choose_by_labels_and_fields() {
         (by_field(Operator::Contains, "_"), vec!["a_b"]),
         (by_field(Operator::StartsWith, "A"), vec!["a_b", "axb"]),
         (by_field(Operator::NotAnyOf, "c"), vec!["a_b", "axb"]),
-        (Rule::any_of("id", vec!["c' OR 'a' = 'a".into()]), vec![]),
+        (FilterRule::any_of("id", vec!["c' OR 'a' = 'a".into()]), vec![]),
     ] {
         let query = ListQuery {
             rules: vec![rule],
@@ -75,7 +75,7 @@ async fn rules_choose_by_labels_and_fields() {
 }
 
 #[tokio::test]
-async fn filters_are_changed_by_the_types_of_their_rules() {
+async fn filter_update_replaces_only_rules_of_the_same_type() {
     let server = TestDatabase::create().await;
     let store = server.store().await;
     let rule = |kind: &str, key: &str| json!({"key": key, "values": ["x"], "operator": "any_of", "type": kind});
@@ -93,14 +93,17 @@ async fn filters_are_changed_by_the_types_of_their_rules() {
         Err(StoreError::Conflict(_))
     ));
     store.filter_create(Resource::BLUEPRINTS_FILTERS, &new).await.unwrap();
-    let mine = store.own(&admin(), kind, "mine").await.unwrap();
+    let mine = store.writable_resource(&admin(), kind, "mine").await.unwrap();
     let labels = json!([rule("label", "b"), rule("label", "c")]);
     store.filter_update(&mine, Some(&labels), None).await.unwrap();
     store
         .filter_update(&mine, None, Some(Visibility::TENANT))
         .await
         .unwrap();
-    let now = store.one(kind, &TenantScope::from(&admin()), "mine").await.unwrap();
+    let now = store
+        .resource_get(kind, &TenantScope::from(&admin()), "mine")
+        .await
+        .unwrap();
     assert_eq!(
         (&now["labels_filter_rules"], &now["visibility"]),
         (&labels, &json!("tenant"))

@@ -2,9 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+mod database;
 mod filters;
-mod hold;
-mod record;
+mod pause;
 mod snapshots;
 mod visibility;
 mod waiting;

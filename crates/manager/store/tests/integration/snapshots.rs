@@ -1,8 +1,8 @@
-//! The whole record, copied and brought back, against a real PostgreSQL.
+//! Tests dumping and restoring the database against a real PostgreSQL server.
 
 use conclave_store::{
-    ListQuery, NewBlueprint, NewDeployment, NewExecution, NewSnapshot, NewSnapshotJob, Reader, Resource, SnapshotJob,
-    SnapshotTask, Store, StoreError, TableRows, TenantScope, Visibility,
+    ListQuery, NewBlueprint, NewDeployment, NewExecution, NewSnapshot, NewSnapshotJob, Resource, SnapshotJob,
+    SnapshotTask, Store, StoreError, TableRows, TenantScope, TenantUser, Visibility,
 };
 use conclave_testkit::TestDatabase;
 use conclave_types::{ExecutionId, ExecutionStatus};
@@ -12,8 +12,8 @@ use uuid::Uuid;
 
 const TENANT: &str = "default_tenant";
 
-fn admin() -> Reader {
-    Reader {
+fn admin() -> TenantUser {
+    TenantUser {
         tenant: TENANT.into(),
         user: "admin".into(),
     }
@@ -75,7 +75,7 @@ async fn execution(store: &Store) -> ExecutionId {
         is_dry_run: false,
         allow_custom_parameters: false,
         force: false,
-        ignore_users: false,
+        ignore_dependents: false,
         queue: false,
         scheduled_for: None,
         group: None,
@@ -94,23 +94,23 @@ fn new_job() -> NewSnapshotJob {
     }
 }
 
-type Copy = (i32, Vec<(String, Vec<String>, Vec<u8>)>);
+type Dump = (i32, Vec<(String, Vec<String>, Vec<u8>)>);
 
-async fn copied(store: &Store) -> Copy {
-    let record = store.record_read().await.unwrap();
-    // Nothing that happens from now on is in it.
+async fn dump_database(store: &Store) -> Dump {
+    let reader = store.database_dump().await.unwrap();
+    // Changes after this point are not in the dump.
     blueprint(store, "late").await;
     let mut tables = Vec::new();
-    for table in record.tables().await.unwrap() {
-        let rows = record.rows(&table, &["cloudify_log"]).await.unwrap();
-        let rows = rows.try_fold(Vec::new(), async |all, piece| Ok([all, piece.to_vec()].concat()));
+    for table in reader.tables().await.unwrap() {
+        let rows = reader.rows(&table, &["cloudify_log"]).await.unwrap();
+        let rows = rows.try_fold(Vec::new(), async |all, chunk| Ok([all, chunk.to_vec()].concat()));
         tables.push((table.name, table.columns, rows.await.unwrap()));
     }
-    (record.schema(), tables)
+    (reader.schema(), tables)
 }
 
-/// The same as an earlier version has made it, whose users lacked the last column.
-fn older((schema, mut tables): Copy) -> Copy {
+/// Converts a dump to that of an earlier schema version, in which `users` lacked the last column.
+fn with_older_schema((schema, mut tables): Dump) -> Dump {
     let users = tables.iter_mut().find(|(name, ..)| name == "users").unwrap();
     assert_eq!(users.1.pop().as_deref(), Some("show_getting_started"));
     let rows = String::from_utf8(std::mem::take(&mut users.2)).unwrap();
@@ -121,14 +121,14 @@ fn older((schema, mut tables): Copy) -> Copy {
     (schema - 1, tables)
 }
 
-async fn replace(store: &Store, job: &SnapshotJob, (schema, tables): Copy) -> Result<(), StoreError> {
+async fn replace(store: &Store, job: &SnapshotJob, (schema, tables): Dump) -> Result<(), StoreError> {
     let rows = |(name, columns, rows): (String, Vec<String>, Vec<u8>)| TableRows {
         name,
         columns,
         rows: stream::iter([Ok(rows.into())]).boxed(),
     };
     store
-        .record_replace(job, schema, tables.into_iter().map(rows).collect())
+        .database_restore(job, schema, tables.into_iter().map(rows).collect())
         .await
 }
 
@@ -141,7 +141,7 @@ async fn ids(store: &Store) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn the_record_is_replaced_whole_or_not_at_all() {
+async fn database_restore_is_atomic() {
     let server = TestDatabase::create().await;
     let store = server.store().await;
     blueprint(&store, "first").await;
@@ -153,7 +153,7 @@ async fn the_record_is_replaced_whole_or_not_at_all() {
         .unwrap()
         .unwrap();
     store.execution_begin(&claim, &[]).await.unwrap();
-    let copy = copied(&store).await;
+    let dump = dump_database(&store).await;
     assert_eq!(ids(&store).await, ["first", "late"]);
 
     let new = NewSnapshot {
@@ -163,46 +163,49 @@ async fn the_record_is_replaced_whole_or_not_at_all() {
         creator: "admin".into(),
     };
     store.snapshot_create(&new, None).await.unwrap();
-    let refused = |outcome: Result<(), StoreError>, why: &str| match outcome {
-        Err(StoreError::Illegal(text)) => assert!(text.contains(why), "{text}"),
-        other => panic!("{why}: {other:?}"),
+    let rejected = |outcome: Result<(), StoreError>, reason: &str| match outcome {
+        Err(StoreError::Illegal(text)) => assert!(text.contains(reason), "{text}"),
+        other => panic!("{reason}: {other:?}"),
     };
-    let order = new_job();
-    refused(store.snapshot_restore("s", true, &order).await, "(install)");
+    let restore_job = new_job();
+    rejected(store.snapshot_restore("s", true, &restore_job).await, "(install)");
     store
         .execution_finish(&claim, ExecutionStatus::Terminated, None, &[])
         .await
         .unwrap();
-    refused(store.snapshot_restore("s", false, &order).await, "--force");
-    store.snapshot_restore("s", true, &order).await.unwrap();
-    assert!(store.door(None).await.unwrap().is_restoring);
-    refused(store.snapshot_restore("s", true, &new_job()).await, "restore_snapshot");
-    let own = store.own(&admin(), Resource::SNAPSHOTS, "s").await.unwrap();
+    rejected(store.snapshot_restore("s", false, &restore_job).await, "--force");
+    store.snapshot_restore("s", true, &restore_job).await.unwrap();
+    assert!(store.request_preconditions(None).await.unwrap().is_restoring);
+    rejected(store.snapshot_restore("s", true, &new_job()).await, "restore_snapshot");
+    let own = store
+        .writable_resource(&admin(), Resource::SNAPSHOTS, "s")
+        .await
+        .unwrap();
     assert!(matches!(store.snapshot_delete(&own).await, Err(StoreError::InUse(_))));
 
     let deposed = store.snapshot_job_claim("node1", &[]).await.unwrap().unwrap();
     assert_eq!(
         (deposed.task, deposed.execution),
-        (SnapshotTask::Restore, order.execution)
+        (SnapshotTask::Restore, restore_job.execution)
     );
     assert_eq!(
         store.snapshot_job_claim("node2", &["node1".into()]).await.unwrap(),
         None
     );
     let job = store.snapshot_job_claim("node2", &[]).await.unwrap().unwrap();
-    let outcome = replace(&store, &deposed, copy.clone()).await;
+    let outcome = replace(&store, &deposed, dump.clone()).await;
     assert!(matches!(outcome, Err(StoreError::Fenced(_))), "{outcome:?}");
-    refused(replace(&store, &job, (copy.0 + 1, copy.1.clone())).await, "newer");
-    let mut damaged = copy.clone();
+    rejected(replace(&store, &job, (dump.0 + 1, dump.1.clone())).await, "newer");
+    let mut damaged = dump.clone();
     damaged.1.last_mut().unwrap().2 = b"no row\n".to_vec();
-    refused(replace(&store, &job, damaged).await, "damaged");
+    rejected(replace(&store, &job, damaged).await, "damaged");
     assert_eq!(ids(&store).await, ["first", "late"]);
     assert!(!store.snapshot_is_loaded(&job).await.unwrap());
 
-    replace(&store, &job, older(copy)).await.unwrap();
+    replace(&store, &job, with_older_schema(dump)).await.unwrap();
     assert_eq!(ids(&store).await, ["first"]);
     assert!(store.snapshot_is_loaded(&job).await.unwrap());
-    // What ran has ended, and nobody who ran it writes any more.
+    // The execution that was running has failed, and its former owner is fenced.
     let row = store.execution_get(TENANT, running).await.unwrap();
     assert_eq!(row.status, ExecutionStatus::Failed);
     let late = store.execution_begin(&claim, &[]).await;
@@ -211,17 +214,17 @@ async fn the_record_is_replaced_whole_or_not_at_all() {
         .snapshot_job_end(&job, ExecutionStatus::Terminated, None, &[])
         .await
         .unwrap();
-    assert!(!store.door(None).await.unwrap().is_restoring);
-    // Numbers go on where they were.
+    assert!(!store.request_preconditions(None).await.unwrap().is_restoring);
+    // Row IDs continue from their values before the restore.
     blueprint(&store, "new").await;
-    let things = store.recorded_things().await.unwrap();
-    let number = |id: &str| things.iter().find(|thing| thing.id == id).unwrap().number;
-    assert!(number("new") > number("first") + 1);
+    let owners = store.file_owners_list().await.unwrap();
+    let row_id = |id: &str| owners.iter().find(|owner| owner.id == id).unwrap().row_id;
+    assert!(row_id("new") > row_id("first") + 1);
     store.snapshot_delete(&own).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_snapshot_is_made_by_one_manager() {
+async fn snapshot_is_created_by_one_manager() {
     let server = TestDatabase::create().await;
     let store = server.store().await;
     let new = NewSnapshot {
@@ -231,8 +234,8 @@ async fn a_snapshot_is_made_by_one_manager() {
         creator: "admin".into(),
     };
     store.snapshot_create(&new, Some(&new_job())).await.unwrap();
-    let again = store.snapshot_create(&new, None).await;
-    assert!(matches!(again, Err(StoreError::Conflict(_))), "{again:?}");
+    let duplicate = store.snapshot_create(&new, None).await;
+    assert!(matches!(duplicate, Err(StoreError::Conflict(_))), "{duplicate:?}");
     let job = store.snapshot_job_claim("node1", &[]).await.unwrap().unwrap();
     assert_eq!((job.task, job.snapshot.as_str()), (SnapshotTask::Create, "s"));
     assert_eq!(store.snapshot_job_status(&job).await.unwrap(), ExecutionStatus::Started);
@@ -240,9 +243,12 @@ async fn a_snapshot_is_made_by_one_manager() {
         .snapshot_job_end(&job, ExecutionStatus::Failed, Some("no room"), &[])
         .await
         .unwrap();
-    let shown = store.one(Resource::SNAPSHOTS, &(&admin()).into(), "s").await.unwrap();
+    let snapshot = store
+        .resource_get(Resource::SNAPSHOTS, &(&admin()).into(), "s")
+        .await
+        .unwrap();
     assert_eq!(
-        (&shown["status"], &shown["error"]),
+        (&snapshot["status"], &snapshot["error"]),
         (&json!("failed"), &json!("no room"))
     );
     assert_eq!(store.snapshot_job_claim("node1", &[]).await.unwrap(), None);

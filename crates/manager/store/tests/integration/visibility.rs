@@ -1,8 +1,10 @@
-//! Who sees and changes what, against a real PostgreSQL: objects of three visibilities, looked at by users of their tenant and of another one.
+//! Tests access control against a real PostgreSQL server, with objects of all three visibilities and users of the same
+//! and of another tenant.
 
 use conclave_store::{
-    GroupChange, GroupMembers, ListQuery, Member, NewBlueprint, NewDeployment, NewExecution, NewInstance, NewNode,
-    NewProvider, NewSecret, NewSite, Part, Reader, Resource, SiteChange, Store, StoreError, TenantScope, Visibility,
+    GroupChange, GroupMembers, ListQuery, Member, NestedItem, NewBlueprint, NewDeployment, NewExecution, NewInstance,
+    NewNode, NewProvider, NewSecret, NewSite, Resource, SiteChange, Store, StoreError, TenantScope, TenantUser,
+    Visibility,
 };
 use conclave_testkit::TestDatabase;
 use conclave_types::{EventKind, EventRecord, ExecutionId};
@@ -12,13 +14,13 @@ use uuid::Uuid;
 const NORTH: &str = "north";
 const SOUTH: &str = "south";
 
-#[allow(clippy::disallowed_methods, reason = "nobody is asked for a permission here")]
+#[allow(clippy::disallowed_methods, reason = "this test does not check permissions")]
 fn global() -> Visibility {
     Visibility::global()
 }
 
-fn reader(tenant: &str, user: &str) -> Reader {
-    Reader {
+fn reader(tenant: &str, user: &str) -> TenantUser {
+    TenantUser {
         tenant: tenant.into(),
         user: user.into(),
     }
@@ -39,7 +41,7 @@ async fn store(server: &TestDatabase) -> Store {
         store.user_create(user, "hash", system).await.unwrap();
         store.member_add(tenant, Member::User(user), role).await.unwrap();
     }
-    // Gil manages by his group alone.
+    // Gil is a manager only through a group.
     store.user_create("gil", "hash", "default").await.unwrap();
     store.user_group_create("managers", "default", None).await.unwrap();
     store.user_group_add("managers", "gil").await.unwrap();
@@ -75,7 +77,7 @@ fn deployment(tenant: &str, id: &str, visibility: Visibility, creator: i32) -> N
         relationships: json!([]),
         plugins: json!([]),
         plugins_to_install: json!([]),
-        numbers: [1, 1, 1, 0, -1],
+        instance_counts: [1, 1, 1, 0, -1],
     };
     let instance = NewInstance {
         id: format!("node_{id}"),
@@ -122,8 +124,8 @@ fn site(tenant: &str, name: &str, visibility: Visibility, creator: i32) -> NewSi
     }
 }
 
-/// Anna's things of one visibility, all called by it.
-async fn make(store: &Store, anna: i32, visibility: Visibility) {
+/// Creates Anna's resources with one visibility, each named after that visibility.
+async fn create_resources(store: &Store, anna: i32, visibility: Visibility) {
     let id = visibility.as_str();
     store
         .blueprint_create(&blueprint(NORTH, id, visibility, anna))
@@ -174,7 +176,7 @@ async fn make(store: &Store, anna: i32, visibility: Visibility) {
         is_dry_run: false,
         allow_custom_parameters: false,
         force: false,
-        ignore_users: false,
+        ignore_dependents: false,
         queue: false,
         scheduled_for: None,
         group: None,
@@ -193,8 +195,8 @@ async fn make(store: &Store, anna: i32, visibility: Visibility) {
     store.events_insert(&[event]).await.unwrap();
 }
 
-/// What somebody sees of Anna's things, by their visibility.
-async fn seen(store: &Store, resource: Resource, scope: &TenantScope) -> Vec<String> {
+/// Returns the names of Anna's resources that are visible in `scope`. Each name is the resource's visibility.
+async fn visible_names(store: &Store, resource: Resource, scope: &TenantScope) -> Vec<String> {
     let field = match resource {
         _ if resource == Resource::SECRETS => "key",
         _ if [Resource::SECRETS_PROVIDERS, Resource::SITES].contains(&resource) => "name",
@@ -213,19 +215,22 @@ async fn seen(store: &Store, resource: Resource, scope: &TenantScope) -> Vec<Str
     names
 }
 
-async fn labels(store: &Store, part: Part, query: &ListQuery) -> (Vec<String>, i64) {
-    let page = store.parts(Resource::DEPLOYMENTS, &part, &[], query).await.unwrap();
-    let texts = page.items.iter().map(|item| item.as_str().unwrap().to_owned());
-    (texts.collect(), page.total)
+async fn labels(store: &Store, part: NestedItem, query: &ListQuery) -> (Vec<String>, i64) {
+    let page = store
+        .list_nested(Resource::DEPLOYMENTS, &part, &[], query)
+        .await
+        .unwrap();
+    let strings = page.items.iter().map(|item| item.as_str().unwrap().to_owned());
+    (strings.collect(), page.total)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn everybody_sees_what_he_may_and_no_more() {
+async fn users_see_exactly_the_permitted_resources() {
     let server = TestDatabase::create().await;
     let store = store(&server).await;
     let anna = store.user_id("anna").await.unwrap();
     for visibility in [Visibility::PRIVATE, Visibility::TENANT, global()] {
-        make(&store, anna, visibility).await;
+        create_resources(&store, anna, visibility).await;
     }
     let all = ["global", "private", "tenant"].as_slice();
     let objects = [
@@ -238,8 +243,8 @@ async fn everybody_sees_what_he_may_and_no_more() {
         Resource::SECRETS_PROVIDERS,
         Resource::SITES,
     ];
-    let doings = [Resource::EXECUTIONS, Resource::EVENTS];
-    for (tenant, user, of_objects, of_doings) in [
+    let history = [Resource::EXECUTIONS, Resource::EVENTS];
+    for (tenant, user, expected_objects, expected_history) in [
         (NORTH, "anna", all, all),
         (NORTH, "ben", &["global", "tenant"], &["global", "tenant"]),
         (NORTH, "mia", all, all),
@@ -247,14 +252,14 @@ async fn everybody_sees_what_he_may_and_no_more() {
         (NORTH, "root", all, all),
         (NORTH, "admin", all, all),
         (SOUTH, "sue", &["global"], &[]),
-        // Whoever has no role in a tenant gets no further than its name.
+        // Naming a tenant does not give access to a user who has no role in it.
         (SOUTH, "anna", &["global"], &[]),
     ] {
         let scope = TenantScope::from(&reader(tenant, user));
-        for (resources, expected) in [(&objects[..], of_objects), (&doings, of_doings)] {
+        for (resources, expected) in [(&objects[..], expected_objects), (&history, expected_history)] {
             for resource in resources {
                 assert_eq!(
-                    seen(&store, *resource, &scope).await,
+                    visible_names(&store, *resource, &scope).await,
                     expected,
                     "{user} in {tenant}: {resource:?}"
                 );
@@ -262,45 +267,54 @@ async fn everybody_sees_what_he_may_and_no_more() {
         }
         let query = ListQuery::all(scope.clone());
         assert_eq!(
-            labels(&store, Part::LabelValues("for".into()), &query).await.0,
-            of_objects,
+            labels(&store, NestedItem::LabelValues("for".into()), &query).await.0,
+            expected_objects,
             "{user} in {tenant}"
         );
         assert_eq!(
-            labels(&store, Part::LabelKeys, &query).await,
+            labels(&store, NestedItem::LabelKeys, &query).await,
             (vec!["for".to_owned()], 1)
         );
         for id in all {
-            let one = store.one(Resource::BLUEPRINTS, &scope, id).await;
-            assert_eq!(one.is_ok(), of_objects.contains(id), "{user}: {id}");
-            let own = store.own(&reader(tenant, user), Resource::DEPLOYMENTS, id).await;
-            let may = tenant == NORTH && of_objects.contains(id);
-            assert_eq!(own.is_ok(), may, "{user}: {id}");
+            let one = store.resource_get(Resource::BLUEPRINTS, &scope, id).await;
+            assert_eq!(one.is_ok(), expected_objects.contains(id), "{user}: {id}");
+            let own = store
+                .writable_resource(&reader(tenant, user), Resource::DEPLOYMENTS, id)
+                .await;
+            let may_write = tenant == NORTH && expected_objects.contains(id);
+            assert_eq!(own.is_ok(), may_write, "{user}: {id}");
             let secret = store.secret_get(tenant, user, id).await.unwrap();
-            assert_eq!(secret.is_some(), of_objects.contains(id), "{user}: {id}");
+            assert_eq!(secret.is_some(), expected_objects.contains(id), "{user}: {id}");
         }
     }
-    assert_eq!(seen(&store, Resource::EXECUTIONS, &TenantScope::All).await, all);
+    assert_eq!(
+        visible_names(&store, Resource::EXECUTIONS, &TenantScope::All).await,
+        all
+    );
     let page = ListQuery {
         size: Some(1),
         offset: 1,
         search: Some("E".into()),
         ..ListQuery::all(TenantScope::All)
     };
-    let values = labels(&store, Part::LabelValues("for".into()), &page).await;
+    let values = labels(&store, NestedItem::LabelValues("for".into()), &page).await;
     assert_eq!(values, (vec!["tenant".to_owned()], 2));
-    // The upload of a blueprint is hidden with it.
+    // A blueprint's upload execution is hidden together with the blueprint.
     let uploads = ListQuery::all((&reader(NORTH, "ben")).into()).with("workflow_id", "upload_blueprint");
     assert_eq!(store.list(Resource::EXECUTIONS, &uploads).await.unwrap().total, 2);
-    let from_south = store.own(&reader(SOUTH, "sue"), Resource::BLUEPRINTS, "global").await;
+    let from_south = store
+        .writable_resource(&reader(SOUTH, "sue"), Resource::BLUEPRINTS, "global")
+        .await;
     assert!(matches!(from_south, Err(StoreError::Illegal(text)) if text.contains("its own, `north`")));
 
     let ben = TenantScope::from(&reader(NORTH, "ben"));
-    let sights = store.sights(Resource::BLUEPRINTS, &ben, Some(NORTH), None).await;
-    let mut sights: Vec<_> = sights.unwrap().into_iter().collect();
-    sights.sort();
+    let visibility_by_id = store
+        .visibility_by_id(Resource::BLUEPRINTS, &ben, Some(NORTH), None)
+        .await;
+    let mut visibility_by_id: Vec<_> = visibility_by_id.unwrap().into_iter().collect();
+    visibility_by_id.sort();
     assert_eq!(
-        sights,
+        visibility_by_id,
         [
             ("global".into(), true),
             ("private".into(), false),
@@ -310,36 +324,41 @@ async fn everybody_sees_what_he_may_and_no_more() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_takes_the_id_of_what_all_tenants_see() {
+async fn global_resource_id_is_reserved_in_all_tenants() {
     let server = TestDatabase::create().await;
     let store = store(&server).await;
-    let refused = |outcome: Result<(), StoreError>, word: &str| match outcome {
-        Err(StoreError::Conflict(text) | StoreError::Illegal(text)) => assert!(text.contains(word), "{text}"),
-        other => panic!("{word}: {other:?}"),
+    let rejected = |outcome: Result<(), StoreError>, expected: &str| match outcome {
+        Err(StoreError::Conflict(text) | StoreError::Illegal(text)) => assert!(text.contains(expected), "{text}"),
+        other => panic!("{expected}: {other:?}"),
     };
     let create =
         async |tenant: &str, id: &str, visibility| store.blueprint_create(&blueprint(tenant, id, visibility, 0)).await;
     create(NORTH, "a", global()).await.unwrap();
-    refused(
+    rejected(
         create(SOUTH, "a", Visibility::PRIVATE).await,
         "global resource of another tenant",
     );
     create(SOUTH, "b", Visibility::PRIVATE).await.unwrap();
-    refused(create(NORTH, "b", global()).await, "cannot be global");
+    rejected(create(NORTH, "b", global()).await, "cannot be global");
     create(NORTH, "b", Visibility::TENANT).await.unwrap();
 
-    // What is there becomes global on the same terms, and nothing is taken back.
-    let own = async |resource, id: &str| store.own(&reader(NORTH, "admin"), resource, id).await.unwrap();
+    // The same check applies when an existing object becomes global, and visibility cannot be narrowed.
+    let own = async |resource, id: &str| {
+        store
+            .writable_resource(&reader(NORTH, "admin"), resource, id)
+            .await
+            .unwrap()
+    };
     let b = own(Resource::BLUEPRINTS, "b").await;
-    refused(store.visibility_set(&b, global()).await, "cannot be global");
-    refused(
+    rejected(store.visibility_set(&b, global()).await, "cannot be global");
+    rejected(
         store.visibility_set(&b, Visibility::PRIVATE).await,
         "wider visibility: tenant",
     );
 
-    // A deployment is seen by no more than its blueprint is.
+    // A deployment cannot be more visible than its blueprint.
     create(NORTH, "c", Visibility::PRIVATE).await.unwrap();
-    refused(
+    rejected(
         store.deployment_create(&deployment(NORTH, "c", global(), 0)).await,
         "can't be wider",
     );
@@ -348,18 +367,18 @@ async fn nobody_takes_the_id_of_what_all_tenants_see() {
         .await
         .unwrap();
     let c = own(Resource::DEPLOYMENTS, "c").await;
-    refused(store.visibility_set(&c, Visibility::TENANT).await, "can't be wider");
+    rejected(store.visibility_set(&c, Visibility::TENANT).await, "can't be wider");
     store
         .visibility_set(&own(Resource::BLUEPRINTS, "c").await, Visibility::TENANT)
         .await
         .unwrap();
     store.visibility_set(&c, Visibility::TENANT).await.unwrap();
     let ben = TenantScope::from(&reader(NORTH, "ben"));
-    assert!(store.one(Resource::DEPLOYMENTS, &ben, "c").await.is_ok());
+    assert!(store.resource_get(Resource::DEPLOYMENTS, &ben, "c").await.is_ok());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deployment_is_seen_with_its_site_and_goes_along_with_it() {
+async fn deployment_needs_visible_site_and_follows_site_changes() {
     let server = TestDatabase::create().await;
     let store = store(&server).await;
     let (anna, ben) = (
@@ -386,11 +405,14 @@ async fn a_deployment_is_seen_with_its_site_and_goes_along_with_it() {
     store.deployment_create(&at("hill")).await.unwrap();
 
     let deployment = store
-        .own(&reader(NORTH, "anna"), Resource::DEPLOYMENTS, "d")
+        .writable_resource(&reader(NORTH, "anna"), Resource::DEPLOYMENTS, "d")
         .await
         .unwrap();
     let site_now = async || {
-        let now = store.one(Resource::DEPLOYMENTS, &TenantScope::All, "d").await.unwrap();
+        let now = store
+            .resource_get(Resource::DEPLOYMENTS, &TenantScope::All, "d")
+            .await
+            .unwrap();
         now["site_name"].as_str().map(str::to_owned)
     };
     assert_eq!(site_now().await.as_deref(), Some("hill"));
@@ -401,7 +423,12 @@ async fn a_deployment_is_seen_with_its_site_and_goes_along_with_it() {
         .await
         .unwrap();
 
-    let own = async |name: &str| store.own(&reader(NORTH, "anna"), Resource::SITES, name).await.unwrap();
+    let own = async |name: &str| {
+        store
+            .writable_resource(&reader(NORTH, "anna"), Resource::SITES, name)
+            .await
+            .unwrap()
+    };
     let change = |name: &str| SiteChange {
         name: Some(name.into()),
         location: Some(None),
@@ -414,9 +441,15 @@ async fn a_deployment_is_seen_with_its_site_and_goes_along_with_it() {
         .await
         .unwrap();
     assert_eq!(site_now().await.as_deref(), Some("valley"));
-    let valley = store.one(Resource::SITES, &TenantScope::All, "valley").await.unwrap();
+    let valley = store
+        .resource_get(Resource::SITES, &TenantScope::All, "valley")
+        .await
+        .unwrap();
     assert_eq!(valley["location"], Value::Null);
-    let hill = store.one(Resource::SITES, &TenantScope::All, "hill").await.unwrap();
+    let hill = store
+        .resource_get(Resource::SITES, &TenantScope::All, "hill")
+        .await
+        .unwrap();
     assert_eq!(hill["location"], "32.5, 34.0");
     store.site_delete(&own("valley").await).await.unwrap();
     assert_eq!(site_now().await, None);

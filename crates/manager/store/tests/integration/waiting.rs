@@ -1,9 +1,9 @@
-//! Executions that begin by themselves, while several managers look for them at once.
+//! Tests scheduled and queued executions while several managers try to start them concurrently.
 
 use conclave_runtime::Tasks;
 use conclave_store::{
-    ExecutionGroupChange, GroupChange, GroupPart, ListQuery, NewExecution, NewExecutionGroup, Occurrence, Reader,
-    Resource, ScheduleTerms, Store, StoreOptions, TenantScope,
+    ExecutionGroupChange, GroupChange, GroupExecution, ListQuery, NewExecution, NewExecutionGroup, Occurrence,
+    Resource, ScheduleSpec, Store, StoreOptions, TenantScope, TenantUser,
 };
 use conclave_testkit::TestDatabase;
 use conclave_types::{ExecutionId, ExecutionStatus};
@@ -15,8 +15,8 @@ use uuid::Uuid;
 const TENANT: &str = "default_tenant";
 const MANAGERS: usize = 6;
 
-/// A record with the deployments `d0`, `d1` and so on.
-async fn record(deployments: i32) -> (TestDatabase, Store) {
+/// Creates a database with the deployments `d0`, `d1` and so on.
+async fn database_with_deployments(deployments: i32) -> (TestDatabase, Store) {
     let server = TestDatabase::create().await;
     let options = StoreOptions {
         connections: 16,
@@ -28,12 +28,12 @@ async fn record(deployments: i32) -> (TestDatabase, Store) {
     let (client, connection) = tokio_postgres::connect(&options, tokio_postgres::NoTls).await.unwrap();
     let tasks = Tasks::new("test");
     tasks.spawn("connection", connection);
-    let made = format!(
+    let setup_sql = format!(
         "INSERT INTO blueprints (tenant_name, id, created_by, state) VALUES ('{TENANT}', 'b', 0, 'uploaded');
         INSERT INTO deployments (tenant_name, id, display_name, blueprint_row_id, created_by)
         SELECT '{TENANT}', 'd' || n, 'd' || n, row_id, 0 FROM blueprints, generate_series(0, {deployments} - 1) AS n"
     );
-    client.batch_execute(&made).await.unwrap();
+    client.batch_execute(&setup_sql).await.unwrap();
     (server, store)
 }
 
@@ -48,7 +48,7 @@ fn execution(deployment: &str) -> NewExecution {
         is_dry_run: false,
         allow_custom_parameters: false,
         force: false,
-        ignore_users: false,
+        ignore_dependents: false,
         queue: true,
         scheduled_for: None,
         group: None,
@@ -57,7 +57,7 @@ fn execution(deployment: &str) -> NewExecution {
     }
 }
 
-/// The statuses of a group's executions, sorted.
+/// Returns the sorted statuses of a group's executions.
 async fn statuses(store: &Store, group: Uuid) -> Vec<String> {
     let query = ListQuery::all(TenantScope::All).with("execution_group_id", &group.to_string());
     let found = store.list(Resource::EXECUTIONS, &query).await.unwrap();
@@ -68,10 +68,10 @@ async fn statuses(store: &Store, group: Uuid) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_occurrence_begins_once_however_many_managers_see_it() {
-    let (_server, store) = record(1).await;
+async fn occurrence_starts_once_with_concurrent_managers() {
+    let (_server, store) = database_with_deployments(1).await;
     let first: Timestamp = "2026-01-01T08:00:00Z".parse().unwrap();
-    let terms = ScheduleTerms {
+    let spec = ScheduleSpec {
         workflow: "install".into(),
         parameters: json!({}),
         arguments: json!({}),
@@ -83,30 +83,33 @@ async fn an_occurrence_begins_once_however_many_managers_see_it() {
         enabled: true,
         next: Some(first),
     };
-    store.schedule_create(TENANT, "d0", 0, "daily", &terms).await.unwrap();
+    store.schedule_create(TENANT, "d0", 0, "daily", &spec).await.unwrap();
     let second: Timestamp = "2026-01-02T08:00:00Z".parse().unwrap();
-    let (seen, _now) = store.schedules_due().await.unwrap().remove(0);
+    let (due, _now) = store.schedules_due().await.unwrap().remove(0);
     let managers = (0..MANAGERS).map(|_| async {
         let execution = execution("d0");
-        let occurrence = Occurrence::Begins(first, &execution);
-        store.schedule_occur(&seen, occurrence, Some(second)).await.unwrap()
+        let occurrence = Occurrence::Started(first, &execution);
+        store
+            .schedule_apply_occurrence(&due, occurrence, Some(second))
+            .await
+            .unwrap()
     });
-    let begun = join_all(managers).await.into_iter().filter(|begun| *begun).count();
-    assert_eq!(begun, 1);
+    let started = join_all(managers).await.into_iter().filter(|started| *started).count();
+    assert_eq!(started, 1);
     let now = store.schedule_get(TENANT, "d0", "daily").await.unwrap();
     assert_eq!(
-        (now.terms.next, now.latest),
+        (now.spec.next, now.latest),
         (Some(second), Some(ExecutionStatus::Pending))
     );
     assert!(
-        !store.schedule_change(&seen, &terms).await.unwrap(),
-        "it has changed since"
+        !store.schedule_change(&due, &spec).await.unwrap(),
+        "the schedule has changed since it was read"
     );
 
-    // An execution that fails stops it, and what was decided before that is not done.
-    let free = store.executions_free(&[]).await.unwrap().remove(0);
+    // A failed execution disables the schedule, and an outcome based on an earlier read is not applied.
+    let claimable = store.executions_claimable(&[]).await.unwrap().remove(0);
     let claim = store
-        .execution_claim(free.id, free.owner_epoch, "node1", "h")
+        .execution_claim(claimable.id, claimable.owner_epoch, "node1", "h")
         .await
         .unwrap()
         .unwrap();
@@ -115,15 +118,15 @@ async fn an_occurrence_begins_once_however_many_managers_see_it() {
         .await
         .unwrap();
     let missed = Occurrence::Missed("too late");
-    assert!(!store.schedule_occur(&now, missed, None).await.unwrap());
+    assert!(!store.schedule_apply_occurrence(&now, missed, None).await.unwrap());
     let stopped = store.schedule_get(TENANT, "d0", "daily").await.unwrap();
-    assert!(!stopped.terms.enabled && stopped.terms.next == Some(second));
+    assert!(!stopped.spec.enabled && stopped.spec.next == Some(second));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_more_of_a_group_run_than_it_lets_while_everybody_changes_it() {
-    let (_server, store) = record(12).await;
-    let reader = Reader {
+async fn group_concurrency_limit_holds_under_concurrent_changes() {
+    let (_server, store) = database_with_deployments(12).await;
+    let reader = TenantUser {
         tenant: TENANT.into(),
         user: "admin".into(),
     };
@@ -140,14 +143,17 @@ async fn no_more_of_a_group_run_than_it_lets_while_everybody_changes_it() {
             deployment_group: None,
             concurrency: 3,
         };
-        let parts = (0..12).map(|number| GroupPart {
+        let executions = (0..12).map(|number| GroupExecution {
             execution: NewExecution {
                 group: Some(group.id),
                 ..execution(&format!("d{number}"))
             },
-            refusal: None,
+            rejection: None,
         });
-        store.execution_group_create(&group, parts.collect()).await.unwrap();
+        store
+            .execution_group_create(&group, executions.collect())
+            .await
+            .unwrap();
         let managers = (0..MANAGERS).map(|_| store.executions_promote());
         join_all(managers)
             .await
@@ -156,12 +162,12 @@ async fn no_more_of_a_group_run_than_it_lets_while_everybody_changes_it() {
         let expected = [vec!["pending"; 3], vec!["queued"; 9]].concat();
         assert_eq!(statuses(&store, group.id).await, expected, "round {round}");
 
-        // Some end while a user cancels the rest and says where those that succeed belong.
+        // Some executions end while a user cancels the rest and sets the success group.
         let mut claims = Vec::new();
-        for free in store.executions_free(&[]).await.unwrap() {
+        for claimable in store.executions_claimable(&[]).await.unwrap() {
             claims.push(
                 store
-                    .execution_claim(free.id, free.owner_epoch, "node1", "h")
+                    .execution_claim(claimable.id, claimable.owner_epoch, "node1", "h")
                     .await
                     .unwrap()
                     .unwrap(),
@@ -187,7 +193,7 @@ async fn no_more_of_a_group_run_than_it_lets_while_everybody_changes_it() {
         ends.into_iter()
             .chain([cancelled, changed])
             .for_each(|done| done.unwrap());
-        // What had begun by the change before the cancel is about to end.
+        // Executions that the group change started before the cancellation are now being cancelled.
         let after = statuses(&store, group.id).await;
         assert_eq!(
             after.iter().filter(|status| *status == "terminated").count(),
@@ -195,9 +201,9 @@ async fn no_more_of_a_group_run_than_it_lets_while_everybody_changes_it() {
             "{after:?}"
         );
         assert!(!after.contains(&"queued".to_owned()), "{after:?}");
-        for free in store.executions_free(&[]).await.unwrap() {
+        for claimable in store.executions_claimable(&[]).await.unwrap() {
             let claim = store
-                .execution_claim(free.id, free.owner_epoch, "node1", "h")
+                .execution_claim(claimable.id, claimable.owner_epoch, "node1", "h")
                 .await
                 .unwrap()
                 .unwrap();
@@ -208,7 +214,7 @@ async fn no_more_of_a_group_run_than_it_lets_while_everybody_changes_it() {
         }
     }
     let good = store
-        .one(Resource::DEPLOYMENT_GROUPS, &TenantScope::All, "good")
+        .resource_get(Resource::DEPLOYMENT_GROUPS, &TenantScope::All, "good")
         .await
         .unwrap();
     assert_eq!(good["deployment_ids"], json!(["d0", "d1", "d2"]));

@@ -1,4 +1,4 @@
--- 100,000 of everything. Nobody checks references meanwhile: they are right.
+-- Creates 100,000 rows of each resource. Foreign key checks are disabled, because the references are known to be valid.
 SET session_replication_role = replica;
 INSERT INTO users (id, username, password_hash, role) VALUES (7, 'ada', '-', 'default'), (8, 'ben', '-', 'default');
 INSERT INTO tenants (name) VALUES ('other');
@@ -31,7 +31,7 @@ INSERT INTO tasks_graphs (id, execution_id, name, created_at) SELECT md5('g' || 
 INSERT INTO operations (id, tasks_graph_id, position, name, type, state)
 SELECT gen_random_uuid(), id, 0, 'create', 'RemoteWorkflowTask', 'succeeded' FROM tasks_graphs;
 
--- The rest has one row for each deployment.
+-- The remaining tables have one row for each deployment.
 CREATE TEMPORARY VIEW each AS SELECT row_id AS n, tenant_name AS tenant, created_at AS at, md5('x' || row_id)::uuid AS uuid FROM deployments;
 INSERT INTO agents (tenant_name, name, node_instance_id, queue, password_hash, settings, state, install_method, heartbeat, created_at)
 SELECT tenant_name, id, id, id, '-', '', 'started', 'remote', 30, now() - hashtext(id) * interval '1 ms' FROM node_instances;
@@ -68,19 +68,19 @@ INSERT INTO tokens (id, user_id, secret_hash, created_at) SELECT 'x' || n, n + 1
 
 RESET session_replication_role;
 
--- These have to be counted.
+-- Lists must count these rows.
 INSERT INTO events (message_id, execution_id, tenant_name, type, reported_timestamp, message)
 SELECT gen_random_uuid(), e.id, e.tenant_name, 'cloudify_log', e.created_at + n * interval '1 ms', 'line ' || n
 FROM executions e, generate_series(1, 100) n WHERE e.deployment_row_id <= 10;
 
--- What is looked for among the many.
+-- The rows that the tests search for.
 UPDATE executions SET status = 'failed', workflow_id = 'heal' WHERE id = md5('e77.7')::uuid;
 INSERT INTO events (message_id, execution_id, tenant_name, type, reported_timestamp, message, level, node_instance_id)
 VALUES (gen_random_uuid(), md5('e77.7')::uuid, 'default_tenant', 'cloudify_log', now(), 'a rare line', 'error', 'rare');
 INSERT INTO nodes SELECT (jsonb_populate_record(n, '{"id": "rare", "position": 101}')).* FROM nodes n WHERE (deployment_row_id, id) = (777, 'node7');
 
--- As autovacuum would.
+-- Updates the statistics, as autovacuum would.
 SELECT gin_clean_pending_list(c.oid) FROM pg_class c JOIN pg_am a ON a.oid = c.relam WHERE a.amname = 'gin';
--- From all rows: a sample at times holds what is searched for, which then seems frequent.
+-- The statistics use all rows, because a sample that contains the searched value makes it look frequent.
 SET default_statistics_target = 400;
 ANALYZE;

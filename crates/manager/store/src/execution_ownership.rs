@@ -1,7 +1,7 @@
-//! Who advances an execution: claims, beginnings and ends. What is recorded in between is in `graphs.rs`.
+//! Execution ownership: claiming, starting and finishing executions. `graphs.rs` records the progress in between.
 //!
-//! Every write is conditional on the owner epoch, which grows with each change of owner: what a deposed owner writes
-//! matches no row and is refused as [`StoreError::Fenced`].
+//! Every write is conditional on the owner epoch, which increases with each change of owner. A write by a deposed owner
+//! matches no row and is rejected with [`StoreError::Fenced`].
 
 use conclave_types::{EventRecord, ExecutionId, ExecutionStatus};
 use futures::Stream;
@@ -10,103 +10,99 @@ use tokio_postgres::{AsyncMessage, NoTls};
 
 use crate::connection::Transaction;
 use crate::events::insert_events;
-use crate::execution_groups::{hold_group, sort_deployment};
-use crate::executions::{CHANNEL, status};
+use crate::execution_groups::{add_deployment_to_outcome_group, lock_execution_group};
+use crate::executions::{EXECUTIONS_CHANNEL, status};
 use crate::schedules::stop_schedule;
 use crate::{JsonText, Store, StoreError};
 
-/// An execution that this manager owns from now on.
+/// An execution that this manager has claimed.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ClaimedExecution {
-    /// Its id.
     pub id: ExecutionId,
-    /// The epoch to write under.
+    /// The owner epoch, which fences all writes under this claim.
     pub owner_epoch: i64,
-    /// Its tenant.
     pub tenant: String,
-    /// The deployment's id.
+    /// Deployment ID.
     pub deployment: String,
-    /// What tells it from others that had this id before.
-    pub deployment_number: i64,
-    /// The blueprint's id.
+    /// Row ID of the deployment, which distinguishes it from earlier deployments with the same ID.
+    pub deployment_row_id: i64,
+    /// Blueprint ID.
     pub blueprint: String,
-    /// The one that it had before, while an update is under way.
+    /// The deployment's previous blueprint, while an update is in progress.
     pub former_blueprint: Option<String>,
-    /// The workflow.
     pub workflow: String,
-    /// Its parameters.
     pub parameters: Value,
-    /// Its status at the claim.
+    /// Status at the time of the claim.
     pub status: ExecutionStatus,
-    /// Whether a user resumed it.
+    /// Whether a user resumed the execution.
     pub resume: bool,
-    /// Whether nothing is really done.
+    /// Whether the operations are only simulated.
     pub is_dry_run: bool,
-    /// Seconds.
+    /// Time to wait after a failure, in seconds.
     pub wait_after_fail: i32,
-    /// Who started it.
+    /// Name of the user who started the execution.
     pub creator: String,
-    /// What was set for all workflows at the claim, by name.
+    /// The cluster-wide workflow settings at the time of the claim, by name.
     pub settings: Value,
 }
 
 /// A workflow as a deployment's plan declares it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DeclaredWorkflow {
-    /// The name of its plugin in the plan.
+    /// Name of the workflow's plugin in the plan.
     pub plugin: String,
-    /// The plugin's function.
+    /// The plugin function that implements the workflow.
     pub function: String,
-    /// What the plan says of the plugin; null when it says nothing.
+    /// The plugin's entry in the plan, or null if it has none.
     pub package: Value,
-    /// What the context of a workflow says of the deployment.
+    /// The deployment fields of the workflow context.
     pub deployment: Value,
 }
 
-/// A deployment, whole.
+/// A deployment with all of its nodes and instances.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DeploymentRows {
-    /// The nodes, as the API shows them.
+    /// The nodes in API format.
     pub nodes: Vec<Value>,
-    /// The instances, as the API shows them.
+    /// The instances in API format.
     pub instances: Vec<Value>,
-    /// The deployment, as the API shows it.
+    /// The deployment in API format.
     pub deployment: Value,
 }
 
 /// An active execution that may be claimed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FreeExecution {
-    /// Its id.
+pub struct ClaimableExecution {
     pub id: ExecutionId,
-    /// The epoch that a claim must name.
+    /// The epoch that a claim must specify.
     pub owner_epoch: i64,
-    /// Who claimed it last, if it was not released since.
+    /// The last manager that claimed the execution, unless it was released since.
     pub owner: Option<String>,
 }
 
-/// The blueprint that a deployment had before the execution `e` has begun to update it.
-const FORMER: &str = "(SELECT f.id FROM deployment_updates x JOIN blueprints f ON f.row_id = x.former_blueprint_row_id
+/// SQL for the blueprint that a deployment had before execution `e` started to update it.
+const FORMER_BLUEPRINT: &str =
+    "(SELECT f.id FROM deployment_updates x JOIN blueprints f ON f.row_id = x.former_blueprint_row_id
     WHERE x.execution_id = e.id)";
 
-/// Whether somebody is to run the execution `e`.
-const ACTIVE: &str = "e.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')";
+/// SQL condition: execution `e` needs a manager to run it.
+const IS_ACTIVE: &str = "e.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')";
 
-const CLAIMED: &str = "e.tenant_name, d.id, b.id, e.workflow_id, e.parameters, e.status, e.resume, e.is_dry_run, e.wait_after_fail, u.username,
+const CLAIM_COLUMNS: &str = "e.tenant_name, d.id, b.id, e.workflow_id, e.parameters, e.status, e.resume, e.is_dry_run, e.wait_after_fail, u.username,
     (SELECT coalesce(jsonb_object_agg(name, value), '{}') FROM settings WHERE scope = 'workflow')";
 
-/// What has changed.
+/// A change notification received through `LISTEN`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Announcement {
-    /// This execution.
+pub enum StoreNotification {
+    /// This execution changed.
     Execution(ExecutionId),
-    /// The remote task of this operation.
+    /// The remote task of this operation changed.
     RemoteTask(conclave_types::OperationId),
-    /// Which agents there are.
+    /// The set of agents changed.
     Agents,
 }
 
-fn claimed(id: ExecutionId, row: &tokio_postgres::Row) -> Result<ClaimedExecution, StoreError> {
+fn claim_from_row(id: ExecutionId, row: &tokio_postgres::Row) -> Result<ClaimedExecution, StoreError> {
     Ok(ClaimedExecution {
         id,
         owner_epoch: row.get(0),
@@ -122,65 +118,74 @@ fn claimed(id: ExecutionId, row: &tokio_postgres::Row) -> Result<ClaimedExecutio
         creator: row.get(10),
         settings: row.get(11),
         former_blueprint: row.get(12),
-        deployment_number: row.get(13),
+        deployment_row_id: row.get(13),
     })
 }
 
 impl Store {
-    /// Active executions that none of these managers owns, the oldest first; none while a snapshot is being restored.
+    /// Returns the active executions that none of the `excluded_owners` owns, oldest first. Returns none while a
+    /// snapshot is being restored.
     ///
     /// # Errors
-    /// When the database cannot be read.
-    pub async fn executions_free(&self, of: &[String]) -> Result<Vec<FreeExecution>, StoreError> {
+    /// Fails if the database cannot be read.
+    pub async fn executions_claimable(
+        &self,
+        excluded_owners: &[String],
+    ) -> Result<Vec<ClaimableExecution>, StoreError> {
         let client = self.client().await?;
         let sql = format!(
             "SELECT e.id, e.owner_epoch, e.owner FROM executions e
-            WHERE {ACTIVE} AND NOT e.is_system_workflow AND (e.owner IS NULL OR NOT e.owner = ANY($1))
+            WHERE {IS_ACTIVE} AND NOT e.is_system_workflow AND (e.owner IS NULL OR NOT e.owner = ANY($1))
                 AND NOT EXISTS (SELECT FROM restoration) ORDER BY e.created_at"
         );
-        let rows = client.query(&sql, &[&of]).await.map_err(StoreError::reading)?;
-        let free = |row: tokio_postgres::Row| FreeExecution {
+        let rows = client
+            .query(&sql, &[&excluded_owners])
+            .await
+            .map_err(StoreError::from_read)?;
+        let claimable = |row: tokio_postgres::Row| ClaimableExecution {
             id: ExecutionId(row.get(0)),
             owner_epoch: row.get(1),
             owner: row.get(2),
         };
-        Ok(rows.into_iter().map(free).collect())
+        Ok(rows.into_iter().map(claimable).collect())
     }
 
-    /// Makes `me` the owner, if the epoch is still `seen`; `None` when somebody was faster, or it has ended meanwhile. From then on the
-    /// execution's token is the one with this hash: what a deposed owner has started is not let in any more.
+    /// Makes `owner` the owner of an execution, if its epoch is still `expected_epoch`. Returns `None` if another
+    /// manager claimed it first or it has ended. The claim also replaces the execution token with the one that has
+    /// `token_hash`, so processes that a deposed owner started can no longer authenticate.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn execution_claim(
         &self,
         id: ExecutionId,
-        seen: i64,
-        me: &str,
+        expected_epoch: i64,
+        owner: &str,
         token_hash: &str,
     ) -> Result<Option<ClaimedExecution>, StoreError> {
         let client = self.client().await?;
         let sql = format!(
             "UPDATE executions e SET owner = $3, owner_epoch = owner_epoch + 1, token_hash = $4
             FROM deployments d, blueprints b, users u
-            WHERE e.id = $1 AND e.owner_epoch = $2 AND {ACTIVE} AND d.row_id = e.deployment_row_id
+            WHERE e.id = $1 AND e.owner_epoch = $2 AND {IS_ACTIVE} AND d.row_id = e.deployment_row_id
                 AND b.row_id = d.blueprint_row_id AND u.id = e.created_by
-            RETURNING e.owner_epoch, {CLAIMED}, {FORMER}, d.row_id"
+            RETURNING e.owner_epoch, {CLAIM_COLUMNS}, {FORMER_BLUEPRINT}, d.row_id"
         );
         let row = client
-            .query_opt(&sql, &[&id.0, &seen, &me, &token_hash])
+            .query_opt(&sql, &[&id.0, &expected_epoch, &owner, &token_hash])
             .await
-            .map_err(StoreError::writing)?;
-        row.map(|row| claimed(id, &row)).transpose()
+            .map_err(StoreError::from_write)?;
+        row.map(|row| claim_from_row(id, &row)).transpose()
     }
 
-    /// An execution as its owner sees it, for who runs one of its operations. No write holds under this claim.
+    /// Returns an execution as its owner sees it, for a worker that runs one of its operations. All writes under the
+    /// returned claim are fenced.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
+    /// [`StoreError::NotFound`] if the execution does not exist.
     pub async fn execution_as_claimed(&self, id: ExecutionId) -> Result<ClaimedExecution, StoreError> {
         let sql = format!(
-            "SELECT -1::bigint, {CLAIMED}, {FORMER}, d.row_id FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
+            "SELECT -1::bigint, {CLAIM_COLUMNS}, {FORMER_BLUEPRINT}, d.row_id FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
             JOIN blueprints b ON b.row_id = d.blueprint_row_id JOIN users u ON u.id = e.created_by WHERE e.id = $1"
         );
         let row = self
@@ -188,64 +193,66 @@ impl Store {
             .await?
             .query_opt(&sql, &[&id.0])
             .await
-            .map_err(StoreError::reading)?;
-        claimed(id, &row.ok_or_else(|| StoreError::unknown("Execution", id))?)
+            .map_err(StoreError::from_read)?;
+        claim_from_row(id, &row.ok_or_else(|| StoreError::not_found("Execution", id))?)
     }
 
-    /// The blueprint that the deployment of an execution has, and the one that it had before the execution has changed it.
+    /// Returns the current blueprint of an execution's deployment, and its previous blueprint if the execution is
+    /// updating it.
     ///
     /// # Errors
-    /// [`StoreError::Fenced`].
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn blueprints_owned(&self, claim: &ClaimedExecution) -> Result<(String, Option<String>), StoreError> {
         let client = self.client().await?;
         let sql = format!(
-            "SELECT b.id, {FORMER} FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
+            "SELECT b.id, {FORMER_BLUEPRINT} FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
             JOIN blueprints b ON b.row_id = d.blueprint_row_id WHERE e.id = $1 AND e.owner_epoch = $2"
         );
         let row = client
             .query_opt(&sql, &[&claim.id.0, &claim.owner_epoch])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         let row = row.ok_or(StoreError::Fenced(claim.id))?;
         Ok((row.get(0), row.get(1)))
     }
 
-    /// Gives up the ownership, so that another manager takes over at once.
+    /// Releases the ownership, so that another manager takes over immediately.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn execution_release(&self, claim: &ClaimedExecution) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "WITH released AS (
                 UPDATE executions SET owner = NULL, owner_epoch = owner_epoch + 1 WHERE id = $1 AND owner_epoch = $2 RETURNING id)
             SELECT pg_notify($3, id::text) FROM released";
         client
-            .execute(sql, &[&claim.id.0, &claim.owner_epoch, &CHANNEL])
+            .execute(sql, &[&claim.id.0, &claim.owner_epoch, &EXECUTIONS_CHANNEL])
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
         Ok(())
     }
 
-    /// The status of an execution, if this claim still holds.
+    /// Returns the status of an execution, if the claim is still valid.
     ///
     /// # Errors
-    /// [`StoreError::Fenced`].
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn execution_status_owned(&self, claim: &ClaimedExecution) -> Result<ExecutionStatus, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT status FROM executions WHERE id = $1 AND owner_epoch = $2";
         let row = client
             .query_opt(sql, &[&claim.id.0, &claim.owner_epoch])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         status(row.ok_or(StoreError::Fenced(claim.id))?.get(0))
     }
 
-    /// Returns whether a claim still holds, for an effect outside the database.
+    /// Returns whether a claim is still valid. Call it before causing a side effect outside the database.
     ///
-    /// A deposed primary may still serve a plain read. The row lock makes this a commit, which needs the quorum.
+    /// A deposed primary may still serve a plain read. The row lock turns this query into a commit, which needs the
+    /// quorum.
     ///
     /// # Errors
-    /// When the database cannot be written.
+    /// Fails if the database cannot be written.
     pub async fn execution_confirm_owned(&self, claim: &ClaimedExecution) -> Result<bool, StoreError> {
         let sql = "SELECT FROM executions WHERE id = $1 AND owner_epoch = $2 FOR KEY SHARE";
         let locked = self
@@ -253,13 +260,13 @@ impl Store {
             .await?
             .execute(sql, &[&claim.id.0, &claim.owner_epoch])
             .await;
-        Ok(locked.map_err(StoreError::reading)? > 0)
+        Ok(locked.map_err(StoreError::from_read)? > 0)
     }
 
-    /// A workflow of a deployment, as its plan declares it.
+    /// Returns a workflow of a deployment, as its plan declares it.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] when the deployment has none of that name.
+    /// [`StoreError::NotFound`] if the deployment has no workflow with that name.
     pub async fn workflow_get(
         &self,
         tenant: &str,
@@ -277,7 +284,7 @@ impl Store {
         let row = client
             .query_opt(sql, &[&tenant, &deployment, &name])
             .await
-            .map_err(StoreError::reading)?;
+            .map_err(StoreError::from_read)?;
         let row = row.ok_or_else(|| StoreError::NotFound(format!("Workflow `{name}` of deployment `{deployment}`")))?;
         let declared: Value = row.get(0);
         let text = |key: &str| declared[key].as_str().unwrap_or_default().to_owned();
@@ -289,22 +296,22 @@ impl Store {
         })
     }
 
-    /// A deployment of a tenant, as the API shows it.
+    /// Returns a deployment of a tenant in API format.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`].
+    /// [`StoreError::NotFound`] if the deployment does not exist.
     pub async fn deployment_get(&self, tenant: &str, id: &str) -> Result<Value, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT object FROM api_deployments WHERE tenant_name = $1 AND id = $2";
         let row = client.query_opt(sql, &[&tenant, &id]).await;
-        let found = row.map_err(StoreError::reading)?;
-        Ok(found.ok_or_else(|| StoreError::unknown("Deployment", id))?.get(0))
+        let found = row.map_err(StoreError::from_read)?;
+        Ok(found.ok_or_else(|| StoreError::not_found("Deployment", id))?.get(0))
     }
 
-    /// Nodes, instances and deployment of an execution.
+    /// Returns a deployment with its nodes and instances.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] when the deployment is gone.
+    /// [`StoreError::NotFound`] if the deployment no longer exists.
     pub async fn deployment_rows_get(&self, tenant: &str, id: &str) -> Result<DeploymentRows, StoreError> {
         let deployment = self.deployment_get(tenant, id).await?;
         let client = self.client().await?;
@@ -312,7 +319,10 @@ impl Store {
         for (view, order) in [("api_nodes", "position"), ("api_node_instances", "node_id, index")] {
             let sql =
                 format!("SELECT object FROM {view} WHERE tenant_name = $1 AND deployment_id = $2 ORDER BY {order}");
-            let rows = client.query(&sql, &[&tenant, &id]).await.map_err(StoreError::reading)?;
+            let rows = client
+                .query(&sql, &[&tenant, &id])
+                .await
+                .map_err(StoreError::from_read)?;
             lists.push(rows.into_iter().map(|row| row.get(0)).collect());
         }
         let instances = lists.pop().unwrap_or_default();
@@ -323,10 +333,11 @@ impl Store {
         })
     }
 
-    /// What workflows are planned from: the nodes of an execution's deployment, with their operations folded, and its instances.
+    /// Returns the input for workflow planning: the nodes of an execution's deployment and its instances. The nodes'
+    /// no-op operations stay folded under one key, as they are stored.
     ///
     /// # Errors
-    /// When the database cannot be read.
+    /// Fails if the database cannot be read.
     pub async fn topology_get(&self, claim: &ClaimedExecution) -> Result<[Vec<JsonText>; 2], StoreError> {
         let nodes = "SELECT to_json(n) FROM (SELECT id, type_hierarchy, host_id, operations, relationships, number_of_instances,
             min_number_of_instances, max_number_of_instances, CASE WHEN host_id = id THEN jsonb_build_object(
@@ -338,9 +349,9 @@ impl Store {
         let client = self.client().await?;
         let mut lists = [Vec::new(), Vec::new()];
         for (list, sql) in lists.iter_mut().zip([nodes, instances]) {
-            let rows = client.query(sql, &[&claim.deployment_number]).await;
+            let rows = client.query(sql, &[&claim.deployment_row_id]).await;
             list.extend(
-                rows.map_err(StoreError::reading)?
+                rows.map_err(StoreError::from_read)?
                     .into_iter()
                     .map(|row| row.get::<_, JsonText>(0)),
             );
@@ -348,28 +359,28 @@ impl Store {
         Ok(lists)
     }
 
-    /// Marks a claimed execution started, with its first events.
+    /// Marks a claimed execution as started and stores its first events.
     ///
     /// # Errors
-    /// [`StoreError::Fenced`].
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn execution_begin(&self, claim: &ClaimedExecution, events: &[EventRecord]) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
         fence(&transaction, claim).await?;
         let sql = "UPDATE executions SET status = CASE WHEN status = 'pending' THEN 'started' ELSE status END,
                 started_at = coalesce(started_at, now()) WHERE id = $1";
         transaction
             .execute(sql, &[&claim.id.0])
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
         insert_events(&transaction, events).await?;
-        transaction.commit().await.map_err(StoreError::writing)
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// Ends an execution, with its last events.
+    /// Ends an execution and stores its last events.
     ///
     /// # Errors
-    /// [`StoreError::Fenced`].
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn execution_finish(
         &self,
         claim: &ClaimedExecution,
@@ -378,11 +389,11 @@ impl Store {
         events: &[EventRecord],
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::reading)?;
-        hold_group(&transaction, claim.id).await?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        lock_execution_group(&transaction, claim.id).await?;
         fence(&transaction, claim).await?;
         insert_events(&transaction, events).await?;
-        // What was passed over is no longer to be done.
+        // If the execution succeeded, skipped operations no longer count toward the total.
         let sql = "UPDATE executions SET status = $2, error = $3, ended_at = now(), owner = NULL,
                 started_at = coalesce(started_at, now()),
                 total_operations = CASE $2 WHEN 'terminated' THEN finished_operations ELSE total_operations END
@@ -390,19 +401,19 @@ impl Store {
         transaction
             .execute(sql, &[&claim.id.0, &to.as_str(), &error])
             .await
-            .map_err(StoreError::writing)?;
+            .map_err(StoreError::from_write)?;
         if to == ExecutionStatus::Failed {
             stop_schedule(&transaction, claim.id).await?;
         }
-        sort_deployment(&transaction, claim.id).await?;
-        transaction.commit().await.map_err(StoreError::writing)
+        add_deployment_to_outcome_group(&transaction, claim.id).await?;
+        transaction.commit().await.map_err(StoreError::from_write)
     }
 
-    /// What changes, as it is announced. It ends when the connection is lost.
+    /// Returns a stream of change notifications. The stream ends when the connection is lost.
     ///
     /// # Errors
     /// [`StoreError::Unavailable`] while there is no primary.
-    pub async fn listen(&self) -> Result<impl Stream<Item = Announcement> + Send + Unpin + 'static, StoreError> {
+    pub async fn listen(&self) -> Result<impl Stream<Item = StoreNotification> + Send + Unpin + 'static, StoreError> {
         use futures::StreamExt;
         let (client, mut connection) = self
             .config()
@@ -412,44 +423,44 @@ impl Store {
         let mut messages = Box::pin(futures::stream::poll_fn(move |context| {
             connection.poll_message(context)
         }));
-        let listening = format!("LISTEN {CHANNEL}; LISTEN conclave_remote_tasks; LISTEN conclave_agents");
+        let listening = format!("LISTEN {EXECUTIONS_CHANNEL}; LISTEN conclave_remote_tasks; LISTEN conclave_agents");
         {
-            // The connection works only while its messages are read.
+            // The connection only makes progress while its messages are polled.
             let mut listen = std::pin::pin!(client.batch_execute(&listening));
             loop {
                 tokio::select! {
-                    outcome = &mut listen => { outcome.map_err(StoreError::reading)?; break; }
+                    outcome = &mut listen => { outcome.map_err(StoreError::from_read)?; break; }
                     message = messages.next() => if message.is_none() {
                         return Err(StoreError::Unavailable("the connection was lost".into()));
                     },
                 }
             }
         }
-        let announced = messages
+        let notifications = messages
             .take_while(|message| futures::future::ready(message.is_ok()))
             .filter_map(move |message| {
                 let _keeps_the_session = &client;
                 let id = match message {
                     Ok(AsyncMessage::Notification(notification)) => match notification.channel() {
-                        CHANNEL => notification.payload().parse().ok().map(Announcement::Execution),
-                        "conclave_agents" => Some(Announcement::Agents),
-                        _ => notification.payload().parse().ok().map(Announcement::RemoteTask),
+                        EXECUTIONS_CHANNEL => notification.payload().parse().ok().map(StoreNotification::Execution),
+                        "conclave_agents" => Some(StoreNotification::Agents),
+                        _ => notification.payload().parse().ok().map(StoreNotification::RemoteTask),
                     },
                     _ => None,
                 };
                 futures::future::ready(id)
             });
-        Ok(Box::pin(announced))
+        Ok(Box::pin(notifications))
     }
 }
 
-/// Locks the execution for this transaction, if the claim still holds.
+/// Checks that the claim is still valid, and locks the execution until the transaction ends.
 pub(crate) async fn fence(transaction: &Transaction<'_>, claim: &ClaimedExecution) -> Result<(), StoreError> {
-    // Not FOR UPDATE: that would hold up all who write events of the execution.
+    // `FOR UPDATE` is avoided because it would block all inserts of the execution's events.
     let sql = "SELECT 1 FROM executions WHERE id = $1 AND owner_epoch = $2 FOR NO KEY UPDATE";
     let row = transaction
         .query_opt(sql, &[&claim.id.0, &claim.owner_epoch])
         .await
-        .map_err(StoreError::reading)?;
+        .map_err(StoreError::from_read)?;
     row.map(drop).ok_or(StoreError::Fenced(claim.id))
 }

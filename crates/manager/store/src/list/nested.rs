@@ -1,16 +1,17 @@
-//! What objects hold, listed by itself: each thing once, in the order of names.
+//! Lists of items that are nested in objects, such as labels and workflows. The items are deduplicated and sorted by
+//! name.
 
 use serde_json::Value;
 
-use super::{Conditions, ListQuery, Operator, Page, Resource, bad_value, conditions, literal};
+use super::{Conditions, ListQuery, Operator, Page, Resource, classify_query_error, conditions, escape_like};
 use crate::{Store, StoreError};
 
-/// What is listed of objects.
+/// The kind of nested item to list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Part {
-    /// The keys of their labels.
+pub enum NestedItem {
+    /// Label keys.
     LabelKeys,
-    /// The values of their labels of this key.
+    /// Values of the labels with this key.
     LabelValues(String),
     /// The workflows of deployments.
     Workflows,
@@ -18,12 +19,13 @@ pub enum Part {
     ScalingGroups,
     /// The types of nodes.
     NodeTypes,
-    /// The capabilities of deployments: those of one together.
+    /// The capabilities of deployments, grouped by deployment.
     Capabilities,
 }
 
-impl Part {
-    /// SQL about a row `t` of the objects' table: where the part is, its name, and what is shown of it; `Capabilities` are put together.
+impl NestedItem {
+    /// Returns three SQL fragments for a row `t` of the objects' table: the source of the items, an item's name, and
+    /// its JSON. For `Capabilities`, the JSON is an aggregate.
     fn sql(&self, conditions: &mut Conditions) -> (&'static str, &'static str, &'static str) {
         match self {
             Self::LabelKeys => ("jsonb_array_elements(t.labels) l", "l ->> 'key'", "l -> 'key'"),
@@ -56,14 +58,15 @@ impl Part {
 }
 
 impl Store {
-    /// A page of what the objects of a query hold. The query's page and search are about the parts, and so are the rules for their `names`.
+    /// Returns a page of the items nested in the objects that match a query. The query's pagination and search apply to
+    /// the items, and so do the filter rules in `names`.
     ///
     /// # Errors
-    /// [`StoreError::BadQuery`] when a field is not offered.
-    pub async fn parts(
+    /// [`StoreError::BadQuery`] if the query uses an unsupported field.
+    pub async fn list_nested(
         &self,
         resource: Resource,
-        part: &Part,
+        kind: &NestedItem,
         names: &[(Operator, Vec<String>)],
         query: &ListQuery,
     ) -> Result<Page, StoreError> {
@@ -72,29 +75,29 @@ impl Store {
             ..query.clone()
         };
         let mut conditions = conditions(resource, &objects)?;
-        let (chosen, of_objects) = (conditions.text(), conditions.clauses.len());
-        let (source, name, item) = part.sql(&mut conditions);
+        let (object_filter, object_clause_count) = (conditions.where_clause(), conditions.clauses.len());
+        let (source, name, item) = kind.sql(&mut conditions);
         for (operator, values) in names {
             conditions.field_rule(name, *operator, values);
         }
         if let Some(search) = &query.search {
-            conditions.add(|n| format!("{name} ILIKE ${n}"), format!("%{}%", literal(search)));
+            conditions.add(|n| format!("{name} ILIKE ${n}"), format!("%{}%", escape_like(search)));
         }
-        let clauses = conditions.clauses[of_objects..].iter();
-        let wanted: String = clauses.map(|clause| format!(" AND {clause}")).collect();
-        let (shown_name, together) = match part {
-            Part::Capabilities => ("t.id", " GROUP BY t.row_id, t.id"),
+        let clauses = conditions.clauses[object_clause_count..].iter();
+        let item_filter: String = clauses.map(|clause| format!(" AND {clause}")).collect();
+        let (sort_name, group_by) = match kind {
+            NestedItem::Capabilities => ("t.id", " GROUP BY t.row_id, t.id"),
             _ => (name, ""),
         };
-        // Clients know a workflow by its name, however each blueprint defines it.
-        let distinct = match part {
-            Part::Workflows => "DISTINCT ON (1)",
+        // Clients identify a workflow by its name, even if blueprints define it differently.
+        let distinct = match kind {
+            NestedItem::Workflows => "DISTINCT ON (1)",
             _ => "DISTINCT",
         };
         let (size, offset) = (conditions.bind(query.size), conditions.bind(query.offset));
         let sql = format!(
-            "WITH found AS (SELECT {distinct} {shown_name} AS name, {item} AS item FROM {table} t, {source}
-                WHERE t.ctid IN (SELECT place FROM {view}{chosen}){wanted}{together} ORDER BY 1, 2),
+            "WITH found AS (SELECT {distinct} {sort_name} AS name, {item} AS item FROM {table} t, {source}
+                WHERE t.ctid IN (SELECT place FROM {view}{object_filter}){item_filter}{group_by} ORDER BY 1, 2),
             page AS (SELECT * FROM found ORDER BY name, item LIMIT ${size}::bigint OFFSET ${offset}::bigint)
             SELECT ARRAY(SELECT item FROM page ORDER BY name, item), (SELECT count(*) FROM found)",
             table = resource.table(),
@@ -104,7 +107,7 @@ impl Store {
         let row = client
             .query_one(&sql, &conditions.parameters())
             .await
-            .map_err(bad_value)?;
+            .map_err(classify_query_error)?;
         let items: Vec<Value> = row.get(0);
         Ok(Page {
             items,

@@ -1,4 +1,4 @@
-//! Whose plugins are, and where they are installed.
+//! Tests plugin ownership and installation state.
 
 use conclave_store::{NewBlueprint, NewPlugin, PluginHost, PluginPatch, PluginRow, Resource, StoreError, Visibility};
 use conclave_testkit::TestDatabase;
@@ -7,7 +7,7 @@ use conclave_types::Package;
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{TENANT, admin_in, ours, own, store};
+use super::{TENANT, admin_in, store, tenant_query, writable};
 
 fn plugin(tenant: &str, version: &str) -> NewPlugin {
     let package = Package {
@@ -43,10 +43,10 @@ async fn plugins_belong_to_tenants_and_to_hosts() {
     store.tenant_create("other").await.unwrap();
     let (one, foreign) = (plugin(TENANT, "1.0"), plugin("other", "2.0"));
     store.plugins_create(&[one.clone(), foreign.clone()]).await.unwrap();
-    let again = store
+    let duplicate = store
         .plugins_create(&[plugin(TENANT, "3.0"), plugin(TENANT, "1.0")])
         .await;
-    assert!(matches!(again, Err(StoreError::Conflict(_))), "{again:?}");
+    assert!(matches!(duplicate, Err(StoreError::Conflict(_))), "{duplicate:?}");
 
     let usable = async |package: Option<&str>| {
         let found = store.plugins_usable(TENANT, package).await.unwrap();
@@ -54,17 +54,20 @@ async fn plugins_belong_to_tenants_and_to_hosts() {
     };
     assert_eq!(usable(None).await, [one.plugin.id]);
     let id = foreign.plugin.id.to_string();
-    let not_ours = store.own(&admin_in(TENANT), Resource::PLUGINS, &id).await;
+    let not_ours = store.writable_resource(&admin_in(TENANT), Resource::PLUGINS, &id).await;
     assert!(matches!(not_ours, Err(StoreError::NotFound(_))));
-    let theirs = store.own(&admin_in("other"), Resource::PLUGINS, &id).await.unwrap();
+    let theirs = store
+        .writable_resource(&admin_in("other"), Resource::PLUGINS, &id)
+        .await
+        .unwrap();
     let patch = PluginPatch {
         labels: Some(json!({})),
         ..PluginPatch::default()
     };
     store.plugin_patch(&theirs, &patch).await.unwrap();
-    #[allow(clippy::disallowed_methods, reason = "nobody is asked for a permission here")]
+    #[allow(clippy::disallowed_methods, reason = "this test does not check permissions")]
     store.visibility_set(&theirs, Visibility::global()).await.unwrap();
-    let not_ours = store.own(&admin_in(TENANT), Resource::PLUGINS, &id).await;
+    let not_ours = store.writable_resource(&admin_in(TENANT), Resource::PLUGINS, &id).await;
     assert!(matches!(not_ours, Err(StoreError::Illegal(_))));
     assert_eq!(usable(Some("pack")).await, [one.plugin.id, foreign.plugin.id]);
     assert!(usable(Some("nope")).await.is_empty());
@@ -80,15 +83,18 @@ async fn plugins_belong_to_tenants_and_to_hosts() {
             .await
             .unwrap();
     }
-    let shown = ours().with("package_version", "1.0");
-    let shown = store.list(Resource::PLUGINS, &shown).await.unwrap().items.remove(0);
+    let listed = tenant_query().with("package_version", "1.0");
+    let listed = store.list(Resource::PLUGINS, &listed).await.unwrap().items.remove(0);
     let state = json!([{"manager": "node1", "agent": null, "state": "error", "error": "no room"}]);
     assert_eq!(
-        (&shown["installation_state"], &shown["yaml_url_path"]),
+        (&listed["installation_state"], &listed["yaml_url_path"]),
         (&state, &json!("plugin:pack?version=1.0"))
     );
 
-    assert_eq!(store.plugin_users(&one.plugin).await.unwrap(), Vec::<String>::new());
+    assert_eq!(
+        store.plugin_blueprints(&one.plugin).await.unwrap(),
+        Vec::<String>::new()
+    );
     let blueprint = NewBlueprint {
         tenant: TENANT.into(),
         id: "uses".into(),
@@ -101,12 +107,12 @@ async fn plugins_belong_to_tenants_and_to_hosts() {
         upload_execution: ExecutionId(Uuid::now_v7()),
     };
     store.blueprint_create(&blueprint).await.unwrap();
-    assert_eq!(store.plugin_users(&one.plugin).await.unwrap(), ["uses"]);
+    assert_eq!(store.plugin_blueprints(&one.plugin).await.unwrap(), ["uses"]);
     let one_id = one.plugin.id.to_string();
     store
-        .plugin_delete(&own(&store, Resource::PLUGINS, &one_id).await)
+        .plugin_delete(&writable(&store, Resource::PLUGINS, &one_id).await)
         .await
         .unwrap();
-    let gone = store.plugin_state_set(one.plugin.id, &node, "installed", None).await;
-    assert!(matches!(gone, Err(StoreError::NotFound(_))));
+    let after_delete = store.plugin_state_set(one.plugin.id, &node, "installed", None).await;
+    assert!(matches!(after_delete, Err(StoreError::NotFound(_))));
 }

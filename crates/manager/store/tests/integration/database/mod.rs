@@ -1,13 +1,15 @@
-//! The record against a real PostgreSQL.
+//! Tests the store against a real PostgreSQL server.
 
 mod plugins;
+mod safeguards;
 
 use std::time::Duration;
 
 use conclave_store::{
-    ClaimedExecution, Finding, Foreseen, FreeExecution, InstancePatch, ListQuery, NewBlueprint, NewDependency,
-    NewDeployment, NewExecution, NewInstance, NewNode, NewToken, NewUpdate, Own, Progress, Reader, Resource, Store,
-    StoreError, StoredOperation, TenantScope, Transition, UpdateEnd, UpdateStart, Visibility,
+    ClaimableExecution, ClaimedExecution, InstanceCheckResult, InstancePatch, ListQuery, NewBlueprint, NewDependency,
+    NewDeployment, NewExecution, NewInstance, NewNode, NewToken, NewUpdate, PlannedChanges, Progress, Resource, Store,
+    StoreError, StoredOperation, TenantScope, TenantUser, Transition, UpdateEnd, UpdateStart, Visibility,
+    WritableResource,
 };
 use conclave_testkit::TestDatabase;
 use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus, GraphId, OperationId, OperationState};
@@ -16,8 +18,8 @@ use uuid::Uuid;
 
 const TENANT: &str = "default_tenant";
 
-fn admin_in(tenant: &str) -> Reader {
-    Reader {
+fn admin_in(tenant: &str) -> TenantUser {
+    TenantUser {
         tenant: tenant.into(),
         user: "admin".into(),
     }
@@ -27,24 +29,28 @@ fn scope() -> TenantScope {
     (&admin_in(TENANT)).into()
 }
 
-fn ours() -> ListQuery {
+fn tenant_query() -> ListQuery {
     ListQuery::all(scope())
 }
 
-async fn own(store: &Store, resource: Resource, id: &str) -> Own {
-    store.own(&admin_in(TENANT), resource, id).await.unwrap()
+async fn writable(store: &Store, resource: Resource, id: &str) -> WritableResource {
+    store.writable_resource(&admin_in(TENANT), resource, id).await.unwrap()
 }
 
 async fn store(server: &TestDatabase) -> Store {
     let store = server.store().await;
-    // The next manager finds the schema there.
+    // Migrating again, as the next manager would, finds the schema up to date.
     store.migrate().await.unwrap();
     store
 }
 
-async fn deployed(store: &Store) {
+async fn create_deployment(store: &Store) {
+    create_deployment_in(store, TENANT, "abc123").await;
+}
+
+async fn create_deployment_in(store: &Store, tenant: &str, suffix: &str) {
     let blueprint = NewBlueprint {
-        tenant: TENANT.into(),
+        tenant: tenant.into(),
         id: "bp".into(),
         visibility: Visibility::TENANT,
         creator: 0,
@@ -55,12 +61,12 @@ async fn deployed(store: &Store) {
         upload_execution: ExecutionId(Uuid::now_v7()),
     };
     store.blueprint_create(&blueprint).await.unwrap();
-    let again = NewBlueprint {
+    let duplicate = NewBlueprint {
         upload_execution: ExecutionId(Uuid::now_v7()),
         ..blueprint
     };
     assert!(matches!(
-        store.blueprint_create(&again).await,
+        store.blueprint_create(&duplicate).await,
         Err(StoreError::Conflict(_))
     ));
     let node = |id: &str| NewNode {
@@ -73,10 +79,10 @@ async fn deployed(store: &Store) {
         relationships: json!([]),
         plugins: json!([]),
         plugins_to_install: json!([]),
-        numbers: [1, 1, 1, 0, -1],
+        instance_counts: [1, 1, 1, 0, -1],
     };
     let instance = |node: &str| NewInstance {
-        id: format!("{node}_abc123"),
+        id: format!("{node}_{suffix}"),
         node_id: node.into(),
         index: 1,
         host_id: None,
@@ -84,7 +90,7 @@ async fn deployed(store: &Store) {
         scaling_groups: json!([]),
     };
     let deployment = NewDeployment {
-        tenant: TENANT.into(),
+        tenant: tenant.into(),
         id: "dep".into(),
         display_name: "dep".into(),
         blueprint: "bp".into(),
@@ -122,7 +128,7 @@ fn new_execution(id: ExecutionId) -> NewExecution {
         is_dry_run: false,
         allow_custom_parameters: false,
         force: false,
-        ignore_users: false,
+        ignore_dependents: false,
         queue: false,
         scheduled_for: None,
         group: None,
@@ -146,26 +152,26 @@ fn event(execution_id: ExecutionId, text: &str) -> EventRecord {
 async fn lists_filter_sort_and_page() {
     let server = TestDatabase::create().await;
     let store = store(&server).await;
-    deployed(&store).await;
+    create_deployment(&store).await;
     let nodes = store
-        .list(Resource::NODES, &ours().with("deployment_id", "dep"))
+        .list(Resource::NODES, &tenant_query().with("deployment_id", "dep"))
         .await
         .unwrap();
     assert_eq!((nodes.total, nodes.items[0]["id"].as_str()), (2, Some("a")));
     let query = ListQuery {
         sort: vec![("id".into(), true)],
         size: Some(1),
-        ..ours()
+        ..tenant_query()
     };
     let last = store.list(Resource::NODE_INSTANCES, &query).await.unwrap();
     assert_eq!((last.total, last.items[0]["id"].as_str()), (2, Some("b_abc123")));
     let other = ListQuery::all((&admin_in("other")).into());
     assert_eq!(store.list(Resource::DEPLOYMENTS, &other).await.unwrap().total, 0);
     let wrong = store
-        .list(Resource::NODES, &ours().with("id; DROP TABLE nodes", "x"))
+        .list(Resource::NODES, &tenant_query().with("id; DROP TABLE nodes", "x"))
         .await;
     assert!(matches!(wrong, Err(StoreError::BadQuery(_))));
-    let blueprint = store.one(Resource::BLUEPRINTS, &scope(), "bp").await.unwrap();
+    let blueprint = store.resource_get(Resource::BLUEPRINTS, &scope(), "bp").await.unwrap();
     assert_eq!(
         (
             blueprint["state"].as_str(),
@@ -175,31 +181,31 @@ async fn lists_filter_sort_and_page() {
     );
     assert!(matches!(
         store
-            .blueprint_delete(&own(&store, Resource::BLUEPRINTS, "bp").await, false)
+            .blueprint_delete(&writable(&store, Resource::BLUEPRINTS, "bp").await, false)
             .await,
         Err(StoreError::InUse(text)) if text.ends_with("ids: dep")
     ));
 }
 
 #[tokio::test]
-async fn a_deposed_owner_writes_nothing() {
+async fn deposed_owner_cannot_write() {
     let server = TestDatabase::create().await;
     let store = store(&server).await;
-    deployed(&store).await;
+    create_deployment(&store).await;
     let id = ExecutionId(Uuid::now_v7());
     store.execution_create(&new_execution(id)).await.unwrap();
     let second = new_execution(ExecutionId(Uuid::now_v7()));
     assert!(
         matches!(store.execution_create(&second).await, Err(StoreError::Conflict(_))),
-        "one at a time"
+        "a deployment has only one active execution"
     );
-    let free_of = async |name: &str| store.executions_free(&[name.to_owned()]).await.unwrap();
-    let free = |owner_epoch, owner: Option<&str>| FreeExecution {
+    let claimable_excluding = async |name: &str| store.executions_claimable(&[name.to_owned()]).await.unwrap();
+    let claimable = |owner_epoch, owner: Option<&str>| ClaimableExecution {
         id,
         owner_epoch,
         owner: owner.map(str::to_owned),
     };
-    assert_eq!(free_of("node1").await, [free(0, None)]);
+    assert_eq!(claimable_excluding("node1").await, [claimable(0, None)]);
     let first = store.execution_claim(id, 0, "node1", "a").await.unwrap().unwrap();
     assert_eq!(
         store.execution_claim(id, 0, "node2", "b").await.unwrap(),
@@ -224,8 +230,8 @@ async fn a_deposed_owner_writes_nothing() {
             .await
             .unwrap();
     }
-    assert_eq!(free_of("node1").await, []);
-    assert_eq!(free_of("node2").await, [free(1, Some("node1"))]);
+    assert_eq!(claimable_excluding("node1").await, []);
+    assert_eq!(claimable_excluding("node2").await, [claimable(1, Some("node1"))]);
     let next = store.execution_claim(id, 1, "node2", "c").await.unwrap().unwrap();
     assert_eq!(next.status, ExecutionStatus::Started);
     let done = Transition {
@@ -234,14 +240,14 @@ async fn a_deposed_owner_writes_nothing() {
         result: None,
         error: None,
     };
-    let found = |value: Value| Finding {
+    let check_result = |value: Value| InstanceCheckResult {
         instance: "a_abc123".into(),
         path: vec!["status".into()],
         value,
     };
     let step = |text: &str| Progress {
         transitions: vec![done.clone()],
-        findings: vec![found(json!({"ok": false})), found(json!({"ok": true}))],
+        check_results: vec![check_result(json!({"ok": false})), check_result(json!({"ok": true}))],
         events: vec![event(id, text)],
         ..Progress::default()
     };
@@ -252,13 +258,16 @@ async fn a_deposed_owner_writes_nothing() {
     assert_eq!(
         store.graph_get(id, "install").await.unwrap().unwrap().operations,
         vec![task.clone()],
-        "nothing of it was written"
+        "the fenced step wrote nothing"
     );
     let progress = step("done");
     for _repetition in 0..2 {
         store.progress_commit(&next, graph, &progress).await.unwrap();
     }
-    let instance = store.one(Resource::NODE_INSTANCES, &scope(), "a_abc123").await.unwrap();
+    let instance = store
+        .resource_get(Resource::NODE_INSTANCES, &scope(), "a_abc123")
+        .await
+        .unwrap();
     assert_eq!(instance["system_properties"]["status"]["ok"], true);
     assert!(instance["system_properties"]["previous_status"].is_object());
     store
@@ -268,21 +277,21 @@ async fn a_deposed_owner_writes_nothing() {
     assert_eq!(
         store.execution_claim(id, next.owner_epoch, "node1", "d").await.unwrap(),
         None,
-        "whoever had found it free before its end is late"
+        "an execution cannot be claimed after it has ended"
     );
     let events = store
-        .list(Resource::EVENTS, &ours().with("execution_id", &id.to_string()))
+        .list(Resource::EVENTS, &tenant_query().with("execution_id", &id.to_string()))
         .await
         .unwrap();
-    let texts: Vec<_> = events
+    let messages: Vec<_> = events
         .items
         .iter()
         .map(|event| event["message"].as_str().unwrap())
         .collect();
-    assert_eq!(texts, ["start", "done", "end"]);
+    assert_eq!(messages, ["start", "done", "end"]);
     assert_eq!(events.items[0]["reported_timestamp"], "2026-01-02T03:04:05.678Z");
     let execution = store
-        .one(Resource::EXECUTIONS, &scope(), &id.to_string())
+        .resource_get(Resource::EXECUTIONS, &scope(), &id.to_string())
         .await
         .unwrap();
     assert_eq!(
@@ -294,7 +303,7 @@ async fn a_deposed_owner_writes_nothing() {
     );
 
     let all = ListQuery::all(TenantScope::All);
-    let left = async || {
+    let remaining = async || {
         let events = all.clone().with("execution_id", &id.to_string());
         let operations = all.clone().with("graph_id", &graph.to_string());
         let events = store.list(Resource::EVENTS, &events).await.unwrap().total;
@@ -303,14 +312,18 @@ async fn a_deposed_owner_writes_nothing() {
             store.list(Resource::OPERATIONS, &operations).await.unwrap().total,
         )
     };
-    assert_eq!(left().await, (3, 1));
-    let deployment = own(&store, Resource::DEPLOYMENTS, "dep").await;
+    assert_eq!(remaining().await, (3, 1));
+    let deployment = writable(&store, Resource::DEPLOYMENTS, "dep").await;
     store.deployment_delete(&deployment, true).await.unwrap();
-    assert_eq!(left().await, (0, 0), "they go with the execution");
+    assert_eq!(
+        remaining().await,
+        (0, 0),
+        "events and operations are deleted with the execution"
+    );
 }
 
-/// Everything of a deployment that an update changes.
-async fn shown(store: &Store) -> Value {
+/// Returns all parts of the deployment that an update changes.
+async fn deployment_state(store: &Store) -> Value {
     let mut all = Vec::new();
     for (resource, fields) in [
         (
@@ -330,7 +343,7 @@ async fn shown(store: &Store) -> Value {
         (Resource::NODE_INSTANCES, &["id", "state", "relationships"]),
         (Resource::DEPENDENCIES, &["dependency_creator", "target_deployment_id"]),
     ] {
-        let items = store.list(resource, &ours()).await.unwrap().items;
+        let items = store.list(resource, &tenant_query()).await.unwrap().items;
         let fields = |item: &Value| fields.iter().map(|field| item[field].clone()).collect::<Value>();
         all.push(items.iter().map(fields).collect::<Value>());
     }
@@ -338,10 +351,10 @@ async fn shown(store: &Store) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_update_is_finished_or_taken_back() {
+async fn deployment_update_finishes_or_rolls_back() {
     let server = TestDatabase::create().await;
     let store = store(&server).await;
-    deployed(&store).await;
+    create_deployment(&store).await;
     let link = |target: &str| json!([{"type": "r", "target_id": target}]);
     let relate = |target: &str| json!([{"type": "r", "target_name": target, "target_id": format!("{target}_abc123")}]);
     let node = |id: &str, relationships: Value| NewNode {
@@ -354,11 +367,11 @@ async fn an_update_is_finished_or_taken_back() {
         relationships,
         plugins: json!([]),
         plugins_to_install: Value::Null,
-        numbers: [1, 1, 1, 0, -1],
+        instance_counts: [1, 1, 1, 0, -1],
     };
-    // `a` stays and gets a relationship to `c`, which comes; `b` goes.
+    // The update keeps `a`, adds `c` with a relationship from `a`, and removes `b`.
     let start = UpdateStart {
-        foreseen: Foreseen {
+        planned: PlannedChanges {
             plan: json!({"nodes": []}),
             steps: json!([]),
             node_instances: json!({}),
@@ -389,7 +402,7 @@ async fn an_update_is_finished_or_taken_back() {
             ..UpdateEnd::default()
         },
     };
-    let before = shown(&store).await;
+    let before = deployment_state(&store).await;
     let begin = async |name: &str| {
         let id = ExecutionId(Uuid::now_v7());
         let execution = NewExecution {
@@ -411,19 +424,22 @@ async fn an_update_is_finished_or_taken_back() {
                 ..Default::default()
             },
             plugins_update: None,
-            foreseen: start.foreseen.clone(),
+            planned: start.planned.clone(),
         };
         store.update_create(&new, Some(&execution)).await.unwrap();
         let claim = store.execution_claim(id, 0, "node1", "hash").await.unwrap().unwrap();
-        assert_eq!(store.update_of(&claim).await.unwrap().unwrap().difference, None);
+        assert_eq!(
+            store.update_for_execution(&claim).await.unwrap().unwrap().difference,
+            None
+        );
         for _repeated in 0..2 {
             store.update_start(&claim, &start).await.unwrap();
         }
-        let meanwhile = shown(&store).await;
+        let meanwhile = deployment_state(&store).await;
         assert_eq!(
             meanwhile[2].as_array().unwrap().len(),
             3,
-            "what goes is still there: {meanwhile:#}"
+            "removed instances still exist during the update: {meanwhile:#}"
         );
         assert_eq!(
             store.blueprints_owned(&claim).await.unwrap(),
@@ -432,15 +448,16 @@ async fn an_update_is_finished_or_taken_back() {
         claim
     };
     let end = async |claim: &ClaimedExecution, status| store.execution_finish(claim, status, None, &[]).await.unwrap();
-    let state = async |name: &str| store.one(Resource::UPDATES, &scope(), name).await.unwrap()["state"].clone();
+    let state =
+        async |name: &str| store.resource_get(Resource::UPDATES, &scope(), name).await.unwrap()["state"].clone();
 
     let claim = begin("first").await;
     end(&claim, ExecutionStatus::Cancelled).await;
-    let refused = store
+    let rejected = store
         .execution_create(&new_execution(ExecutionId(Uuid::now_v7())))
         .await;
     assert!(
-        matches!(refused, Err(StoreError::Conflict(why)) if why.contains("update first of deployment dep was interrupted"))
+        matches!(rejected, Err(StoreError::Conflict(reason)) if reason.contains("update first of deployment dep was interrupted"))
     );
     assert!(store.execution_resume(claim.id, "hash", false).await.unwrap());
     let claim = store
@@ -451,12 +468,15 @@ async fn an_update_is_finished_or_taken_back() {
     for _repeated in 0..2 {
         store.update_end(&claim, false).await.unwrap();
     }
-    assert_eq!(shown(&store).await, before);
+    assert_eq!(deployment_state(&store).await, before);
     assert_eq!(state("first").await, "failed");
     end(&claim, ExecutionStatus::Failed).await;
-    // It has nothing to go on with: it begins from the beginning.
+    // A rolled-back update has nothing to resume, so it restarts from the beginning.
     assert!(store.execution_resume(claim.id, "hash", false).await.unwrap());
-    assert_eq!(store.update_of(&claim).await.unwrap().unwrap().difference, None);
+    assert_eq!(
+        store.update_for_execution(&claim).await.unwrap().unwrap().difference,
+        None
+    );
     store
         .execution_status_change(claim.id, &[ExecutionStatus::Pending], ExecutionStatus::Cancelled)
         .await
@@ -467,7 +487,7 @@ async fn an_update_is_finished_or_taken_back() {
         store.update_end(&claim, true).await.unwrap();
     }
     end(&claim, ExecutionStatus::Terminated).await;
-    let after = shown(&store).await;
+    let after = deployment_state(&store).await;
     assert_eq!(
         after[1],
         json!([["a", "new", link("c"), null, 1], ["c", "new", [], null, 1]])
@@ -485,10 +505,10 @@ async fn an_update_is_finished_or_taken_back() {
 }
 
 #[tokio::test]
-async fn what_waits_begins_when_its_time_has_come() {
+async fn queued_and_scheduled_executions_start_when_due() {
     let server = TestDatabase::create().await;
     let store = store(&server).await;
-    deployed(&store).await;
+    create_deployment(&store).await;
     let ids: Vec<ExecutionId> = (0..4).map(|_| ExecutionId(Uuid::now_v7())).collect();
     let at = |time: &str| Some(time.parse().unwrap());
     let queued = |id: ExecutionId| NewExecution {
@@ -536,14 +556,14 @@ async fn events_are_stored_once_and_listeners_are_woken() {
     use futures::StreamExt;
     let server = TestDatabase::create().await;
     let store = store(&server).await;
-    deployed(&store).await;
-    let mut announced = store.listen().await.unwrap();
+    create_deployment(&store).await;
+    let mut notifications = store.listen().await.unwrap();
     let id = ExecutionId(Uuid::now_v7());
     store.execution_create(&new_execution(id)).await.unwrap();
-    let heard = tokio::time::timeout(Duration::from_secs(10), announced.next())
+    let notification = tokio::time::timeout(Duration::from_secs(10), notifications.next())
         .await
         .unwrap();
-    assert_eq!(heard, Some(conclave_store::Announcement::Execution(id)));
+    assert_eq!(notification, Some(conclave_store::StoreNotification::Execution(id)));
     let record = event(id, "nul \0 byte");
     let unknown = event(ExecutionId(Uuid::now_v7()), "nobody's");
     assert_eq!(store.events_insert(&[record.clone(), unknown]).await.unwrap(), 1);
@@ -556,23 +576,23 @@ async fn events_are_stored_once_and_listeners_are_woken() {
     let address = server.connection_string();
     let (client, connection) = tokio_postgres::connect(&address, tokio_postgres::NoTls).await.unwrap();
     let aging = async move {
-        for (set, days, gone) in [
+        for (set, days, deleted) in [
             ("events SET reported_timestamp", 2, 0),
             ("executions SET ended_at", 4, 0),
             ("executions SET ended_at", 2, 1),
         ] {
-            let which = if set.starts_with("events") {
+            let column = if set.starts_with("events") {
                 "execution_id"
             } else {
                 "id"
             };
             client
                 .batch_execute(&format!(
-                    "UPDATE {set} = now() - interval '3 days' WHERE {which} = '{id}'"
+                    "UPDATE {set} = now() - interval '3 days' WHERE {column} = '{id}'"
                 ))
                 .await
                 .unwrap();
-            assert_eq!(store.events_expire(days).await.unwrap(), gone, "{set}");
+            assert_eq!(store.events_expire(days).await.unwrap(), deleted, "{set}");
         }
     };
     tokio::join!(aging, connection).1.unwrap();
@@ -582,7 +602,7 @@ async fn events_are_stored_once_and_listeners_are_woken() {
 async fn instance_versions_protect_against_lost_updates() {
     let server = TestDatabase::create().await;
     let store = store(&server).await;
-    deployed(&store).await;
+    create_deployment(&store).await;
     let patch = |version: i32| InstancePatch {
         version,
         runtime_properties: Some(json!({"v": version})),
@@ -608,20 +628,33 @@ async fn instance_versions_protect_against_lost_updates() {
         store.node_instance_update(TENANT, "a_abc123", &forced).await.unwrap(),
         4
     );
+    // After a lost response, a newer version counts as the caller's own write only if it has the same values.
+    let foreign = store.node_instance_update_retry(TENANT, "a_abc123", &patch(3), 1).await;
+    assert!(matches!(foreign, Err(StoreError::Conflict(_))));
+    let same = InstancePatch { version: 3, ..patch(0) };
+    assert_eq!(
+        store
+            .node_instance_update_retry(TENANT, "a_abc123", &same, 1)
+            .await
+            .unwrap(),
+        5
+    );
     assert!(matches!(
         store.node_instance_update(TENANT, "nope", &patch(1)).await,
         Err(StoreError::NotFound(_))
     ));
     assert!(matches!(
-        store.own(&admin_in(TENANT), Resource::DEPLOYMENTS, "nope").await,
+        store
+            .writable_resource(&admin_in(TENANT), Resource::DEPLOYMENTS, "nope")
+            .await,
         Err(StoreError::NotFound(_))
     ));
-    let dep = own(&store, Resource::DEPLOYMENTS, "dep").await;
+    let dep = writable(&store, Resource::DEPLOYMENTS, "dep").await;
     store.deployment_delete(&dep, false).await.unwrap();
 }
 
 #[tokio::test]
-async fn tokens_are_their_users_and_end() {
+async fn tokens_belong_to_users_and_expire() {
     let server = TestDatabase::create().await;
     let store = store(&server).await;
     store.user_create("guest", "hash", "default").await.unwrap();
@@ -634,12 +667,12 @@ async fn tokens_are_their_users_and_end() {
         expires_at: Some(expires_at.parse().unwrap()),
     };
     let (past, future) = ("2001-02-03T04:05:06Z", "2121-02-03T04:05:06Z");
-    let made = store.token_create(&token("long", guest, future)).await.unwrap();
+    let created = store.token_create(&token("long", guest, future)).await.unwrap();
     let expected = json!({
         "id": "long", "username": "guest", "value": "ctok-long-********", "role": "default",
         "expiration_date": "2121-02-03T04:05:06.000Z", "last_used": null, "description": "for long",
     });
-    assert_eq!(made, expected);
+    assert_eq!(created, expected);
     let found = async |id: &str| store.token_find(id).await.unwrap();
     let long = found("long").await.unwrap();
     assert_eq!(
@@ -659,10 +692,10 @@ async fn tokens_are_their_users_and_end() {
     assert_eq!(
         (found("over").await, found("admins").await.is_some()),
         (None, true),
-        "a user's new token takes the place of those of the same user that are over"
+        "creating a token deletes only the same user's expired tokens"
     );
-    let again = store.token_create(&token("long", 0, future)).await;
-    assert!(matches!(again, Err(StoreError::Conflict(_))));
+    let duplicate = store.token_create(&token("long", 0, future)).await;
+    assert!(matches!(duplicate, Err(StoreError::Conflict(_))));
     let odd = NewToken {
         description: Some("nul \0 byte".into()),
         ..token("odd", guest, future)
@@ -679,19 +712,19 @@ async fn tokens_are_their_users_and_end() {
 }
 
 #[tokio::test]
-async fn a_change_whose_answer_was_lost_is_no_conflict_with_itself() {
+async fn instance_update_retried_after_lost_response_does_not_conflict_with_itself() {
     let server = TestDatabase::create().await;
     let store = store(&server).await;
-    deployed(&store).await;
+    create_deployment(&store).await;
     let address = server.connection_string();
     let (other, connection) = tokio_postgres::connect(&address, tokio_postgres::NoTls).await.unwrap();
     let tasks = conclave_runtime::Tasks::new("test");
     tasks.spawn("connection", connection);
-    // The store's connection is lost while it writes, and then it finds what it has written, or what another one has.
+    // The store loses its connection during the write. On retry, it finds either its own change or another writer's.
     for (version, found, is_own) in [(10, "mine", true), (20, "theirs", false)] {
         let write = format!("BEGIN; UPDATE node_instances SET version = {version} + 1, state = '{found}'");
         other.batch_execute(&write).await.unwrap();
-        let cut = async {
+        let disconnect = async {
             let waiting = "SELECT pg_terminate_backend(pid, 10000) FROM pg_locks WHERE NOT granted";
             while other.query(waiting, &[]).await.unwrap().is_empty() {}
             other.batch_execute("COMMIT").await.unwrap();
@@ -701,13 +734,14 @@ async fn a_change_whose_answer_was_lost_is_no_conflict_with_itself() {
             state: Some("mine".into()),
             ..InstancePatch::default()
         };
-        let (done, ()) = tokio::join!(store.node_instance_update(TENANT, "a_abc123", &patch), cut);
+        let (done, ()) = tokio::join!(store.node_instance_update(TENANT, "a_abc123", &patch), disconnect);
         assert!(
             matches!((&done, is_own), (Ok(12), true) | (Err(StoreError::Conflict(_)), false)),
             "{done:?}"
         );
-        // Two who count from the same number write the same, and one of them has to hear of it.
-        let again = store.node_instance_update(TENANT, "a_abc123", &patch).await;
-        assert!(matches!(again, Err(StoreError::Conflict(_))), "{again:?}");
+        // Two writers that start from the same version may write the same values, and one of them must still get a
+        // conflict.
+        let repeated = store.node_instance_update(TENANT, "a_abc123", &patch).await;
+        assert!(matches!(repeated, Err(StoreError::Conflict(_))), "{repeated:?}");
     }
 }

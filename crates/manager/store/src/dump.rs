@@ -1,0 +1,231 @@
+//! Dumps the database table by table, as it was at a single point in time.
+
+use bytes::Bytes;
+use deadpool_postgres::{ClientWrapper, Object};
+use futures::{Stream, TryStreamExt};
+
+use crate::{Store, StoreError};
+
+/// Tables that belong to this cluster instead of holding user data. They are neither dumped nor replaced by a restore.
+/// `event_counts` is maintained automatically as events are written.
+const CLUSTER_TABLES: [&str; 21] = [
+    "audit_log",
+    "change_feed",
+    "changes",
+    "event_counts",
+    "identity_providers",
+    "installation",
+    "log_bundle_parts",
+    "log_bundles",
+    "login_attempts",
+    "maintenance",
+    "permission_changes",
+    "plugin_states",
+    "provider_context",
+    "refinery_schema_history",
+    "remote_tasks",
+    "execution_secrets",
+    "execution_takeovers",
+    "restoration",
+    "settings",
+    "snapshots",
+    "switches",
+];
+
+/// Selects all other tables, with the tables that they reference and their columns.
+const SELECT_TABLES: &str = "SELECT t.relname::text, quote_ident(t.relname),
+        ARRAY(SELECT DISTINCT p.relname::text FROM pg_constraint k JOIN pg_class p ON p.oid = k.confrelid
+            WHERE k.conrelid = t.oid AND k.contype = 'f' AND p.oid <> t.oid),
+        ARRAY(SELECT a.attname::text FROM pg_attribute a
+            WHERE a.attrelid = t.oid AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = '' ORDER BY a.attnum)
+    FROM pg_class t WHERE t.relnamespace = 'public'::regnamespace AND t.relkind = 'r' AND t.relname <> ALL($1) ORDER BY t.relname";
+
+/// The name, columns and foreign key targets of a table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TableSchema {
+    pub name: String,
+    /// Column names, in the order in which they appear in the rows.
+    pub columns: Vec<String>,
+    /// The table name as a quoted SQL identifier.
+    pub(crate) quoted: String,
+    /// The tables that this table references through foreign keys.
+    pub(crate) parents: Vec<String>,
+}
+
+impl TableSchema {
+    pub(crate) fn quoted_columns(&self) -> String {
+        let quote = |name: &String| format!("\"{}\"", name.replace('"', "\"\""));
+        self.columns.iter().map(quote).collect::<Vec<_>>().join(", ")
+    }
+}
+
+/// A blueprint, deployment or plugin that has resource files.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct FileOwner {
+    /// `blueprints`, `deployments` or `plugins`.
+    pub kind: String,
+    pub tenant: String,
+    pub id: String,
+    /// Row ID, which distinguishes the object from a later one with the same ID. It is 0 for plugins.
+    pub row_id: i64,
+}
+
+const SELECT_FILE_OWNERS: &str = "SELECT 'blueprints', tenant_name, id, row_id FROM blueprints
+    UNION ALL SELECT 'deployments', tenant_name, id, row_id FROM deployments
+    UNION ALL SELECT 'plugins', tenant_name, id::text, 0 FROM plugins";
+
+/// Returns the tables that a dump contains, each after the tables that it references.
+pub(crate) async fn tables(client: &tokio_postgres::Client) -> Result<Vec<TableSchema>, StoreError> {
+    let rows = client.query(SELECT_TABLES, &[&CLUSTER_TABLES.as_slice()]).await;
+    let table_from_row = |row: &tokio_postgres::Row| TableSchema {
+        name: row.get(0),
+        quoted: row.get(1),
+        parents: row.get(2),
+        columns: row.get(3),
+    };
+    parents_first(
+        rows.map_err(StoreError::from_read)?
+            .iter()
+            .map(table_from_row)
+            .collect(),
+    )
+}
+
+fn parents_first(mut remaining: Vec<TableSchema>) -> Result<Vec<TableSchema>, StoreError> {
+    let mut sorted: Vec<TableSchema> = Vec::new();
+    while !remaining.is_empty() {
+        let is_blocked = |table: &TableSchema| remaining.iter().any(|other| table.parents.contains(&other.name));
+        let (blocked, next): (Vec<_>, Vec<_>) = remaining.iter().cloned().partition(is_blocked);
+        if next.is_empty() {
+            let names: Vec<String> = remaining.into_iter().map(|table| table.name).collect();
+            return Err(StoreError::Internal(format!(
+                "the tables {} refer to each other",
+                names.join(", ")
+            )));
+        }
+        sorted.extend(next);
+        remaining = blocked;
+    }
+    Ok(sorted)
+}
+
+async fn file_owners(client: &tokio_postgres::Client) -> Result<Vec<FileOwner>, StoreError> {
+    let rows = client
+        .query(SELECT_FILE_OWNERS, &[])
+        .await
+        .map_err(StoreError::from_read)?;
+    let owner = |row: &tokio_postgres::Row| FileOwner {
+        kind: row.get(0),
+        tenant: row.get(1),
+        id: row.get(2),
+        row_id: row.get(3),
+    };
+    Ok(rows.iter().map(owner).collect())
+}
+
+/// Reads the database as it was when the reader was created, regardless of later changes. Dropping the reader closes
+/// its connection.
+pub struct DumpReader {
+    client: ClientWrapper,
+    schema: i32,
+}
+
+impl Store {
+    /// Starts a consistent dump of the database.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn database_dump(&self) -> Result<DumpReader, StoreError> {
+        // The connection is detached from the pool, so that no other caller gets a connection with an open transaction.
+        let client = Object::take(self.client().await?.0);
+        let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
+        client.batch_execute(begin).await.map_err(StoreError::from_read)?;
+        // The first query fixes the transaction's snapshot.
+        let schema = schema_version(&client).await?;
+        Ok(DumpReader { client, schema })
+    }
+
+    /// Returns the objects that currently have resource files.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn file_owners_list(&self) -> Result<Vec<FileOwner>, StoreError> {
+        file_owners(&*self.client().await?).await
+    }
+}
+
+/// Returns the version of the latest applied migration.
+pub(crate) async fn schema_version(client: &tokio_postgres::Client) -> Result<i32, StoreError> {
+    let sql = "SELECT max(version)::integer FROM refinery_schema_history";
+    Ok(client.query_one(sql, &[]).await.map_err(StoreError::from_read)?.get(0))
+}
+
+impl DumpReader {
+    /// Returns the schema version, which increases with each migration.
+    pub fn schema(&self) -> i32 {
+        self.schema
+    }
+
+    /// Returns all tables except the cluster-specific ones.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn tables(&self) -> Result<Vec<TableSchema>, StoreError> {
+        tables(&self.client).await
+    }
+
+    /// Returns the objects that had resource files at the time of the dump.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn file_owners(&self) -> Result<Vec<FileOwner>, StoreError> {
+        file_owners(&self.client).await
+    }
+
+    /// Streams the rows of a table in PostgreSQL's `COPY` format. Events whose type (`cloudify_event` or
+    /// `cloudify_log`) is in `excluded_types` are omitted.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn rows(
+        &self,
+        table: &TableSchema,
+        excluded_types: &[&'static str],
+    ) -> Result<impl Stream<Item = Result<Bytes, StoreError>> + Send + use<>, StoreError> {
+        let mut condition = String::new();
+        if table.name == "events" && !excluded_types.is_empty() {
+            condition = format!(" WHERE type NOT IN ('{}')", excluded_types.join("', '"));
+        }
+        let (columns, name) = (table.quoted_columns(), &table.quoted);
+        let sql = format!("COPY (SELECT {columns} FROM {name}{condition}) TO STDOUT");
+        let rows = self.client.copy_out(&sql).await.map_err(StoreError::from_read)?;
+        Ok(rows.map_err(StoreError::from_read))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn table(name: &str, parents: &[&str]) -> TableSchema {
+        TableSchema {
+            name: name.into(),
+            columns: Vec::new(),
+            quoted: name.into(),
+            parents: parents.iter().map(|name| (*name).to_owned()).collect(),
+        }
+    }
+
+    #[test]
+    fn tables_are_sorted_after_the_tables_they_reference() {
+        let tables = vec![
+            table("a", &["c", "b"]),
+            table("b", &["c", "elsewhere"]),
+            table("c", &[]),
+        ];
+        let sorted = parents_first(tables).unwrap();
+        let names: Vec<&str> = sorted.iter().map(|table| table.name.as_str()).collect();
+        assert_eq!(names, ["c", "b", "a"]);
+        assert!(parents_first(vec![table("a", &["b"]), table("b", &["a"])]).is_err());
+    }
+}

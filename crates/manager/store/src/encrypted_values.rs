@@ -1,0 +1,105 @@
+//! Access to the encrypted values in all tables, so that they can be re-encrypted with another key.
+
+use uuid::Uuid;
+
+use crate::{Store, StoreError};
+
+/// A kind of encrypted value. The table and column names in this module's SQL come only from this type.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EncryptedValueKind {
+    /// The value of a secret.
+    Value,
+    /// The options that a secret passes to its provider.
+    ProviderOptions,
+    /// The connection parameters of a secrets provider.
+    ProviderConnection,
+    /// The settings of an identity provider.
+    IdentityProvider,
+    /// The settings that an agent receives when it is set up.
+    AgentSettings,
+}
+
+impl EncryptedValueKind {
+    /// All kinds.
+    pub const ALL: [Self; 5] = [
+        Self::AgentSettings,
+        Self::Value,
+        Self::ProviderOptions,
+        Self::ProviderConnection,
+        Self::IdentityProvider,
+    ];
+
+    /// Returns the table, the encrypted column, and the column that identifies the row within its tenant.
+    fn columns(self) -> (&'static str, &'static str, &'static str) {
+        match self {
+            Self::Value => ("secrets", "value", "key"),
+            Self::ProviderOptions => ("secrets", "provider_options", "key"),
+            Self::ProviderConnection => ("secrets_providers", "connection", "name"),
+            Self::AgentSettings => ("agents", "settings", "name"),
+            Self::IdentityProvider => ("identity_providers", "settings", "name"),
+        }
+    }
+}
+
+/// The location of an encrypted value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EncryptedValueLocation {
+    pub kind: EncryptedValueKind,
+    pub tenant: String,
+    /// Key of the secret, or name of the provider or agent.
+    pub name: String,
+}
+
+impl Store {
+    /// Returns the values of one kind that are not encrypted with `key`, meaning that they do not start with its ID. At
+    /// most `limit` values are returned, sorted by tenant and name and starting after `after`.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn encrypted_with_other_keys(
+        &self,
+        kind: EncryptedValueKind,
+        key: Uuid,
+        after: Option<&EncryptedValueLocation>,
+        limit: i64,
+    ) -> Result<Vec<(EncryptedValueLocation, Vec<u8>)>, StoreError> {
+        let client = self.client().await?;
+        let (table, column, name) = kind.columns();
+        let sql = format!(
+            "SELECT tenant_name, {name}, {column} FROM {table}
+             WHERE substring({column} FROM 1 FOR 16) <> $1 AND ($2::text IS NULL OR (tenant_name, {name}) > ($2, $3))
+             ORDER BY tenant_name, {name} LIMIT $4"
+        );
+        let (tenant, last) = after.map(|location| (&location.tenant, &location.name)).unzip();
+        let rows = client
+            .query(&sql, &[&key.as_bytes().as_slice(), &tenant, &last, &limit])
+            .await
+            .map_err(StoreError::from_read)?;
+        let location = |row: &tokio_postgres::Row| EncryptedValueLocation {
+            kind,
+            tenant: row.get(0),
+            name: row.get(1),
+        };
+        Ok(rows.iter().map(|row| (location(row), row.get(2))).collect())
+    }
+
+    /// Replaces a value with its re-encrypted form, unless it has been changed or deleted in the meantime. Returns
+    /// whether it was replaced.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub async fn encrypted_value_replace(
+        &self,
+        location: &EncryptedValueLocation,
+        old: &[u8],
+        new: &[u8],
+    ) -> Result<bool, StoreError> {
+        let client = self.client().await?;
+        let (table, column, name) = location.kind.columns();
+        let sql = format!("UPDATE {table} SET {column} = $4 WHERE tenant_name = $1 AND {name} = $2 AND {column} = $3");
+        let changed = client
+            .execute(&sql, &[&location.tenant, &location.name, &old, &new])
+            .await;
+        Ok(changed.map_err(StoreError::from_write)? > 0)
+    }
+}

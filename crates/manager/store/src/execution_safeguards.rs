@@ -1,0 +1,101 @@
+//! Safeguards for executions that all managers share: the secrets to mask in an execution's log, and a count of its
+//! takeovers.
+
+use std::time::Duration;
+
+use conclave_types::ExecutionId;
+use uuid::Uuid;
+
+use crate::{Store, StoreError};
+
+/// The data needed to store the log lines of an execution.
+#[derive(Debug, Clone)]
+pub struct LogContext {
+    pub execution: ExecutionId,
+    pub tenant: String,
+    /// The values that were passed to [`Store::execution_secret_add`].
+    pub encrypted_secrets: Vec<Vec<u8>>,
+}
+
+impl Store {
+    /// Records that an execution has read a secret. `digest` identifies the value.
+    ///
+    /// # Errors
+    /// When the database cannot be written.
+    pub async fn execution_secret_add(
+        &self,
+        id: ExecutionId,
+        digest: &str,
+        encrypted: &[u8],
+    ) -> Result<(), StoreError> {
+        let sql =
+            "INSERT INTO execution_secrets SELECT id, $2, $3 FROM executions WHERE id = $1 ON CONFLICT DO NOTHING";
+        let client = self.client().await?;
+        client
+            .execute(sql, &[&id.0, &digest, &encrypted])
+            .await
+            .map_err(StoreError::from_write)?;
+        Ok(())
+    }
+
+    /// Returns the log contexts of those of the executions that exist.
+    ///
+    /// # Errors
+    /// When the database cannot be read.
+    pub async fn log_contexts(&self, ids: &[ExecutionId]) -> Result<Vec<LogContext>, StoreError> {
+        let sql = "SELECT id, tenant_name, ARRAY(SELECT sealed FROM execution_secrets WHERE execution_id = e.id)
+            FROM executions e WHERE id = ANY($1)";
+        let ids: Vec<Uuid> = ids.iter().map(|id| id.0).collect();
+        let rows = self
+            .client()
+            .await?
+            .query(sql, &[&ids])
+            .await
+            .map_err(StoreError::from_read)?;
+        let context = |row: tokio_postgres::Row| LogContext {
+            execution: ExecutionId(row.get(0)),
+            tenant: row.get(1),
+            encrypted_secrets: row.get(2),
+        };
+        Ok(rows.into_iter().map(context).collect())
+    }
+
+    /// Deletes the secrets of executions that ended more than ten minutes ago.
+    ///
+    /// # Errors
+    /// When the database cannot be written.
+    pub async fn execution_secrets_expire(&self) -> Result<(), StoreError> {
+        let sql = "DELETE FROM execution_secrets s USING executions e
+            WHERE e.id = s.execution_id AND e.ended_at < now() - interval '10 minutes'";
+        self.client()
+            .await?
+            .execute(sql, &[])
+            .await
+            .map_err(StoreError::from_write)?;
+        Ok(())
+    }
+
+    /// Records that an execution lost its owner, and returns the number of consecutive takeovers.
+    ///
+    /// The count restarts after an operation succeeds, after an owner lasts for `window`, and after it reaches `limit`.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub async fn execution_takeover_add(
+        &self,
+        id: ExecutionId,
+        window: Duration,
+        limit: i32,
+    ) -> Result<i32, StoreError> {
+        let sql = "INSERT INTO execution_takeovers AS t
+            SELECT $1, 1, count(*), now() FROM tasks_graphs g JOIN operations o ON o.tasks_graph_id = g.id
+            WHERE g.execution_id = $1 AND o.state = 'succeeded'
+            ON CONFLICT (execution_id) DO UPDATE SET progress = excluded.progress, at = excluded.at, count = CASE
+                WHEN t.progress = excluded.progress AND t.at > now() - make_interval(secs => $2) AND t.count < $3
+                THEN t.count + 1 ELSE 1 END
+            RETURNING count";
+        let client = self.client().await?;
+        let row = client.query_one(sql, &[&id.0, &window.as_secs_f64(), &limit]).await;
+        Ok(row.map_err(StoreError::from_write)?.get(0))
+    }
+}

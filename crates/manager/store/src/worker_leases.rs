@@ -1,0 +1,78 @@
+//! The remote tasks of management workers, which stay valid for as long as their leases are renewed.
+
+use crate::remote_tasks::SHOULD_RUN;
+use crate::{ClaimedExecution, Store, StoreError, TaskOffer};
+
+impl Store {
+    /// Records that the owner's own worker runs an operation. Returns false if the operation already has another task.
+    ///
+    /// The primary key decides between the old and the new owner of an execution, so the execution is not locked.
+    ///
+    /// # Errors
+    /// [`StoreError::Fenced`].
+    pub async fn lease_create(&self, claim: &ClaimedExecution, task: &TaskOffer) -> Result<bool, StoreError> {
+        let sql = "WITH owned AS (SELECT id FROM executions WHERE id = $2 AND owner_epoch = $7),
+            created AS (
+                INSERT INTO remote_tasks AS t (id, execution_id, worker, taken_by, task, is_resumed, token_hash, renewals)
+                SELECT $1, id, $3, $3, $4, $5, $6, 0 FROM owned
+                ON CONFLICT (id) DO UPDATE SET renewals = t.renewals + 1 WHERE t.token_hash = $6 RETURNING id)
+            SELECT EXISTS (SELECT FROM owned), EXISTS (SELECT FROM created)";
+        let TaskOffer {
+            id,
+            worker,
+            task,
+            is_resumed,
+            token_hash,
+        } = task;
+        let client = self.client().await?;
+        let row = client
+            .query_one(
+                sql,
+                &[
+                    &id.0,
+                    &claim.id.0,
+                    worker,
+                    task,
+                    is_resumed,
+                    token_hash,
+                    &claim.owner_epoch,
+                ],
+            )
+            .await
+            .map_err(StoreError::from_write)?;
+        match row.get(0) {
+            true => Ok(row.get(1)),
+            false => Err(StoreError::Fenced(claim.id)),
+        }
+    }
+
+    /// Takes another manager's offer for this node's worker, under a new token. Returns false if it must not run.
+    ///
+    /// # Errors
+    /// When the database cannot be written.
+    pub async fn lease_take(&self, offer_hash: &str, token_hash: &str) -> Result<bool, StoreError> {
+        let sql = format!(
+            "UPDATE remote_tasks t SET taken_by = worker, token_hash = $2, renewals = coalesce(renewals + 1, 0)
+            WHERE token_hash IN ($1, $2) AND reply IS NULL AND {SHOULD_RUN}"
+        );
+        let taken = self.client().await?.execute(&sql, &[&offer_hash, &token_hash]).await;
+        Ok(taken.map_err(StoreError::from_write)? > 0)
+    }
+
+    /// Renews the leases of the tasks that may continue, and returns their token hashes.
+    ///
+    /// # Errors
+    /// When the database cannot be written.
+    pub async fn leases_renew(&self, token_hashes: &[String]) -> Result<Vec<String>, StoreError> {
+        let sql = format!(
+            "UPDATE remote_tasks t SET renewals = renewals + 1
+            WHERE token_hash = ANY($1) AND reply IS NULL AND {SHOULD_RUN} RETURNING token_hash"
+        );
+        let rows = self.client().await?.query(&sql, &[&token_hashes]).await;
+        Ok(rows
+            .map_err(StoreError::from_write)?
+            .iter()
+            .map(|row| row.get(0))
+            .collect())
+    }
+}
