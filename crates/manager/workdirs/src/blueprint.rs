@@ -30,7 +30,7 @@ impl Workdirs {
         );
         let create = || {
             let root = parse_path(source.clone())?;
-            let copy = self.shared.working_copy(Area::Blueprints, &name, root, None);
+            let copy = self.shared.working_copy(Area::Blueprints, &name, root, None)?;
             Ok::<_, FileSyncError>(Blueprint {
                 source: source.clone(),
                 copy: Arc::new(Mutex::new(copy)),

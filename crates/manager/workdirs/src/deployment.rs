@@ -1,5 +1,6 @@
 //! The two working copies of one deployment, and the sessions in which operations use them.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use conclave_filesync::{ChangingFiles, Fence, FilePath, FileSyncError, OnConflict, SyncError, WorkingCopy, Writer};
@@ -17,8 +18,11 @@ pub(crate) struct Deployment {
     fence_path: FilePath,
     state: StateDir,
     copies: Arc<tokio::sync::Mutex<Copies>>,
-    /// The writers of the open sessions. A session is added only while `copies` is locked.
+    /// The writers of the open sessions. A session is added only while `copies` is locked, or before any
+    /// operation has started.
     writers: Mutex<Vec<Arc<dyn Writer>>>,
+    /// After a restart, the node's manifest may be older than the directories, and must not be compared with them.
+    has_caught_up: AtomicBool,
 }
 
 struct Copies {
@@ -48,8 +52,8 @@ impl Workdirs {
             let fence_path = parse_path(format!("{stored}/fence"))?;
             let copy = |area, root| self.shared.working_copy(area, &name, root, Some(fence_path.clone()));
             let copies = Copies {
-                work: copy(Area::Work, parse_path(format!("{stored}/files"))?),
-                resources: copy(Area::Resources, parse_path(format!("deployments/{tenant}/{id}"))?),
+                work: copy(Area::Work, parse_path(format!("{stored}/files"))?)?,
+                resources: copy(Area::Resources, parse_path(format!("deployments/{tenant}/{id}"))?)?,
                 takeover: None,
                 warnings: Vec::new(),
             };
@@ -61,6 +65,7 @@ impl Workdirs {
                 state: StateDir::of(&self.shared.directories, Area::Work, &name),
                 copies: Arc::new(tokio::sync::Mutex::new(copies)),
                 writers: Mutex::default(),
+                has_caught_up: AtomicBool::new(false),
             })
         };
         self.deployments.open(&name, |open| open.number == number, create)
@@ -70,7 +75,7 @@ impl Workdirs {
 impl Deployment {
     /// Brings the directories up to date, and opens a session. Also returns warnings for the operation's log.
     pub(crate) async fn begin(self: &Arc<Self>, owner: &Owner) -> Result<(Session, Vec<String>), SyncError> {
-        self.shared.files.catch_up().await?;
+        self.catch_up().await?;
         let (fence, takeover) = (self.fence(&owner.writer), owner.takeover.clone());
         self.locked(move |deployment, copies| {
             deployment.prepare(copies, &fence, takeover)?;
@@ -79,6 +84,21 @@ impl Deployment {
             Ok((Session { deployment, fence }, copies.take_warnings()))
         })
         .await
+    }
+
+    /// Opens a session for an operation that is already running, and leaves the directories as they are.
+    pub(crate) fn inherit(self: &Arc<Self>, writer: &Arc<dyn Writer>) -> Session {
+        self.writers().push(Arc::clone(writer));
+        Session {
+            deployment: Arc::clone(self),
+            fence: self.fence(writer),
+        }
+    }
+
+    async fn catch_up(&self) -> Result<(), FileSyncError> {
+        self.shared.files.catch_up().await?;
+        self.has_caught_up.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     fn prepare(&self, copies: &mut Copies, fence: &Fence, takeover: Option<String>) -> Result<(), SyncError> {
@@ -90,7 +110,7 @@ impl Deployment {
         let is_idle = oldest.is_none();
         if self.has_superseded_changes(fence)? {
             match oldest {
-                None => copies.reject_local_changes(&self.shared.me)?,
+                None => copies.reject_local_changes(&self.shared.node_name)?,
                 Some(writer) => require_current(&*writer)?,
             }
         }
@@ -153,6 +173,9 @@ impl Deployment {
         self: &Arc<Self>,
         work: impl FnOnce(&Arc<Self>, &mut Copies) -> Result<T, SyncError> + Send + 'static,
     ) -> Result<T, SyncError> {
+        if !self.has_caught_up.load(Ordering::Relaxed) {
+            self.catch_up().await?;
+        }
         let (deployment, mut copies) = (Arc::clone(self), Arc::clone(&self.copies).lock_owned().await);
         blocking(move || work(&deployment, &mut copies)).await
     }

@@ -25,7 +25,7 @@ use conclave_store::Store;
 use blueprint::Blueprint;
 pub use conclave_filesync::Writer;
 use deployment::Deployment;
-pub use operation::Owner;
+pub use operation::{Inherited, Owner};
 use registry::Registry;
 use state_dir::StateDir;
 
@@ -41,10 +41,10 @@ pub fn stored_path(tenant: &str, deployment: &str, number: i64) -> String {
 /// The settings of [`Workdirs`].
 pub struct WorkdirsOptions {
     /// The name of this node.
-    pub me: String,
+    pub node_name: String,
     /// The file store.
     pub files: FileSync,
-    /// The database, which tells whether a deployment still exists.
+    /// The database, which is used to check whether a deployment still exists.
     pub store: Store,
     /// The local directories.
     pub directories: Arc<Directories>,
@@ -64,7 +64,7 @@ impl Workdirs {
     /// Starts the task that adopts the directories of earlier releases and removes those of deleted deployments.
     ///
     /// # Errors
-    /// When the state directory cannot be created.
+    /// Returns an error if the state directory cannot be created.
     pub fn start(options: WorkdirsOptions, tasks: &Tasks) -> std::io::Result<Self> {
         state_dir::initialize(&options.directories)?;
         let workdirs = Self {
@@ -85,7 +85,7 @@ impl Workdirs {
         let Some(open) = self.deployments.get(&DirectoryName::new(tenant, deployment)) else {
             return;
         };
-        // The synchronization at the end of the operation reports a lasting failure to the user.
+        // The synchronization at the end of the operation reports a persistent failure to the user.
         if let Err(error) = open.sync_resources().await {
             tracing::info!(tenant, deployment, %error, "failed to synchronize a resource directory on demand");
         }
@@ -93,20 +93,41 @@ impl Workdirs {
 }
 
 impl WorkdirsOptions {
-    fn working_copy(&self, area: Area, name: &DirectoryName, root: FilePath, fence: Option<FilePath>) -> WorkingCopy {
+    fn working_copy(
+        &self,
+        area: Area,
+        name: &DirectoryName,
+        root: FilePath,
+        fence: Option<FilePath>,
+    ) -> Result<WorkingCopy, FileSyncError> {
+        let account = self.directories.accounts().get(name.tenant());
+        let account = account.map_err(io_error("create", &self.directories.path(area, name)))?;
         let options = WorkingCopyOptions {
             directory: self.directories.path(area, name),
             state_dir: StateDir::of(&self.directories, area, name).path().to_owned(),
             root,
             fence,
-            owner: self.directories.account().ids(),
-            is_excluded: match area {
-                Area::Work => conclave_operations::is_node_local,
-                Area::Resources | Area::Blueprints => |_| false,
-            },
-            node: self.me.clone(),
+            owner: account.ids(),
+            is_excluded: exclusion(area),
+            node: self.node_name.clone(),
         };
-        WorkingCopy::new(&self.files, options)
+        Ok(WorkingCopy::new(&self.files, options))
+    }
+}
+
+/// Returns whether a deployment's directories on this node may have changes that are not replicated. It blocks.
+pub fn has_unreplicated_changes(directories: &Directories, tenant: &str, deployment: &str) -> bool {
+    let name = DirectoryName::new(tenant, deployment);
+    [Area::Work, Area::Resources].into_iter().any(|area| {
+        let state = StateDir::of(directories, area, &name);
+        conclave_filesync::has_local_changes(&directories.path(area, &name), state.path(), exclusion(area))
+    })
+}
+
+fn exclusion(area: Area) -> fn(&[u8]) -> bool {
+    match area {
+        Area::Work => conclave_operations::is_node_local,
+        Area::Resources | Area::Blueprints => |_| false,
     }
 }
 
@@ -114,9 +135,13 @@ fn parse_path(path: String) -> Result<FilePath, FileSyncError> {
     FilePath::new(&path).map_err(|fault| FileSyncError::Path { path, fault })
 }
 
-fn io_error(what: &'static str, path: &std::path::Path) -> impl FnOnce(std::io::Error) -> FileSyncError + use<> {
+fn io_error(action: &'static str, path: &std::path::Path) -> impl FnOnce(std::io::Error) -> FileSyncError + use<> {
     let path = path.to_owned();
-    move |source| FileSyncError::System { what, path, source }
+    move |source| FileSyncError::System {
+        what: action,
+        path,
+        source,
+    }
 }
 
 /// Runs `work` on a blocking thread. It completes even if the caller is dropped, so a commit is never left unrecorded.
@@ -126,5 +151,5 @@ where
     E: From<FileSyncError> + Send + 'static,
 {
     let finished = tokio::task::spawn_blocking(work).await;
-    finished.unwrap_or_else(|_panicked| Err(FileSyncError::CutOff.into()))
+    finished.unwrap_or_else(|_panicked| Err(FileSyncError::Interrupted.into()))
 }

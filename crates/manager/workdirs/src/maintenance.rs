@@ -8,21 +8,21 @@ use std::time::Duration;
 use conclave_filesync::{FileSyncError, SyncError, Writer};
 use conclave_operations::{Area, Directories, DirectoryName};
 use conclave_runtime::Backoff;
-use conclave_store::{RecordedThing, Resource, Store, TenantScope};
+use conclave_store::{FileOwner, Resource, Store, TenantScope};
 use futures::future::BoxFuture;
 
 use crate::state_dir::StateDir;
 use crate::{Owner, Workdirs, blocking, io_error};
 
 /// The longest pause between two passes, and the time for which an unused working copy stays in memory.
-const IDLE: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The shortest pause between two passes.
-const PAUSE_MIN: Duration = Duration::from_secs(2);
+const MIN_PAUSE: Duration = Duration::from_secs(2);
 /// Lengthens the pause for each directory, so that passes take a small share of a node's time.
 const PAUSE_PER_DIRECTORY: Duration = Duration::from_millis(10);
 
 /// A deployment's working directory on this node.
-struct Local {
+struct LocalDirectory {
     name: DirectoryName,
     number: Option<i64>,
     is_legacy: bool,
@@ -30,24 +30,24 @@ struct Local {
 
 /// The directories on this node, and the deployments and blueprints in the database.
 struct Inventory {
-    deployments: Vec<Local>,
+    deployments: Vec<LocalDirectory>,
     blueprints: Vec<DirectoryName>,
-    recorded: Vec<RecordedThing>,
+    recorded: Vec<FileOwner>,
 }
 
-/// May commit as long as its deployment exists.
+/// The writer for the adoption of a legacy directory. It may commit as long as its deployment exists.
 struct Adopter {
     store: Store,
-    deployment: RecordedThing,
+    deployment: FileOwner,
 }
 
 impl Writer for Adopter {
     fn is_current(&self) -> BoxFuture<'_, Result<bool, String>> {
         Box::pin(async {
-            let RecordedThing { tenant, id, .. } = &self.deployment;
+            let FileOwner { tenant, id, .. } = &self.deployment;
             let found = self
                 .store
-                .sights(Resource::DEPLOYMENTS, &TenantScope::All, Some(tenant), Some(id))
+                .visibility_by_id(Resource::DEPLOYMENTS, &TenantScope::All, Some(tenant), Some(id))
                 .await;
             Ok(found.map_err(|error| error.to_string())?.contains_key(id))
         })
@@ -58,29 +58,29 @@ impl Workdirs {
     /// Runs a pass at the start and after changes of the file store, which include the deletion of a deployment.
     pub(crate) async fn maintain(&self) {
         let mut status = self.shared.files.watch_status();
-        let mut backoff = Backoff::new(PAUSE_MIN, IDLE);
+        let mut backoff = Backoff::new(MIN_PAUSE, IDLE_TIMEOUT);
         loop {
             let seen = status.borrow_and_update().seen;
             let inventory = match self.inventory().await {
                 Ok(inventory) => inventory,
                 Err(error) => {
                     tracing::debug!(%error, "failed to list the deployments for directory cleanup; retrying");
-                    tokio::time::sleep(PAUSE_MIN).await;
+                    tokio::time::sleep(MIN_PAUSE).await;
                     continue;
                 }
             };
             let directories = u32::try_from(inventory.deployments.len()).unwrap_or(u32::MAX);
-            let is_complete = self.pass(inventory).await;
-            self.deployments.evict(IDLE);
-            self.blueprints.evict(IDLE);
-            tokio::time::sleep(IDLE.min(PAUSE_MIN + PAUSE_PER_DIRECTORY * directories)).await;
+            let is_complete = self.run_pass(inventory).await;
+            self.deployments.evict(IDLE_TIMEOUT);
+            self.blueprints.evict(IDLE_TIMEOUT);
+            tokio::time::sleep(IDLE_TIMEOUT.min(MIN_PAUSE + PAUSE_PER_DIRECTORY * directories)).await;
             if !is_complete {
                 tokio::time::sleep(backoff.next_delay()).await;
                 continue;
             }
             backoff.reset();
             let changed = async { status.wait_for(|status| status.seen != seen).await.is_ok() };
-            if tokio::time::timeout(IDLE, changed).await == Ok(false) {
+            if tokio::time::timeout(IDLE_TIMEOUT, changed).await == Ok(false) {
                 return;
             }
         }
@@ -92,28 +92,28 @@ impl Workdirs {
         let mut inventory = blocking(move || list(&directories).map_err(io_error("list", directories.root()))).await?;
         if !inventory.deployments.is_empty() || !inventory.blueprints.is_empty() {
             self.shared.files.catch_up().await?;
-            let recorded = self.shared.store.recorded_things().await;
+            let recorded = self.shared.store.file_owners_list().await;
             inventory.recorded = recorded.map_err(|error| SyncError::OwnerUnknown(error.to_string()))?;
         }
         Ok(inventory)
     }
 
     /// Returns whether every adoption and removal succeeded.
-    async fn pass(&self, inventory: Inventory) -> bool {
+    async fn run_pass(&self, inventory: Inventory) -> bool {
         let mut is_complete = true;
-        let of_kind = |kind: &'static str| inventory.recorded.iter().filter(move |thing| thing.kind == kind);
-        let deployments: HashMap<DirectoryName, &RecordedThing> = of_kind("deployments")
-            .map(|thing| (DirectoryName::new(&thing.tenant, &thing.id), thing))
+        let of_kind = |kind: &'static str| inventory.recorded.iter().filter(move |entry| entry.kind == kind);
+        let deployments: HashMap<DirectoryName, &FileOwner> = of_kind("deployments")
+            .map(|entry| (DirectoryName::new(&entry.tenant, &entry.id), entry))
             .collect();
         for local in inventory.deployments {
             let recorded = deployments.get(&local.name);
             let name = local.name.clone();
-            let done = match recorded.filter(|thing| local.number.is_none_or(|number| number == thing.number)) {
+            let result = match recorded.filter(|entry| local.number.is_none_or(|number| number == entry.row_id)) {
                 Some(deployment) if local.is_legacy => self.adopt(deployment).await,
                 Some(_) => Ok(()),
                 None => self.remove_deployment(local).await.map_err(SyncError::from),
             };
-            if let Err(error) = done {
+            if let Err(error) = result {
                 is_complete = false;
                 let (tenant, deployment) = (name.tenant(), name.id());
                 tracing::warn!(tenant, deployment, %error, "failed to adopt or remove a working directory; retrying later");
@@ -121,7 +121,7 @@ impl Workdirs {
         }
         // The copy of a global blueprint is stored under the tenant that uses it, so only the ID is compared.
         let blueprints: Vec<DirectoryName> = of_kind("blueprints")
-            .map(|thing| DirectoryName::new(&thing.tenant, &thing.id))
+            .map(|entry| DirectoryName::new(&entry.tenant, &entry.id))
             .collect();
         let ids: HashSet<&str> = blueprints.iter().map(DirectoryName::id).collect();
         for name in inventory.blueprints {
@@ -136,8 +136,13 @@ impl Workdirs {
     }
 
     /// Merges a directory that an earlier release left on this node into the store.
-    async fn adopt(&self, deployment: &RecordedThing) -> Result<(), SyncError> {
-        let RecordedThing { tenant, id, number, .. } = deployment;
+    async fn adopt(&self, deployment: &FileOwner) -> Result<(), SyncError> {
+        let FileOwner {
+            tenant,
+            id,
+            row_id: number,
+            ..
+        } = deployment;
         let adopter = Adopter {
             store: self.shared.store.clone(),
             deployment: deployment.clone(),
@@ -160,7 +165,7 @@ impl Workdirs {
     }
 
     /// Keeps a legacy directory that has files, because it is their only copy.
-    async fn remove_deployment(&self, local: Local) -> Result<(), FileSyncError> {
+    async fn remove_deployment(&self, local: LocalDirectory) -> Result<(), FileSyncError> {
         let workdirs = self.clone();
         blocking(move || {
             let (directories, name) = (&workdirs.shared.directories, &local.name);
@@ -199,7 +204,7 @@ impl Workdirs {
 
 fn list(directories: &Directories) -> io::Result<Inventory> {
     let local = |name: DirectoryName| {
-        Ok(Local {
+        Ok(LocalDirectory {
             number: directories.number(&name)?,
             is_legacy: StateDir::of(directories, Area::Work, &name).is_legacy(),
             name,

@@ -1,4 +1,4 @@
-//! Surrounds one operation with the synchronization of its directories.
+//! Synchronizes an operation's directories before, during and after the operation.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::deployment::Session;
 
 /// How often the changes of a running operation are committed.
 const SYNC_INTERVAL: Duration = Duration::from_secs(5);
-/// A failover takes less time than this, so the operation's log does not mention it.
+/// The wait after which a retry is reported in the operation's log. A normal failover takes less time.
 const REPORT_WAIT_AFTER: Duration = Duration::from_secs(5);
 
 /// How long a commit is still retried after a stop request. It outlasts the leader change of a rolling restart.
@@ -46,6 +46,9 @@ impl Workdirs {
         else {
             return operation.await;
         };
+        if let Err(error) = self.shared.directories.accounts().load(tenant).await {
+            return Outcome::Failed(OperationError::recoverable(error.to_string()));
+        }
         let begin = || async { self.open_deployment(tenant, id, number)?.begin(owner).await };
         let session = match stop.run_until(retry(begin, is_outage, services, stop)).await {
             None | Some(Err(SyncError::Fenced)) => return Outcome::Cancelled,
@@ -69,26 +72,65 @@ impl Workdirs {
                 None
             }
         };
-        let outcome = tokio::select! {
-            outcome = operation => outcome,
-            never = sync_periodically(&session) => match never {},
-        };
-        // A failed or cancelled operation may have created resources too, which only its files describe.
-        match retry(|| session.commit(), should_wait, services, stop).await {
-            Ok(warnings) => {
-                log_warnings(services, warnings).await;
-                outcome
-            }
-            Err(SyncError::Fenced) => Outcome::Cancelled,
-            Err(error) if should_wait(&error) => {
-                tracing::warn!(tenant, deployment = id, %error, "stopping before an operation's files were replicated");
-                Outcome::Cancelled
-            }
-            Err(error) if matches!(outcome, Outcome::Succeeded(_)) => Outcome::Failed(commit_error(&error)),
-            Err(error) => {
-                services.log("error", &commit_error(&error).message).await;
-                outcome
-            }
+        finish(&session, services, stop, operation).await
+    }
+
+    /// Protects the changes of an operation that an earlier manager process started. Call this before any new operation
+    /// runs, because a new operation would treat them as the leftovers of a failed one.
+    ///
+    /// # Errors
+    /// Returns an error if the names are not valid in the file store.
+    pub fn inherit(
+        &self,
+        tenant: &str,
+        id: &str,
+        number: i64,
+        writer: &Arc<dyn Writer>,
+    ) -> Result<Inherited, FileSyncError> {
+        Ok(Inherited(self.open_deployment(tenant, id, number)?.inherit(writer)))
+    }
+}
+
+/// The directories of an operation that was running before this manager started.
+pub struct Inherited(Session);
+
+impl Inherited {
+    /// Continues as [`Workdirs::run`] does after the start of the operation.
+    pub async fn run(
+        self,
+        services: &dyn OperationServices,
+        stop: &Shutdown,
+        operation: impl Future<Output = Outcome>,
+    ) -> Outcome {
+        finish(&self.0, services, stop, operation).await
+    }
+}
+
+async fn finish(
+    session: &Session,
+    services: &dyn OperationServices,
+    stop: &Shutdown,
+    operation: impl Future<Output = Outcome>,
+) -> Outcome {
+    let outcome = tokio::select! {
+        outcome = operation => outcome,
+        never = sync_periodically(session) => match never {},
+    };
+    // A failed or cancelled operation may have created resources too, which only its files describe.
+    match retry(|| session.commit(), should_wait, services, stop).await {
+        Ok(warnings) => {
+            log_warnings(services, warnings).await;
+            outcome
+        }
+        Err(SyncError::Fenced) => Outcome::Cancelled,
+        Err(error) if should_wait(&error) => {
+            tracing::warn!(%error, "stopping before an operation's files were replicated");
+            Outcome::Cancelled
+        }
+        Err(error) if matches!(outcome, Outcome::Succeeded(_)) => Outcome::Failed(commit_error(&error)),
+        Err(error) => {
+            services.log("error", &commit_error(&error).message).await;
+            outcome
         }
     }
 }
@@ -96,14 +138,14 @@ impl Workdirs {
 async fn sync_periodically(session: &Session) -> Infallible {
     loop {
         tokio::time::sleep(SYNC_INTERVAL).await;
-        // The commit at the end of the operation reports a lasting failure to the user.
+        // The commit at the end of the operation reports a persistent failure to the user.
         if let Err(error) = session.sync().await {
             tracing::debug!(%error, "failed to synchronize the directories of a running operation; retrying");
         }
     }
 }
 
-/// Runs `attempt` at least once, and repeats it after a transient error until shortly after `stop` is requested.
+/// Runs `attempt` at least once, and retries it after a transient error until shortly after `stop` is requested.
 async fn retry<T, F: Future<Output = Result<T, SyncError>>>(
     attempt: impl Fn() -> F,
     is_transient: fn(&SyncError) -> bool,
@@ -129,7 +171,8 @@ async fn retry<T, F: Future<Output = Result<T, SyncError>>>(
     }
 }
 
-/// Returns whether the cluster is failing over or has no quorum. That must not cost an attempt.
+/// Returns whether the cluster is failing over or has no quorum. Such an error must not use up one of the operation's
+/// retries.
 fn is_outage(error: &SyncError) -> bool {
     use FileSyncError::{Conflict, Consensus, TooFewCopies};
     matches!(

@@ -26,26 +26,26 @@ impl<K: Eq + Hash + Clone, V> Registry<K, V> {
         matches: impl FnOnce(&V) -> bool,
         create: impl FnOnce() -> Result<V, E>,
     ) -> Result<Arc<V>, E> {
-        let mut all = self.lock();
-        let value = match all.get(key).filter(|(value, _)| matches(value)) {
+        let mut entries = self.lock();
+        let value = match entries.get(key).filter(|(value, _)| matches(value)) {
             Some((value, _)) => Arc::clone(value),
             None => Arc::new(create()?),
         };
-        all.insert(key.clone(), (Arc::clone(&value), Instant::now()));
+        entries.insert(key.clone(), (Arc::clone(&value), Instant::now()));
         Ok(value)
     }
 
-    /// Forgets a key and runs `work`, unless the value is in use. The key cannot be opened meanwhile.
+    /// Removes a key and runs `work`, unless the value is in use. The key cannot be opened while `work` runs.
     pub(crate) fn close<T>(&self, key: &K, work: impl FnOnce() -> T) -> Option<T> {
-        let mut all = self.lock();
-        if all.get(key).is_some_and(|(value, _)| Arc::strong_count(value) > 1) {
+        let mut entries = self.lock();
+        if entries.get(key).is_some_and(|(value, _)| Arc::strong_count(value) > 1) {
             return None;
         }
-        all.remove(key);
+        entries.remove(key);
         Some(work())
     }
 
-    /// Forgets the values that are not in use and were last opened longer ago than `idle`.
+    /// Evicts the values that are not in use and were last opened longer ago than `idle`.
     pub(crate) fn evict(&self, idle: Duration) {
         self.lock()
             .retain(|_, (value, opened)| Arc::strong_count(value) > 1 || opened.elapsed() < idle);

@@ -9,7 +9,8 @@ use conclave_operations::{Area, Directories, DirectoryName};
 const ROOT: &str = "sync";
 /// Marks a working directory that an earlier release created, and whose files have not been committed yet.
 const LEGACY: &str = "legacy";
-/// Exists while operations run, and stays if they end without a commit. It holds the fence's version at their start.
+/// A marker file that exists while operations run, and remains if they end without a commit. It holds the fence's
+/// version at their start.
 const UNCOMMITTED: &str = "uncommitted";
 
 pub(crate) struct StateDir(PathBuf);
