@@ -1,0 +1,232 @@
+//! The manager's side of the management worker: starts the process and gives it tasks.
+
+mod task;
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use conclave_agent_protocol::ClusterEndpoints;
+use conclave_operations::{Environments, OperationCall, OperationContext, OperationError, Outcome, WorkflowChannels};
+use conclave_runtime::{Shutdown, Tasks};
+use futures::FutureExt;
+use tokio::net::UnixStream;
+use tokio::sync::Mutex;
+
+use crate::TaskInfo;
+use crate::directory::WorkerDirectory;
+use crate::process::{Bootstrap, Started};
+use crate::protocol::{Connection, FromWorker, OpenRequest, invalid};
+pub use task::{LocalServices, TaskLost, WorkerTask};
+
+/// Timeout for starting a worker. It is long because a new worker may have to copy the program for the account that
+/// runs operations.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+const LIST_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The settings of a [`ManagementWorker`].
+pub struct WorkerOptions {
+    /// The program whose `worker` command calls [`crate::process::run`].
+    pub program: PathBuf,
+    /// The node's data directory.
+    pub data_dir: PathBuf,
+    /// The value that the worker's `setup` function receives.
+    pub config: serde_json::Value,
+    /// Authenticates the worker to all managers.
+    pub secret: String,
+    /// Returns the managers' addresses, with this node's first.
+    pub cluster: Box<dyn Fn() -> ClusterEndpoints + Send + Sync>,
+    /// Builds the Python environments of plugins.
+    pub environments: Arc<dyn Environments>,
+}
+
+/// The handle of this manager's worker process. Clones share the process.
+#[derive(Clone)]
+pub struct ManagementWorker {
+    options: Arc<WorkerOptions>,
+    current: Arc<Mutex<Option<Instance>>>,
+    shutdown: Shutdown,
+}
+
+struct Instance {
+    directory: Arc<WorkerDirectory>,
+    /// The worker's standard input. Each side sees it close when the other exits.
+    lifeline: Connection,
+}
+
+impl ManagementWorker {
+    /// Starts a worker, and returns the operations that earlier managers of this node left running or undelivered.
+    ///
+    /// When `tasks` stop, the worker finishes its operations and exits.
+    ///
+    /// # Errors
+    /// Returns an error if the worker cannot start.
+    pub async fn start(options: WorkerOptions, tasks: &Tasks) -> io::Result<(Self, Vec<WorkerTask>)> {
+        let worker = Self {
+            options: Arc::new(options),
+            current: Arc::default(),
+            shutdown: tasks.shutdown(),
+        };
+        worker.directory().await?;
+        let (current, shutdown) = (Arc::clone(&worker.current), tasks.shutdown());
+        tasks.spawn("management worker", async move {
+            shutdown.requested().await;
+            current.lock().await.take();
+        });
+        let mut inherited = Vec::new();
+        for directory in WorkerDirectory::list(&worker.options.data_dir)? {
+            let directory = Arc::new(directory);
+            let adopt = |info| WorkerTask::new(&worker, Arc::clone(&directory), info, None);
+            inherited.extend(list(&directory).await?.into_iter().map(adopt));
+        }
+        Ok((worker, inherited))
+    }
+
+    /// Returns the secret with which workers authenticate.
+    pub fn secret(&self) -> &str {
+        &self.options.secret
+    }
+
+    /// Returns the addresses and CA certificates that workers use.
+    pub fn cluster(&self) -> ClusterEndpoints {
+        (self.options.cluster)()
+    }
+
+    /// Starts an operation. It continues if the returned value is dropped.
+    ///
+    /// # Errors
+    /// Returns an error if no worker can be started.
+    pub async fn start_operation(&self, call: OperationCall) -> Result<WorkerTask, OperationError> {
+        self.start_task(
+            TaskInfo::of(&call),
+            OpenRequest::Operation(Box::new(call), self.cluster()),
+        )
+        .await
+    }
+
+    /// Runs the code of a workflow to its end. It is cancelled if `cancel` fires or the future is dropped.
+    pub async fn run_workflow(
+        &self,
+        call: OperationCall,
+        services: &dyn LocalServices,
+        channels: WorkflowChannels,
+        cancel: &Shutdown,
+    ) -> Outcome {
+        match self
+            .start_task(
+                TaskInfo::of(&call),
+                OpenRequest::Workflow(Box::new(call), self.cluster()),
+            )
+            .await
+        {
+            Ok(mut task) => task
+                .serve(services, cancel, Some(channels))
+                .await
+                .unwrap_or_else(|_| TaskLost::WorkerExited.outcome()),
+            Err(error) => Outcome::Failed(error),
+        }
+    }
+
+    /// Reads a file on this machine with the permissions of an operation.
+    ///
+    /// # Errors
+    /// Returns an error if the operation would not be able to read the file.
+    pub async fn read_file(&self, context: &OperationContext, path: &str) -> io::Result<Vec<u8>> {
+        let request = OpenRequest::ReadFile(Box::new(context.clone()), path.to_owned());
+        match open(&*self.directory().await?, &request)
+            .await?
+            .reader
+            .receive()
+            .await?
+        {
+            (FromWorker::File(result), content) => result.map(|()| content.into()).map_err(io::Error::other),
+            _ => Err(invalid("the management worker sent an unexpected response")),
+        }
+    }
+
+    async fn start_task(&self, info: TaskInfo, request: OpenRequest) -> Result<WorkerTask, OperationError> {
+        let starting = async {
+            let directory = self.directory().await?;
+            let connection = open(&directory, &request).await?;
+            io::Result::Ok(WorkerTask::new(self, directory, info, Some(connection)))
+        };
+        let failed = |error| OperationError::recoverable(format!("failed to reach the management worker: {error}"));
+        starting.await.map_err(failed)
+    }
+
+    /// Returns the directory of the current worker, and starts a new worker if that one has exited.
+    async fn directory(&self) -> io::Result<Arc<WorkerDirectory>> {
+        let mut current = self.current.lock().await;
+        if let Some(instance) = &mut *current {
+            if instance.lifeline.reader.receive::<()>().now_or_never().is_none() {
+                return Ok(Arc::clone(&instance.directory));
+            }
+            tracing::warn!("the management worker has exited; starting another");
+        }
+        if self.shutdown.is_requested() {
+            return Err(io::Error::other("this manager is stopping"));
+        }
+        let instance = tokio::time::timeout(START_TIMEOUT, self.spawn()).await??;
+        Ok(Arc::clone(&current.insert(instance).directory))
+    }
+
+    async fn spawn(&self) -> io::Result<Instance> {
+        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+        ours.set_nonblocking(true)?;
+        // The worker gets its own session and is not a child, so neither signals nor the manager's exit affect it.
+        let mut command = tokio::process::Command::new("setsid");
+        command.arg("--fork").arg(&self.options.program).arg("worker");
+        command.stdin(Stdio::from(OwnedFd::from(theirs))).stdout(Stdio::null());
+        command.status().await?;
+        drop(command);
+        let mut lifeline = Connection::new(UnixStream::from_std(ours)?);
+        let bootstrap = Bootstrap {
+            config: &self.options.config,
+            secret: self.options.secret.clone(),
+            cluster: self.cluster(),
+        };
+        lifeline.writer.send(&bootstrap).await?;
+        let (started, _) = lifeline.reader.receive::<Started>().await?;
+        let directory = Arc::new(WorkerDirectory::open(started.map_err(io::Error::other)?)?);
+        Ok(Instance { directory, lifeline })
+    }
+}
+
+async fn open(directory: &WorkerDirectory, request: &OpenRequest) -> io::Result<Connection> {
+    let stream = loop {
+        match UnixStream::connect(directory.socket()).await {
+            // The worker's backlog is full.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                tokio::time::sleep(Duration::from_millis(10)).await
+            }
+            connected => break connected?,
+        }
+    };
+    let mut connection = Connection::new(stream);
+    connection.writer.send(request).await?;
+    Ok(connection)
+}
+
+/// Returns the operations that a worker holds. A worker that hangs is killed, so that they can run again.
+async fn list(directory: &WorkerDirectory) -> io::Result<Vec<TaskInfo>> {
+    let listing = async { open(directory, &OpenRequest::List).await?.reader.receive().await };
+    match tokio::time::timeout(LIST_TIMEOUT, listing).await {
+        Ok(Ok((FromWorker::Tasks(tasks), _))) => Ok(tasks),
+        Ok(Ok(_)) => Err(invalid("the management worker sent an unexpected response")),
+        Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => Err(error),
+        Ok(Err(_exited)) => Ok(Vec::new()),
+        Err(_timeout) => {
+            if let Some(process) = directory.process() {
+                tracing::warn!(
+                    pid = process.pid,
+                    "an earlier management worker is not responding; killing it"
+                );
+                process.kill().await.map_err(io::Error::other)?;
+            }
+            Ok(Vec::new())
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! Runs operations outside the manager, and delivers their output and results to any manager
+//! (docs/management-worker.md).
+//!
+//! Host agents and the management worker share the HTTPS client ([`ManagerClient`]) and the services that operations
+//! use ([`TaskServices`]). The rest of this crate is the management worker: [`process`] is the worker itself, and
+//! [`ManagementWorker`] is the handle that the manager on the same node uses. They communicate over a Unix socket.
+//!
+//! Invariants:
+//! * The worker keeps an operation's result and log lines until a manager has stored them.
+//! * A result is not delivered while the operation's directories have changes that are not replicated.
+//! * An operation whose lease is not renewed is suspended before another node may repeat it.
+//!
+//! This crate does not depend on the database, Raft or workflows.
+
+mod client;
+mod directory;
+mod durable;
+mod manager_client;
+pub mod process;
+mod protocol;
+mod services;
+
+pub use client::{LocalServices, ManagementWorker, TaskLost, WorkerOptions, WorkerTask};
+pub use directory::{discard_results, worker_processes};
+pub use durable::write_durably;
+pub use manager_client::{ManagerClient, ManagerError, ManagerRequest};
+pub use protocol::TaskInfo;
+pub use services::{TaskChannel, TaskServices};

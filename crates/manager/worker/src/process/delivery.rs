@@ -1,0 +1,241 @@
+//! Delivers a task's log lines and result: to this node's manager while it is connected, and otherwise to any manager.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use conclave_agent_protocol::TaskRequest;
+use conclave_operations::{OperationServices, Outcome, SubmittedOperation, WorkflowMessage};
+use tokio::sync::{mpsc, oneshot};
+
+use super::Worker;
+use super::spool::{self, SpooledResult};
+use super::task::{Response, Task};
+use crate::protocol::{Connection, FromManager, FromWorker, Query, Reader, Writer};
+use crate::{ManagerError, TaskServices};
+
+/// A manager pings every second. After this long without a message, the worker treats it as frozen.
+const PING_TIMEOUT: Duration = Duration::from_secs(4);
+/// The wait after which pending replication is reported in the operation's log. A normal manager restart takes less
+/// time.
+const REPORT_WAIT_AFTER: Duration = Duration::from_secs(20);
+
+type Pending = Mutex<HashMap<u64, oneshot::Sender<Response>>>;
+
+/// A connection from this node's manager to a task.
+pub(super) struct Attachment {
+    connection: Connection,
+    requests: mpsc::Receiver<(Query, oneshot::Sender<Response>)>,
+}
+
+/// The worker's ends of the queues of a workflow's code.
+pub(super) struct WorkflowLink {
+    pub(super) handed_over: mpsc::Receiver<SubmittedOperation>,
+    pub(super) workflow_messages: mpsc::Sender<WorkflowMessage>,
+}
+
+impl Attachment {
+    /// Routes the task's requests through the connection.
+    pub(super) fn new(task: &Task, connection: Connection) -> Self {
+        let (sender, requests) = mpsc::channel(1);
+        task.local.send_replace(Some(sender));
+        Self { connection, requests }
+    }
+
+    /// Exchanges messages until the connection is lost.
+    pub(super) async fn serve(self, task: &Task, workflow: Option<WorkflowLink>) {
+        let Connection { reader, writer } = self.connection;
+        let (handed_over, workflow_messages) = workflow.map(|link| (link.handed_over, link.workflow_messages)).unzip();
+        let pending = Pending::default();
+        let Err(error) = tokio::select! {
+            ended = send(task, writer, self.requests, handed_over, &pending) => ended,
+            ended = receive(task, reader, workflow_messages, &pending) => ended,
+        };
+        tracing::debug!(%error, "a task's connection to the manager has ended");
+    }
+}
+
+async fn send(
+    task: &Task,
+    mut writer: Writer,
+    mut requests: mpsc::Receiver<(Query, oneshot::Sender<Response>)>,
+    handed_over: Option<mpsc::Receiver<SubmittedOperation>>,
+    pending: &Pending,
+) -> io::Result<Infallible> {
+    let mut handed_over = handed_over.unwrap_or_else(|| mpsc::channel(1).1);
+    let (mut sent, mut number) = (0, 0);
+    let outcome = loop {
+        let message = tokio::select! {
+            biased;
+            Some((query, respond)) = requests.recv() => {
+                number += 1;
+                pending.lock().unwrap_or_else(PoisonError::into_inner).insert(number, respond);
+                FromWorker::Request(number, query)
+            }
+            Some(operation) = handed_over.recv() => FromWorker::HandedOver(operation),
+            (lines, end) = task.output.next_batch(sent) => {
+                sent = end;
+                FromWorker::Lines(lines, end)
+            }
+            outcome = task.outcome() => break outcome,
+        };
+        writer.send(&message).await?;
+    };
+    while let (lines, end) = task.output.batch(sent)
+        && !lines.is_empty()
+    {
+        sent = end;
+        writer.send(&FromWorker::Lines(lines, end)).await?;
+    }
+    writer.send(&FromWorker::Finished(outcome)).await?;
+    // The result is not stored yet, so the end of the connection still matters.
+    std::future::pending().await
+}
+
+async fn receive(
+    task: &Task,
+    mut reader: Reader,
+    workflow_messages: Option<mpsc::Sender<WorkflowMessage>>,
+    pending: &Pending,
+) -> io::Result<Infallible> {
+    // The code of a workflow cannot use another manager.
+    let timeout = if workflow_messages.is_some() {
+        Duration::MAX
+    } else {
+        PING_TIMEOUT
+    };
+    loop {
+        let (message, payload) = tokio::time::timeout(timeout, reader.receive()).await??;
+        match message {
+            FromManager::Ping(stored) => task.output.confirm(stored),
+            FromManager::Cancel => task.cancel.fire(),
+            FromManager::Response(number, result) => {
+                let respond = pending.lock().unwrap_or_else(PoisonError::into_inner).remove(&number);
+                let result = result.map_err(|(status, message)| ManagerError::Rejected { status, message });
+                if let Some(respond) = respond {
+                    // The operation may have been cancelled meanwhile.
+                    let _ignored = respond.send(result.map(|()| payload));
+                }
+            }
+            FromManager::Word(workflow_message) => {
+                if let Some(workflow_messages) = &workflow_messages {
+                    // The workflow's process may have exited; its result follows.
+                    let _exited = workflow_messages.send(workflow_message).await;
+                }
+            }
+        }
+    }
+}
+
+impl Worker {
+    /// Returns when a manager has stored the operation's result, or when no manager needs it any more.
+    pub(super) async fn deliver(
+        &self,
+        task: &Arc<Task>,
+        mut attachment: Option<Attachment>,
+        mut attachments: mpsc::Receiver<Connection>,
+    ) {
+        let released = task.released.signal();
+        loop {
+            let current = attachment.take();
+            let delivering = async {
+                if let Some(attachment) = current {
+                    attachment.serve(task, None).await;
+                }
+                self.deliver_remotely(task).await;
+            };
+            tokio::select! {
+                biased;
+                () = released.requested() => break,
+                Some(connection) = attachments.recv() => attachment = Some(Attachment::new(task, connection)),
+                () = delivering => break,
+            }
+        }
+        self.operations.send_modify(|all| drop(all.remove(&task.info.token)));
+        let file = spool::path(&self.directory, &task.info);
+        match std::fs::remove_file(&file) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                tracing::warn!(path = %file.display(), %error, "failed to remove a delivered result");
+            }
+            _ => {}
+        }
+    }
+
+    async fn deliver_remotely(&self, task: &Arc<Task>) {
+        let token = &task.info.token;
+        let forwarding = async {
+            loop {
+                let (lines, end) = task.output.next_batch(0).await;
+                if let Err(error) = self.managers.send_for_task(token, &TaskRequest::Lines(lines)).await {
+                    tracing::info!(%error, "failed to deliver some log lines to the managers");
+                }
+                task.output.confirm(end);
+            }
+        };
+        let replying = async {
+            let outcome = task.outcome().await;
+            self.spool(task, &outcome).await;
+            if outcome != Outcome::Cancelled {
+                self.wait_for_replication(task).await;
+            }
+            task.output.all_confirmed().await;
+            self.managers.reply(token, outcome).await;
+        };
+        tokio::select! {
+            () = forwarding => {}
+            () = replying => {}
+        }
+    }
+
+    async fn spool(&self, task: &Task, outcome: &Outcome) {
+        let result = SpooledResult {
+            task: task.info.clone(),
+            outcome: outcome.clone(),
+            lines: task.output.unconfirmed(),
+        };
+        let (path, directories) = (spool::path(&self.directory, &task.info), self.dispatcher.directories());
+        let writing = tokio::task::spawn_blocking(move || spool::write(&path, &result, directories.root()));
+        if let Err(error) = writing.await.unwrap_or_else(|panic| Err(panic.into())) {
+            tracing::warn!(%error, "failed to save an operation's result; keeping it in memory");
+        }
+    }
+
+    /// Waits while the deployment's directories have changes, which only this node's manager can replicate.
+    async fn wait_for_replication(&self, task: &Arc<Task>) {
+        let (cancel, stop) = (task.cancel.signal(), self.tasks.shutdown());
+        for round in 0_u64.. {
+            let (check, directories, info) = (
+                self.has_unreplicated_changes,
+                self.dispatcher.directories(),
+                task.info.clone(),
+            );
+            let has_changes = tokio::task::spawn_blocking(move || check(&directories, &info)).await;
+            if matches!(has_changes, Ok(false)) {
+                return;
+            }
+            if round == 1 {
+                let message = format!(
+                    "the operation has finished, but its files are only on {}, whose manager is not running. Start that \
+                     manager, or stop the management worker there (process {}) to run the operation again elsewhere",
+                    self.node,
+                    std::process::id()
+                );
+                tracing::warn!(
+                    tenant = task.info.tenant,
+                    deployment = task.info.deployment,
+                    "{message}"
+                );
+                TaskServices(Arc::clone(task)).log("warning", &message).await;
+            }
+            if !cancel.sleep(REPORT_WAIT_AFTER).await {
+                break;
+            }
+        }
+        if stop.is_requested() {
+            // The result stays on disk for the next worker.
+            std::future::pending::<()>().await;
+        }
+    }
+}

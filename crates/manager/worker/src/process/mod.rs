@@ -1,0 +1,225 @@
+//! The management worker process.
+//!
+//! Each manager process starts one worker, and gives new operations only to that one. When the manager exits, its
+//! worker finishes the operations that it has and then exits too. An upgrade or a configuration change therefore needs
+//! no restart of a worker.
+
+mod delivery;
+mod lease;
+mod output;
+mod server;
+mod spool;
+mod task;
+
+use std::collections::HashMap;
+use std::io;
+use std::os::fd::AsFd;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use conclave_agent_protocol::ClusterEndpoints;
+use conclave_net::CaBundle;
+use conclave_operations::{
+    ApiAccess, Directories, Dispatcher, Environment, Environments, ExecutionEnvironmentOptions, OperationError,
+    OperationServices, PluginSpec, PythonOptions,
+};
+use conclave_runtime::Tasks;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+
+use crate::directory::WorkerDirectory;
+use crate::protocol::{Connection, Reader};
+use crate::{ManagerClient, TaskInfo};
+use task::Task;
+
+/// Shutdown timeout. Operations get 5 s to exit after SIGTERM, and some more time to report their results.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The node-specific part of a worker's settings.
+pub struct Setup {
+    /// The node's name.
+    pub node: String,
+    /// The node's data directory.
+    pub data_dir: PathBuf,
+    /// The working directory and account of operations.
+    pub environment_options: ExecutionEnvironmentOptions,
+    /// Returns whether a deployment's directories differ from their replicated state. It may block.
+    pub has_unreplicated_changes: fn(&Directories, &TaskInfo) -> bool,
+}
+
+/// The message that a manager sends to a new worker's standard input.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Bootstrap<C> {
+    pub(crate) config: C,
+    pub(crate) secret: String,
+    pub(crate) cluster: ClusterEndpoints,
+}
+
+/// The response to [`Bootstrap`]: the worker's directory, or the reason why it cannot start.
+pub(crate) type Started = Result<PathBuf, String>;
+
+struct Worker {
+    node: String,
+    directory: WorkerDirectory,
+    dispatcher: Dispatcher,
+    /// The addresses that operations use, with this node's first.
+    api: ApiAccess,
+    managers: ManagerClient,
+    has_unreplicated_changes: fn(&Directories, &TaskInfo) -> bool,
+    /// The operations whose results are not stored yet, by token.
+    operations: watch::Sender<HashMap<String, Arc<Task>>>,
+    /// The number of open connections and undelivered operations.
+    busy: watch::Sender<usize>,
+    tasks: Tasks,
+}
+
+/// A guard that keeps the worker running until it is dropped.
+struct BusyGuard(watch::Sender<usize>);
+
+impl Drop for BusyGuard {
+    fn drop(&mut self) {
+        self.0.send_modify(|count| *count -= 1);
+    }
+}
+
+/// Delegates the building of environments to the manager, which has the plugins' files.
+struct ManagerEnvironments;
+
+#[async_trait::async_trait]
+impl Environments for ManagerEnvironments {
+    async fn provide(
+        &self,
+        need: &PluginSpec,
+        services: &dyn OperationServices,
+    ) -> Result<Environment, OperationError> {
+        let missing = || {
+            Err(OperationError::non_recoverable(
+                "no manager provides Python environments",
+            ))
+        };
+        services.environment(need).await.unwrap_or_else(missing)
+    }
+}
+
+/// Runs the worker until it is terminated, or until its manager has exited and all results are stored.
+///
+/// Standard input must be the socket that [`crate::ManagementWorker`] provides. `setup` receives the manager's
+/// [`crate::WorkerOptions::config`].
+///
+/// # Errors
+/// Returns an error if the manager cannot be reached. Other errors are reported to the manager.
+pub async fn run<C: DeserializeOwned>(setup: impl FnOnce(C) -> Result<Setup, String>) -> io::Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let socket = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    socket.set_nonblocking(true)?;
+    let Connection { mut reader, mut writer } = Connection::new(UnixStream::from_std(socket)?);
+    let (bootstrap, _) = reader.receive::<Bootstrap<C>>().await?;
+    let started = setup(bootstrap.config).and_then(|setup| {
+        Worker::start(setup, bootstrap.secret, &bootstrap.cluster).map_err(|error| error.to_string())
+    });
+    let worker = match started {
+        Ok(worker) => worker,
+        Err(reason) => return writer.send(&Started::Err(reason)).await,
+    };
+    writer.send(&Started::Ok(worker.directory.path().to_owned())).await?;
+    tokio::select! {
+        _ = terminate.recv() => tracing::info!("the management worker received SIGTERM; stopping its operations"),
+        () = worker.finished(&mut reader) => {}
+        () = worker.renew_leases() => tracing::warn!("the management worker's directory was deleted; stopping its operations"),
+    }
+    // The manager starts another worker for new operations.
+    drop(writer);
+    worker.tasks.request_stop();
+    let is_idle = tokio::time::timeout(STOP_TIMEOUT, worker.idle()).await.is_ok();
+    worker.tasks.stop(Duration::from_secs(1)).await;
+    // The next worker delivers the results that remain.
+    if is_idle && worker.directory.path().exists() {
+        std::fs::remove_dir_all(worker.directory.path())?;
+    }
+    Ok(())
+}
+
+impl Worker {
+    fn start(
+        setup: Setup,
+        secret: String,
+        cluster: &ClusterEndpoints,
+    ) -> Result<Arc<Self>, Box<dyn std::error::Error>> {
+        let directory = WorkerDirectory::create(&setup.data_dir)?;
+        let inherited = spool::take_over(&setup.data_dir, &directory)?;
+        let authorities = CaBundle::new(&cluster.authorities)?;
+        let access = || ApiAccess::new(cluster.rest_host.clone(), cluster.rest_port, authorities.clone());
+        let (api, tasks) = (access(), Tasks::new("management worker"));
+        let python = PythonOptions {
+            environments: Arc::new(ManagerEnvironments),
+            api: api.clone(),
+            worker: conclave_operations::Worker::Manager(setup.node.clone()),
+            files: setup.data_dir.join("python"),
+            tasks: tasks.clone(),
+        };
+        let environment_options = ExecutionEnvironmentOptions {
+            is_in_use: inherited.has_running_worker,
+            ..setup.environment_options
+        };
+        let listener = UnixListener::bind(directory.socket())?;
+        let worker = Arc::new(Self {
+            node: setup.node,
+            directory,
+            dispatcher: Dispatcher::new(environment_options, python)?,
+            api,
+            managers: ManagerClient::for_management_worker(access(), secret)?,
+            has_unreplicated_changes: setup.has_unreplicated_changes,
+            operations: watch::Sender::default(),
+            busy: watch::Sender::default(),
+            tasks,
+        });
+        for result in inherited.results {
+            worker.deliver_spooled(result);
+        }
+        worker
+            .tasks
+            .spawn("worker socket", Arc::clone(&worker).accept(listener));
+        Ok(worker)
+    }
+
+    fn busy(&self) -> BusyGuard {
+        self.busy.send_modify(|count| *count += 1);
+        BusyGuard(self.busy.clone())
+    }
+
+    async fn idle(&self) {
+        // The sender lives as long as the worker.
+        drop(self.busy.subscribe().wait_for(|count| *count == 0).await);
+    }
+
+    /// Resolves when the manager has exited and no work remains.
+    async fn finished(&self, manager: &mut Reader) {
+        while manager.receive::<()>().await.is_ok() {}
+        let operations = self.operations.borrow().len();
+        if operations > 0 {
+            tracing::info!(
+                operations,
+                "the manager has exited; the management worker continues its operations"
+            );
+        }
+        self.idle().await;
+    }
+
+    /// Applies a change of the cluster's nodes or CA certificates.
+    fn update_cluster(&self, cluster: ClusterEndpoints) {
+        if *self.api.authorities.pem() != *cluster.authorities {
+            match CaBundle::new(&cluster.authorities) {
+                Ok(authorities) => self.api.authorities.replace(&authorities),
+                Err(error) => tracing::warn!(%error, "failed to load the cluster's new CA certificates"),
+            }
+        }
+        let known = self.managers.access.hosts();
+        if known.len() != cluster.rest_host.len() || known.iter().any(|host| !cluster.rest_host.contains(host)) {
+            self.managers.access.replace_hosts(cluster.rest_host);
+        }
+    }
+}
