@@ -1,4 +1,4 @@
-//! Tasks, what they depend on and what they belong to.
+//! Task graphs: tasks, their dependencies and their subgraphs.
 
 use std::collections::BTreeSet;
 
@@ -6,13 +6,13 @@ use conclave_types::{OperationId, OperationState};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Gives ids.
+/// Generator of task IDs.
 pub trait IdSource {
-    /// A new one.
+    /// Returns a new ID.
     fn next(&mut self) -> OperationId;
 }
 
-/// Which end of a relationship an operation runs for.
+/// The side of a relationship that an operation runs for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RelationshipSide {
     /// Source instance.
@@ -23,19 +23,20 @@ pub struct RelationshipSide {
     pub is_target: bool,
 }
 
-/// Who runs an operation. It is decided when the task is made, and stored with it.
+/// The location where an operation runs. It is decided when the task is created, and stored with the task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Placement {
-    /// The manager that owns the execution.
+    /// A manager.
     #[default]
     Central,
-    /// The agent of this host, a node instance.
+    /// The agent of the host with this node instance ID.
     Host(String),
 }
 
 impl Placement {
-    /// What is hosted belongs on its host, unless the plan says that the manager runs it.
+    /// Returns the placement for an executor. An operation of a hosted instance runs on its host, unless the plan
+    /// assigns it to the manager.
     pub fn of(executor: &str, instance: &str, host: Option<&str>) -> Self {
         match (executor, host) {
             ("host_agent", host) => Self::Host(host.unwrap_or(instance).to_owned()),
@@ -45,34 +46,34 @@ impl Placement {
     }
 }
 
-/// What a failure means, once it is final.
+/// The policy for handling a task's failure.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OnFailure {
-    /// Another attempt while there are any left, then the task has failed.
+    /// Retry while attempts remain, then fail the task.
     #[default]
     Retry,
-    /// No other attempt: an event says that it is passed over, and what depends on the task runs.
+    /// Do not retry. Emit an event that the failure is ignored, and run the dependent tasks.
     Ignore,
-    /// No other attempt: the task has failed.
+    /// Do not retry. Fail the task.
     Fail,
-    /// No other attempt: the failure is the task's result, and what depends on it runs.
+    /// Do not retry. Treat the failure as the task's result, and run the dependent tasks.
     Continue,
 }
 
 impl OnFailure {
-    /// Whether what depends on a failed task runs all the same.
-    pub(crate) fn is_passed_over(self) -> bool {
+    /// Returns whether the dependents of a failed task still run.
+    pub(crate) fn is_ignored(self) -> bool {
         matches!(self, Self::Ignore | Self::Continue)
     }
 }
 
-/// Where the result of a check is kept.
+/// The location where a check's result is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Finding {
-    /// Of which instance.
+pub struct CheckResultLocation {
+    /// The node instance ID.
     pub instance: String,
-    /// Among its system properties.
+    /// The path in the instance's system properties.
     pub path: Vec<String>,
 }
 
@@ -81,47 +82,46 @@ pub struct Finding {
 pub struct OperationTask {
     /// `interface.operation`.
     pub operation: String,
-    /// The node instance that it runs for; empty when it is for the deployment as a whole.
+    /// The node instance that the operation runs for. It is empty for a deployment-level operation.
     pub instance: String,
-    /// Its node.
+    /// The instance's node.
     pub node: String,
-    /// Set for operations of relationships.
+    /// Set for relationship operations.
     pub relationship: Option<RelationshipSide>,
-    /// The plugin.
     pub plugin: String,
     /// The plugin's function, such as `script_runner.tasks.run`.
     pub function: String,
-    /// As the plan says: `central_deployment_agent`, `host_agent` or `auto`.
+    /// The executor from the plan: `central_deployment_agent`, `host_agent` or `auto`.
     pub executor: String,
-    /// Who runs it.
     #[serde(default)]
     pub placement: Placement,
-    /// As stored; may hold functions.
+    /// The inputs as stored. They may contain functions.
     pub inputs: Value,
-    /// Whether the inputs hold functions.
+    /// Whether the inputs contain functions.
     pub has_functions: bool,
-    /// Attempts after the first; none is the manager's default, -1 is without end.
+    /// Maximum number of retries. `None` uses the manager's default, and -1 means unlimited.
     pub max_retries: Option<i64>,
-    /// Seconds between attempts; none is the manager's default.
+    /// Seconds between attempts. `None` uses the manager's default.
     pub retry_interval: Option<f64>,
-    /// Seconds that an attempt may take.
+    /// Timeout for one attempt, in seconds.
     pub timeout: Option<f64>,
-    /// Whether an attempt that took too long may be repeated.
+    /// Whether an attempt that timed out may be retried.
     pub timeout_recoverable: bool,
-    /// Whether a result that is false, null or empty means "not yet": it is asked again for as long as it takes.
+    /// Whether a false, null or empty result means "not yet". The operation is then retried without limit.
     #[serde(default, skip_serializing_if = "is_false")]
     pub until_true: bool,
-    /// Where its result is kept, good or bad, when it is a check.
+    /// For a check, the location where its result or error is stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub finding: Option<Finding>,
-    /// Which attempt this is, from 0.
+    #[serde(rename = "finding")]
+    pub check_result: Option<CheckResultLocation>,
+    /// The number of this attempt, starting at 0.
     pub retry_number: i64,
-    /// The attempt before this one.
+    /// The previous attempt.
     pub retried_task: Option<OperationId>,
-    /// Whether it had failed, and a user has given all of its attempts back.
+    /// Whether the operation failed and a user's resume then reset its retry count.
     #[serde(default, skip_serializing_if = "is_false")]
     pub is_reset: bool,
-    /// Not before this time, in milliseconds since the epoch.
+    /// The earliest start time, in milliseconds since the Unix epoch.
     pub execute_after_ms: i64,
 }
 
@@ -129,62 +129,59 @@ fn is_false(value: &bool) -> bool {
     !value
 }
 
-/// What is done for an instance from its beginning to its end.
+/// A complete lifecycle sequence for one instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Lifecycle {
-    /// It comes.
     Install,
-    /// It goes.
     Uninstall,
 }
 
 /// Tasks for one instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubgraphTask {
-    /// For people, such as `install_vm_a1b2c3`.
+    /// Display name, such as `install_vm_a1b2c3`.
     pub name: String,
     /// The node instance that its tasks work on.
     pub instance: String,
-    /// The lifecycle that it is, if it is one: that can be run again.
+    /// Set if the subgraph is a complete lifecycle, which can be retried as a unit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lifecycle: Option<Lifecycle>,
-    /// Which run of the lifecycle this is, from 0.
+    /// The number of this run of the lifecycle, starting at 0.
     #[serde(default)]
     pub retry_number: i64,
-    /// The run before this one.
+    /// The previous run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retried_task: Option<OperationId>,
-    /// A task of another subgraph that waits for this one, which was added later.
+    /// A task in another subgraph that must wait for this subgraph, which was added to the graph later.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub precedes: Option<OperationId>,
 }
 
-/// What is written down of a node instance between two operations.
+/// A state change or event that is recorded for a node instance between two operations.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Milestone {
-    /// Its new state.
+    /// The instance's new state.
     State(String),
     /// An event with this text.
     Event(String),
 }
 
-/// What a task does.
+/// The kind of a task, with its parameters.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "task")]
 pub enum TaskKind {
     /// Runs an operation.
     Operation(Box<OperationTask>),
-    /// Holds other tasks, which begin when it does. It ends with the last of them.
+    /// Contains other tasks, which can start once it starts. It finishes with the last of them.
     Subgraph(SubgraphTask),
-    /// Notes how far a node instance is.
+    /// Records a node instance's progress.
     Milestones {
-        /// Which instance.
         instance: String,
-        /// Its node.
+        /// The instance's node.
         node: String,
-        /// In order. One task for all of them, since each task is a row that is written twice.
+        /// The milestones in order. They share one task because each task is a row that is written twice.
         milestones: Vec<Milestone>,
     },
 }
@@ -196,7 +193,7 @@ impl Milestone {
 }
 
 impl TaskKind {
-    /// The original's name for this kind, as stored and shown.
+    /// Returns Cloudify's name for this kind, which is stored and shown in the API.
     pub fn type_name(&self) -> &'static str {
         match self {
             Self::Operation(_) => "RemoteWorkflowTask",
@@ -206,7 +203,7 @@ impl TaskKind {
         }
     }
 
-    /// What people see of it.
+    /// Returns the task's display name.
     pub fn name(&self) -> String {
         match self {
             Self::Operation(call) => call.function.clone(),
@@ -223,34 +220,31 @@ impl TaskKind {
     }
 }
 
-/// One task.
+/// A task in a graph.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Task {
-    /// Its id.
     pub id: OperationId,
-    /// What it does.
     pub kind: TaskKind,
-    /// What must have succeeded, or been passed over, before.
+    /// The tasks that must first succeed or have their failure ignored.
     pub dependencies: Vec<OperationId>,
-    /// The subgraph that it belongs to.
+    /// The subgraph that contains this task.
     pub parent: Option<OperationId>,
-    /// What its failure means. A subgraph's is that of the first of its tasks that has failed.
+    /// The failure policy. A subgraph fails with the failure of its first failed task.
     pub on_failure: OnFailure,
-    /// How far it is.
     pub state: OperationState,
-    /// Why it has failed, if it has and the record says so.
+    /// The failure reason, if the task has failed and the database has a reason.
     pub failure: Option<String>,
 }
 
-/// The tasks of one phase of a workflow, in an order in which a task comes after what it depends on and belongs to.
+/// The tasks of one phase of a workflow. Each task comes after its dependencies and its subgraph.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Graph {
-    /// The tasks.
     pub tasks: Vec<Task>,
 }
 
 impl Graph {
-    /// The instances that it is for: there are events of these. Others only look after their relationships to them.
+    /// Returns the instances that the graph acts on, which are those that have events. Any other instances only update
+    /// their relationships to these.
     pub fn instances(&self) -> BTreeSet<String> {
         let events = self.tasks.iter().filter_map(|task| match &task.kind {
             TaskKind::Milestones {
@@ -261,8 +255,8 @@ impl Graph {
         events.collect()
     }
 
-    /// The same with subgraphs whose failure is passed over: what is left of one does not run.
-    pub(crate) fn passing_over(mut self) -> Self {
+    /// Makes the graph ignore the failure of any subgraph. The remaining tasks of a failed subgraph do not run.
+    pub(crate) fn ignoring_subgraph_failures(mut self) -> Self {
         for task in &mut self.tasks {
             if matches!(task.kind, TaskKind::Subgraph(_)) {
                 task.on_failure = OnFailure::Ignore;
@@ -271,7 +265,7 @@ impl Graph {
         self
     }
 
-    /// Adds a subgraph that begins after the given tasks.
+    /// Adds a subgraph that starts after the given tasks.
     pub(crate) fn subgraph(
         &mut self,
         ids: &mut dyn IdSource,
@@ -292,7 +286,7 @@ impl Graph {
     }
 }
 
-/// Puts the tasks of a subgraph one after another: each element depends on all of the element before.
+/// Builds the tasks of a subgraph as consecutive stages. Each task depends on all tasks of the previous stage.
 pub(crate) struct Sequence<'g> {
     graph: &'g mut Graph,
     ids: &'g mut dyn IdSource,
@@ -302,7 +296,7 @@ pub(crate) struct Sequence<'g> {
 }
 
 impl<'g> Sequence<'g> {
-    /// A sequence of tasks that belong to `parent`; `on_failure` is that of its operations.
+    /// Creates a sequence in the subgraph `parent`. `on_failure` applies to its operations.
     pub(crate) fn new(
         graph: &'g mut Graph,
         ids: &'g mut dyn IdSource,
@@ -318,13 +312,13 @@ impl<'g> Sequence<'g> {
         }
     }
 
-    /// Adds an element of tasks that run side by side, and answers their ids.
+    /// Adds a stage of tasks that run concurrently, and returns their IDs.
     pub(crate) fn add(&mut self, kinds: Vec<TaskKind>) -> Vec<OperationId> {
         let before = self.last.clone();
-        let mut element = Vec::with_capacity(kinds.len());
+        let mut stage = Vec::with_capacity(kinds.len());
         for kind in kinds {
             let id = self.ids.next();
-            element.push(id);
+            stage.push(id);
             let on_failure = match kind {
                 TaskKind::Operation(_) => self.on_failure,
                 _ => OnFailure::default(),
@@ -339,7 +333,7 @@ impl<'g> Sequence<'g> {
                 failure: None,
             });
         }
-        self.last.clone_from(&element);
-        element
+        self.last.clone_from(&stage);
+        stage
     }
 }

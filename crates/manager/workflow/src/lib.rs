@@ -1,11 +1,14 @@
-//! Workflows as programs and task graphs: planned, and advanced step by step.
+//! Plans workflows as task graphs and advances them step by step.
 //!
-//! Pure: a [`Program`] names the phases of a workflow and plans a [`Graph`] for each over a deployment's [`Topology`]; [`Engine`] says what to do
-//! next and is told what came of it. Time is given in milliseconds, ids come from a source, nothing is stored or run in here. The rules
-//! are those of docs/reference/executions.md.
+//! This crate does no I/O. A [`Program`] names the phases of a workflow and plans a [`Graph`] for each phase from a
+//! deployment's [`Topology`]. The [`Engine`] returns what to do next, and the caller reports the results to it. The
+//! caller also supplies the time in milliseconds and the IDs, stores the state and runs the operations. The rules are
+//! described in docs/reference/executions.md.
 //!
-//! Invariants: a task is handed out after everything that it depends on has succeeded or was passed over; an operation is
-//! handed out at most once per attempt; what is recorded is all that a resumed engine needs.
+//! Invariants:
+//! - A task is dispatched only after each of its dependencies has succeeded or had its failure ignored.
+//! - An operation is dispatched at most once per attempt.
+//! - The recorded steps contain everything that a resumed engine needs.
 
 mod builtin;
 mod engine;
@@ -16,12 +19,14 @@ pub mod report;
 mod stored;
 mod topology;
 
-pub use builtin::{Difference, Effect, Link, Next, Phase, PlanError, Program, Scaling, WorkflowCall};
-pub use engine::{Change, Engine, Failure, FailureKind, Found, InstanceState, Settings, Step, Verdict};
+pub use builtin::{Effect, Link, NextAction, Phase, PlanError, Program, Scaling, UpdateDiff, WorkflowCall};
+pub use engine::{
+    CheckResult, Engine, Failure, FailureKind, GraphOutcome, InstanceStateChange, Settings, Step, TaskStateChange,
+};
 pub use graph::{
-    Finding, Graph, IdSource, Lifecycle, Milestone, OnFailure, OperationTask, Placement, RelationshipSide,
+    CheckResultLocation, Graph, IdSource, Lifecycle, Milestone, OnFailure, OperationTask, Placement, RelationshipSide,
     SubgraphTask, Task, TaskKind,
 };
-pub use report::Note;
+pub use report::TaskEvent;
 pub use stored::UnreadableTask;
 pub use topology::Topology;

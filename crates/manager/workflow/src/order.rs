@@ -1,33 +1,33 @@
-//! The order in which instances wait for each other.
+//! Sorts node instances by their dependencies.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
 use crate::builtin::PlanError;
 use crate::topology::Topology;
 
-/// How instances wait for each other.
+/// The dependency order between instances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Order {
-    /// Not at all.
-    SideBySide,
-    /// Each for all that it has relationships to.
+pub(crate) enum InstanceOrder {
+    /// Instances do not wait for each other.
+    Parallel,
+    /// Each instance waits for the targets of its relationships.
     TargetsFirst,
-    /// Each for all that have relationships to it.
+    /// Each instance waits for the instances that have relationships to it.
     SourcesFirst,
 }
 
-impl Order {
-    /// The instances in an order in which none comes before one that it waits for, with those that it waits for.
-    pub(crate) fn arrange<'t>(
+impl InstanceOrder {
+    /// Sorts the instances topologically, and returns each with the instances that it waits for.
+    pub(crate) fn sort<'t>(
         self,
         topology: &'t Topology,
-        chosen: &[&'t str],
+        selected: &[&'t str],
     ) -> Result<Vec<(&'t str, Vec<&'t str>)>, PlanError> {
         match self {
-            Self::SideBySide => Ok(chosen.iter().map(|id| (*id, Vec::new())).collect()),
-            Self::TargetsFirst => targets_first(topology, chosen),
+            Self::Parallel => Ok(selected.iter().map(|id| (*id, Vec::new())).collect()),
+            Self::TargetsFirst => targets_first(topology, selected),
             Self::SourcesFirst => {
-                let order = targets_first(topology, chosen)?;
+                let order = targets_first(topology, selected)?;
                 let mut sources: HashMap<&str, Vec<&str>> = HashMap::new();
                 for (id, targets) in &order {
                     targets
@@ -43,13 +43,13 @@ impl Order {
     }
 }
 
-/// The instances with those of them that each has relationships to: targets before sources.
-fn targets_first<'t>(topology: &'t Topology, chosen: &[&'t str]) -> Result<Vec<(&'t str, Vec<&'t str>)>, PlanError> {
-    let set: HashSet<&str> = chosen.iter().copied().collect();
+/// Sorts the instances with targets before sources, and returns each with its targets among `selected`.
+fn targets_first<'t>(topology: &'t Topology, selected: &[&'t str]) -> Result<Vec<(&'t str, Vec<&'t str>)>, PlanError> {
+    let set: HashSet<&str> = selected.iter().copied().collect();
     let mut targets: HashMap<&str, Vec<&str>> = HashMap::new();
     let mut sources: HashMap<&str, Vec<&str>> = HashMap::new();
-    let mut missing: HashMap<&str, usize> = HashMap::new();
-    for id in chosen {
+    let mut pending_targets: HashMap<&str, usize> = HashMap::new();
+    for id in selected {
         let mut related: Vec<&str> = topology
             .relationships(id)
             .into_iter()
@@ -61,25 +61,25 @@ fn targets_first<'t>(topology: &'t Topology, chosen: &[&'t str]) -> Result<Vec<(
         for target in &related {
             sources.entry(target).or_default().push(id);
         }
-        missing.insert(id, related.len());
+        pending_targets.insert(id, related.len());
         targets.insert(id, related);
     }
-    let mut ready: VecDeque<&str> = chosen.iter().copied().filter(|id| missing[id] == 0).collect();
-    let mut order = Vec::with_capacity(chosen.len());
+    let mut ready: VecDeque<&str> = selected.iter().copied().filter(|id| pending_targets[id] == 0).collect();
+    let mut order = Vec::with_capacity(selected.len());
     while let Some(id) = ready.pop_front() {
         for source in sources.remove(id).unwrap_or_default() {
-            if let Some(missing) = missing.get_mut(source) {
-                *missing -= 1;
-                if *missing == 0 {
+            if let Some(pending_targets) = pending_targets.get_mut(source) {
+                *pending_targets -= 1;
+                if *pending_targets == 0 {
                     ready.push_back(source);
                 }
             }
         }
         order.push((id, targets.remove(id).unwrap_or_default()));
     }
-    if order.len() < chosen.len() {
-        let left: Vec<&str> = chosen.iter().copied().filter(|id| targets.contains_key(id)).collect();
-        return Err(PlanError::Circle(left.join(", ")));
+    if order.len() < selected.len() {
+        let unsorted: Vec<&str> = selected.iter().copied().filter(|id| targets.contains_key(id)).collect();
+        return Err(PlanError::Cycle(unsorted.join(", ")));
     }
     Ok(order)
 }

@@ -1,4 +1,4 @@
-//! What people read about tasks: the events of their starts and ends, in the original's words.
+//! Builds the events and error messages of tasks, with Cloudify's wording.
 
 use serde_json::Value;
 
@@ -6,107 +6,110 @@ use crate::engine::{Failure, FailureKind, Settings};
 use crate::graph::{OnFailure, OperationTask, Task, TaskKind};
 
 const FAILED: &str = "Task failed: ";
-/// In the text of a failure it stands between what went wrong and where.
+/// Separates the error message from the traceback in a failure's text.
 const TRACEBACK: &str = "\nTraceback of ";
-/// Python's own first line of a traceback.
-const HEADING: &str = "Traceback (most recent call last):\n";
+/// The first line of a Python traceback.
+const PYTHON_TRACEBACK_HEADING: &str = "Traceback (most recent call last):\n";
 
 /// An event to be recorded.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Note {
+pub struct TaskEvent {
     /// Such as `task_started` or `workflow_node_event`.
     pub event_type: &'static str,
-    /// The text.
     pub message: String,
-    /// `interface.operation`, for tasks.
+    /// `interface.operation`, for operation events.
     pub operation: Option<String>,
-    /// The node instance, with its node.
+    /// The node instance and its node.
     pub instance: Option<(String, String)>,
-    /// Source and target, for operations of relationships.
-    pub ends: Option<(String, String)>,
-    /// For failures.
+    /// Source and target, for relationship operations.
+    pub relationship: Option<(String, String)>,
+    /// The error causes, for failures.
     pub causes: Option<Value>,
 }
 
-impl Note {
+impl TaskEvent {
     fn of_task(event_type: &'static str, message: String, call: &OperationTask) -> Self {
         Self {
             event_type,
             message,
             operation: Some(call.operation.clone()),
             instance: Some((call.instance.clone(), call.node.clone())).filter(|(instance, _)| !instance.is_empty()),
-            ends: call
+            relationship: call
                 .relationship
                 .as_ref()
-                .map(|ends| (ends.source.clone(), ends.target.clone())),
+                .map(|relationship| (relationship.source.clone(), relationship.target.clone())),
             causes: None,
         }
     }
 }
 
-/// An event that a workflow sends about a node instance.
-pub fn node_event(instance: &str, node: &str, message: &str, settings: &Settings) -> Note {
-    Note {
+/// Returns the event that a workflow sends about a node instance.
+pub fn node_event(instance: &str, node: &str, message: &str, settings: &Settings) -> TaskEvent {
+    TaskEvent {
         event_type: "workflow_node_event",
-        message: format!("{message}{}", dry(settings)),
+        message: format!("{message}{}", dry_run_suffix(settings)),
         operation: None,
         instance: Some((instance.to_owned(), node.to_owned())),
-        ends: None,
+        relationship: None,
         causes: None,
     }
 }
 
-/// An operation has begun.
-pub fn started(call: &OperationTask, settings: &Settings) -> [Note; 2] {
+/// Returns the events for the start of an operation.
+pub fn started(call: &OperationTask, settings: &Settings) -> [TaskEvent; 2] {
     let suffix = suffix(call, settings);
     let sending = format!("Sending task '{}'{suffix}", call.function);
     let started = format!("Task started '{}'{suffix}", call.function);
     [
-        Note::of_task("sending_task", sending, call),
-        Note::of_task("task_started", started, call),
+        TaskEvent::of_task("sending_task", sending, call),
+        TaskEvent::of_task("task_started", started, call),
     ]
 }
 
-/// An operation has ended well.
-pub fn succeeded(call: &OperationTask, result: &Value, settings: &Settings) -> Note {
-    let shown = match result {
+/// Returns the event for a successful operation.
+pub fn succeeded(call: &OperationTask, result: &Value, settings: &Settings) -> TaskEvent {
+    let result_text = match result {
         Value::Null => String::new(),
         Value::String(text) => format!(" - {text}"),
         other => format!(" - {other}"),
     };
-    let message = format!("Task succeeded '{}'{shown}{}", call.function, suffix(call, settings));
-    Note::of_task("task_succeeded", message, call)
+    let message = format!(
+        "Task succeeded '{}'{result_text}{}",
+        call.function,
+        suffix(call, settings)
+    );
+    TaskEvent::of_task("task_succeeded", message, call)
 }
 
-/// The end of an attempt that another one follows, or not.
-pub fn failed(call: &OperationTask, failure: &Failure, again: bool, settings: &Settings) -> Note {
-    let (event_type, word) = match failure.kind {
-        FailureKind::Retry if again => ("task_rescheduled", "rescheduled"),
+/// Returns the event for a failed attempt. `will_retry` is whether another attempt follows.
+pub fn failed(call: &OperationTask, failure: &Failure, will_retry: bool, settings: &Settings) -> TaskEvent {
+    let (event_type, verb) = match failure.kind {
+        FailureKind::Retry if will_retry => ("task_rescheduled", "rescheduled"),
         _ => ("task_failed", "failed"),
     };
     let message = format!(
-        "Task {word} '{}' -> {}{}",
+        "Task {verb} '{}' -> {}{}",
         call.function,
         failure.text,
         suffix(call, settings)
     );
-    Note {
+    TaskEvent {
         causes: Some(failure.causes.clone()),
-        ..Note::of_task(event_type, message, call)
+        ..TaskEvent::of_task(event_type, message, call)
     }
 }
 
-/// What went wrong, and in which task.
-pub(crate) fn summary(call: &OperationTask, what: &str) -> String {
-    format!("{FAILED}{}: {what}", task(call))
+/// Formats an error message with the name of the failed task.
+pub(crate) fn summary(call: &OperationTask, message: &str) -> String {
+    format!("{FAILED}{}: {message}", task(call))
 }
 
 fn task(call: &OperationTask) -> String {
     format!("{} ({}:{})", call.function, call.instance, call.operation)
 }
 
-/// The text of a failure that is final: the task, what led to the failure, and where that happened.
-pub(crate) fn why(call: &OperationTask, failure: &Failure) -> String {
+/// Formats a final failure: the task, the causes and their tracebacks.
+pub(crate) fn failure_text(call: &OperationTask, failure: &Failure) -> String {
     let causes = failure.causes.as_array().map_or(&[][..], Vec::as_slice);
     let text = |cause: &Value, key: &str| cause[key].as_str().unwrap_or_default().to_owned();
     let lines = causes
@@ -116,49 +119,55 @@ pub(crate) fn why(call: &OperationTask, failure: &Failure) -> String {
     if lines.is_empty() {
         lines.push(failure.text.clone());
     }
-    let mut why = summary(call, &lines.join("\n"));
+    let mut failure_text = summary(call, &lines.join("\n"));
     let tracebacks = causes.iter().map(|cause| text(cause, "traceback"));
-    let places: Vec<String> = tracebacks
-        .map(|traceback| traceback.trim_start_matches(HEADING).trim_end().to_owned())
-        .filter(|place| !place.is_empty())
+    let frames: Vec<String> = tracebacks
+        .map(|traceback| {
+            traceback
+                .trim_start_matches(PYTHON_TRACEBACK_HEADING)
+                .trim_end()
+                .to_owned()
+        })
+        .filter(|location| !location.is_empty())
         .collect();
-    if !places.is_empty() {
-        why += &format!(
+    if !frames.is_empty() {
+        failure_text += &format!(
             "{TRACEBACK}{} (most recent call last):\n{}",
             task(call),
-            places.join("\n")
+            frames.join("\n")
         );
     }
-    why
+    failure_text
 }
 
-/// The error of an execution: one failure whole; of several, what went wrong, and where the first one did.
+/// Formats an execution's error. A single failure is returned in full. For several failures, it lists every message but
+/// only the first one's traceback.
 pub(crate) fn all_failures(failures: &[String]) -> String {
     if let [one] = failures {
         return one.clone();
     }
-    let what = |failure: &String| {
-        let what = failure.split(TRACEBACK).next().unwrap_or_default();
-        what.trim_start_matches(FAILED).to_owned()
+    let message = |failure: &String| {
+        let message = failure.split(TRACEBACK).next().unwrap_or_default();
+        message.trim_start_matches(FAILED).to_owned()
     };
-    let lines: Vec<String> = failures.iter().map(what).collect();
+    let lines: Vec<String> = failures.iter().map(message).collect();
     let first = failures.first().and_then(|failure| failure.split_once(TRACEBACK));
-    let place = first.map_or_else(String::new, |(_, place)| format!("{TRACEBACK}{place}"));
-    format!("{} operation errors:\n{}{place}", failures.len(), lines.join("\n"))
+    let location = first.map_or_else(String::new, |(_, location)| format!("{TRACEBACK}{location}"));
+    format!("{} operation errors:\n{}{location}", failures.len(), lines.join("\n"))
 }
 
-/// Says that a failure is passed over, where the task wants that said.
-pub(crate) fn passed_over(task: &Task) -> Option<Note> {
+/// Returns the event for an ignored failure, if the task's policy calls for one.
+pub(crate) fn failure_ignored(task: &Task) -> Option<TaskEvent> {
     match (&task.kind, task.on_failure) {
         (TaskKind::Operation(call), OnFailure::Ignore) => {
             let message = format!("Ignoring task {} failure", call.function);
-            Some(Note::of_task("workflow_node_event", message, call))
+            Some(TaskEvent::of_task("workflow_node_event", message, call))
         }
         _ => None,
     }
 }
 
-fn dry(settings: &Settings) -> &'static str {
+fn dry_run_suffix(settings: &Settings) -> &'static str {
     if settings.is_dry_run { " (dry run)" } else { "" }
 }
 
@@ -168,7 +177,7 @@ fn suffix(call: &OperationTask, settings: &Settings) -> String {
         limit if limit < 0 => format!(" [retry {}]", call.retry_number),
         limit => format!(" [retry {}/{limit}]", call.retry_number),
     };
-    format!("{}{retry}", dry(settings))
+    format!("{}{retry}", dry_run_suffix(settings))
 }
 
 #[cfg(test)]
@@ -189,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_what_led_to_it_and_where() {
+    fn error_includes_causes_and_traceback() {
         let call: OperationTask = serde_json::from_value(json!({
             "operation": "i.create", "instance": "a_1", "node": "a", "relationship": null, "plugin": "p", "function": "p.f",
             "executor": "auto", "inputs": {}, "has_functions": false, "max_retries": null, "retry_interval": null, "timeout": null,
@@ -201,17 +210,17 @@ mod tests {
             {"type": "KeyError", "message": "'x'", "traceback": traceback},
             {"type": "E", "message": "no", "traceback": ""},
         ]);
-        let first = why(&call, &failure(causes));
-        let (what, place) = (
+        let first = failure_text(&call, &failure(causes));
+        let (message, location) = (
             "p.f (a_1:i.create): KeyError `'x'`\nE `no`",
             "Traceback of p.f (a_1:i.create) (most recent call last):\n  File \"f.py\", line 1\nKeyError: 'x'",
         );
-        assert_eq!(first, format!("Task failed: {what}\n{place}"));
+        assert_eq!(first, format!("Task failed: {message}\n{location}"));
         assert_eq!(all_failures(std::slice::from_ref(&first)), first);
-        let second = why(&call, &failure(json!([])));
+        let second = failure_text(&call, &failure(json!([])));
         assert_eq!(
             all_failures(&[first, second]),
-            format!("2 operation errors:\n{what}\np.f (a_1:i.create): E: no\n{place}")
+            format!("2 operation errors:\n{message}\np.f (a_1:i.create): E: no\n{location}")
         );
     }
 }

@@ -1,4 +1,4 @@
-//! The form in which a task stands in the record, beside its id, its state and what it depends on.
+//! The JSON format of a task in the database. The ID, state and dependencies have separate columns.
 
 use conclave_types::{OperationId, OperationState};
 use serde::{Deserialize, Serialize};
@@ -7,21 +7,21 @@ use serde_json::Value;
 use crate::graph::{Milestone, OnFailure, Task, TaskKind};
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct StoredTask {
     #[serde(flatten)]
     kind: TaskKind,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     parent: Option<OperationId>,
-    /// Absent in what format 1 has stored: there an operation said `ignore_failure`.
+    /// Absent in format 1, in which an operation had `ignore_failure` instead.
     on_failure: Option<OnFailure>,
     #[serde(default, skip_serializing)]
     ignore_failure: bool,
 }
 
-/// Before there were milestones, a task had one state or event.
+/// Legacy task kinds from before milestones, each with a single state or event.
 #[derive(Deserialize)]
 #[serde(tag = "task")]
-enum Former {
+enum LegacyTaskKind {
     SetState {
         instance: String,
         node: String,
@@ -34,18 +34,18 @@ enum Former {
     },
 }
 
-/// A stored task cannot be read: it was made by a later version, or the record is damaged.
+/// A stored task cannot be parsed, because a later version wrote it or the data is corrupt.
 #[derive(Debug, thiserror::Error)]
 #[error("this version does not recognize the task: {0}")]
 pub struct UnreadableTask(#[from] serde_json::Error);
 
 impl Task {
-    /// All of a task that has no column of its own.
+    /// Serializes the fields that have no separate column.
     ///
     /// # Errors
-    /// When a value has no JSON form.
+    /// Fails if a value cannot be represented as JSON.
     pub fn to_stored(&self) -> Result<Value, UnreadableTask> {
-        Ok(serde_json::to_value(Stored {
+        Ok(serde_json::to_value(StoredTask {
             kind: self.kind.clone(),
             parent: self.parent,
             on_failure: Some(self.on_failure),
@@ -53,10 +53,10 @@ impl Task {
         })?)
     }
 
-    /// What [`Self::to_stored`] made, or format 1. The rest has columns of its own.
+    /// Parses the output of [`Self::to_stored`], or format 1. The other arguments come from separate columns.
     ///
     /// # Errors
-    /// When it is neither.
+    /// Fails if the value is in neither format.
     pub fn from_stored(
         id: OperationId,
         state: OperationState,
@@ -64,8 +64,8 @@ impl Task {
         stored: Value,
         failure: Option<String>,
     ) -> Result<Self, UnreadableTask> {
-        let stored: Stored = serde_json::from_value(up_to_date(stored)?)?;
-        let of_format_1 = if stored.ignore_failure {
+        let stored: StoredTask = serde_json::from_value(upgrade_legacy(stored)?)?;
+        let legacy_on_failure = if stored.ignore_failure {
             OnFailure::Ignore
         } else {
             OnFailure::Retry
@@ -75,20 +75,20 @@ impl Task {
             kind: stored.kind,
             dependencies,
             parent: stored.parent,
-            on_failure: stored.on_failure.unwrap_or(of_format_1),
+            on_failure: stored.on_failure.unwrap_or(legacy_on_failure),
             state,
             failure,
         })
     }
 }
 
-fn up_to_date(mut stored: Value) -> Result<Value, UnreadableTask> {
-    if !["SetState", "NodeEvent"].iter().any(|former| stored["task"] == *former) {
+fn upgrade_legacy(mut stored: Value) -> Result<Value, UnreadableTask> {
+    if !["SetState", "NodeEvent"].iter().any(|legacy| stored["task"] == *legacy) {
         return Ok(stored);
     }
-    let (instance, node, milestone) = match Former::deserialize(&stored)? {
-        Former::SetState { instance, node, state } => (instance, node, Milestone::State(state)),
-        Former::NodeEvent {
+    let (instance, node, milestone) = match LegacyTaskKind::deserialize(&stored)? {
+        LegacyTaskKind::SetState { instance, node, state } => (instance, node, Milestone::State(state)),
+        LegacyTaskKind::NodeEvent {
             instance,
             node,
             message,
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_stored_is_read_as_it_was() {
+    fn stored_task_round_trips() {
         let task = Task {
             parent: Some(OperationId(Uuid::from_u128(2))),
             on_failure: OnFailure::Continue,

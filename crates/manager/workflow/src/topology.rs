@@ -1,4 +1,4 @@
-//! A deployment's nodes and instances, as workflows look at them.
+//! A deployment's nodes and instances, as input for workflow planning.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -11,25 +11,27 @@ use crate::graph::{OperationTask, Placement, RelationshipSide};
 const COMPUTE: &str = "cloudify.nodes.Compute";
 const CONTAINED_IN: &str = "cloudify.relationships.contained_in";
 
-/// Nodes and instances, with those fields of the API that are read here. Operations that do nothing may be missing.
+/// Nodes and instances in API format. Only the fields read here are required, and operations without an implementation
+/// may be omitted.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Topology {
     nodes: Arc<HashMap<String, Value>>,
-    /// In the order of the plan.
+    /// The instances in plan order.
     instances: Vec<Value>,
     positions: HashMap<String, usize>,
 }
 
 /// An instance's relationship.
-pub(crate) struct Related<'t> {
+pub(crate) struct InstanceRelationship<'t> {
     pub(crate) target: &'t str,
     pub(crate) target_node: &'t str,
-    /// The node's relationship that it comes from.
+    /// The node's declaration of this relationship.
     declared: &'t Value,
 }
 
-impl<'t> Related<'t> {
-    /// The lifecycle operation of the target that the source waits for, in place of the whole target.
+impl<'t> InstanceRelationship<'t> {
+    /// Returns the target's lifecycle operation that the source waits for, instead of waiting for the target's entire
+    /// lifecycle.
     pub(crate) fn awaited_operation(&self) -> Option<&'t str> {
         self.declared["properties"]["operation"]
             .as_str()
@@ -38,7 +40,6 @@ impl<'t> Related<'t> {
 }
 
 impl Topology {
-    /// A topology of these objects.
     pub fn new(nodes: Vec<Value>, instances: Vec<Value>) -> Self {
         let text = |value: &Value, key: &str| value[key].as_str().unwrap_or_default().to_owned();
         let positions = instances.iter().enumerate();
@@ -49,14 +50,15 @@ impl Topology {
         }
     }
 
-    /// The instances that `sees` names, with those of the relationships between them that `is_in` takes.
-    pub(crate) fn part(&self, sees: impl Fn(&str) -> bool, is_in: impl Fn(&Link) -> bool) -> Self {
-        let seen = self
+    /// Returns a topology with the instances that `keep_instance` accepts, and the relationships between them that
+    /// `keep_link` accepts.
+    pub(crate) fn filtered(&self, keep_instance: impl Fn(&str) -> bool, keep_link: impl Fn(&Link) -> bool) -> Self {
+        let kept = self
             .instances
             .iter()
-            .filter(|instance| instance["id"].as_str().is_some_and(&sees));
+            .filter(|instance| instance["id"].as_str().is_some_and(&keep_instance));
         let text = |value: &Value, key: &str| value[key].as_str().unwrap_or_default().to_owned();
-        let shown = seen.cloned().map(|mut instance| {
+        let pruned = kept.cloned().map(|mut instance| {
             let source = text(&instance, "id");
             if let Some(relationships) = instance["relationships"].as_array_mut() {
                 relationships.retain(|relationship| {
@@ -65,12 +67,12 @@ impl Topology {
                         target: text(relationship, "target_id"),
                         type_name: text(relationship, "type"),
                     };
-                    sees(&link.target) && is_in(&link)
+                    keep_instance(&link.target) && keep_link(&link)
                 });
             }
             instance
         });
-        let instances: Vec<Value> = shown.collect();
+        let instances: Vec<Value> = pruned.collect();
         let positions = instances.iter().enumerate();
         Self {
             positions: positions.map(|(at, instance)| (text(instance, "id"), at)).collect(),
@@ -79,7 +81,7 @@ impl Topology {
         }
     }
 
-    /// The ids of all instances, in the order of the plan.
+    /// Returns the IDs of all instances, in plan order.
     pub fn instance_ids(&self) -> impl Iterator<Item = &str> {
         self.instances.iter().filter_map(|instance| instance["id"].as_str())
     }
@@ -108,19 +110,19 @@ impl Topology {
         self.text(instance, "state").unwrap_or("uninitialized")
     }
 
-    /// The instance has another state by now.
+    /// Updates an instance's state.
     pub(crate) fn set_state(&mut self, instance: &str, state: &str) {
         if let Some(at) = self.positions.get(instance) {
             self.instances[*at]["state"] = state.into();
         }
     }
 
-    /// The instance that it runs on.
+    /// Returns the instance's host.
     pub(crate) fn host_of(&self, instance: &str) -> Option<&str> {
         self.text(instance, "host_id")
     }
 
-    /// The present, the least and the greatest number of a node's instances.
+    /// Returns the current, minimum and maximum instance counts of a node.
     pub(crate) fn limits(&self, node: &str) -> Option<[Option<i64>; 3]> {
         let node = self.nodes.get(node)?;
         let keys = [
@@ -131,13 +133,13 @@ impl Topology {
         Some(keys.map(|key| node[key].as_i64()))
     }
 
-    /// The node that hosts a node.
+    /// Returns the node that hosts a node.
     pub(crate) fn host_node(&self, node: &str) -> Option<&str> {
         self.nodes.get(node)?["host_id"].as_str()
     }
 
-    /// What workflows have found out about an instance.
-    pub(crate) fn findings(&self, instance: &str) -> &Value {
+    /// Returns an instance's system properties, which hold the results of checks.
+    pub(crate) fn check_results(&self, instance: &str) -> &Value {
         self.instance(instance)
             .map_or(&Value::Null, |instance| &instance["system_properties"])
     }
@@ -151,7 +153,8 @@ impl Topology {
         self.types_of(instance).any(|name| name == COMPUTE)
     }
 
-    /// How a host gets its agent; none for what is no host. Where a function decides, the agent's operations look.
+    /// Returns a host's agent install method, or `None` if the instance is not a host. If an intrinsic function
+    /// determines the method, this returns `remote` and the agent operations evaluate the function.
     pub(crate) fn install_method(&self, instance: &str) -> Option<&str> {
         let properties = &self.node(instance)["properties"];
         self.is_host(instance).then(|| {
@@ -166,10 +169,11 @@ impl Topology {
         })
     }
 
-    /// In the order of the text; two relationships to one node's instances stay apart.
-    pub(crate) fn relationships(&self, instance: &str) -> Vec<Related<'_>> {
+    /// Returns an instance's relationships in blueprint order. Two relationships to the same node's instances remain
+    /// separate.
+    pub(crate) fn relationships(&self, instance: &str) -> Vec<InstanceRelationship<'_>> {
         let declared = self.node(instance)["relationships"].as_array();
-        let own = self
+        let actual = self
             .instance(instance)
             .and_then(|instance| instance["relationships"].as_array());
         let declaration = |relationship: &Value| {
@@ -177,10 +181,11 @@ impl Topology {
                 declared["target_id"] == relationship["target_name"] && declared["type"] == relationship["type"]
             })
         };
-        own.into_iter()
+        actual
+            .into_iter()
             .flatten()
             .filter_map(|relationship| {
-                Some(Related {
+                Some(InstanceRelationship {
                     target: relationship["target_id"].as_str()?,
                     target_node: relationship["target_name"].as_str()?,
                     declared: declaration(relationship)?,
@@ -189,11 +194,11 @@ impl Topology {
             .collect()
     }
 
-    /// These instances and all that is contained in them, at any depth; each once.
+    /// Returns these instances and all instances that they contain at any depth, without duplicates.
     pub(crate) fn contained(&self, roots: &[&str]) -> Vec<&str> {
         let mut contents: HashMap<&str, Vec<&str>> = HashMap::new();
         for id in self.instance_ids() {
-            let is_container = |related: &Related<'_>| {
+            let is_container = |related: &InstanceRelationship<'_>| {
                 let hierarchy = related.declared["type_hierarchy"].as_array();
                 hierarchy.into_iter().flatten().any(|name| name == CONTAINED_IN)
             };
@@ -201,8 +206,8 @@ impl Topology {
                 contents.entry(related.target).or_default().push(id);
             }
         }
-        let wanted: HashSet<&str> = roots.iter().copied().collect();
-        let mut found: Vec<&str> = self.instance_ids().filter(|id| wanted.contains(id)).collect();
+        let root_set: HashSet<&str> = roots.iter().copied().collect();
+        let mut found: Vec<&str> = self.instance_ids().filter(|id| root_set.contains(id)).collect();
         let mut seen: HashSet<&str> = found.iter().copied().collect();
         let mut next = 0;
         while let Some(container) = found.get(next).copied() {
@@ -213,16 +218,16 @@ impl Topology {
         found
     }
 
-    /// The call of an instance's operation; none when the operation does nothing.
+    /// Returns the call of an instance's operation, or `None` if the operation has no implementation.
     pub(crate) fn operation(&self, instance: &str, name: &str) -> Option<OperationTask> {
         self.operation_task(&self.node(instance)["operations"][name], name, instance, None)
     }
 
-    /// The calls of a relationship's operation, on both of its ends.
+    /// Returns the calls of a relationship operation on its source and its target.
     pub(crate) fn relationship_operations(
         &self,
         source: &str,
-        related: &Related<'_>,
+        related: &InstanceRelationship<'_>,
         name: &str,
     ) -> Vec<OperationTask> {
         let side = |key: &str, is_target: bool| {
@@ -265,7 +270,7 @@ impl Topology {
             timeout: stored["timeout"].as_f64(),
             timeout_recoverable: stored["timeout_recoverable"] == Value::Bool(true),
             until_true: false,
-            finding: None,
+            check_result: None,
             retry_number: 0,
             retried_task: None,
             is_reset: false,

@@ -1,46 +1,52 @@
-//! The workflows that look after agents: `validate_agents` and `install_new_agents`.
+//! The agent workflows `validate_agents` and `install_new_agents`.
 
 use serde_json::{Value, json};
 
-use super::{PlanError, chosen_instances};
+use super::{PlanError, selected_instances};
 use crate::graph::{Graph, IdSource, OnFailure, Sequence, SubgraphTask, TaskKind};
-use crate::lifecycle::{AGENT, Steps};
+use crate::lifecycle::{AGENT, StepBuilder};
 use crate::topology::Topology;
 
-/// The hosts that are meant.
+/// Returns the hosts that the parameters select.
 fn hosts<'t>(parameters: &Value, topology: &'t Topology) -> Result<Vec<&'t str>, PlanError> {
     let list = |key: &str| parameters[key].as_array().filter(|items| !items.is_empty());
     let are_named = list("node_ids").or(list("node_instance_ids")).is_some();
     let mut hosts = Vec::new();
-    for id in chosen_instances(parameters, topology) {
-        let wrong = |why: String| {
+    for id in selected_instances(parameters, topology) {
+        let invalid = |reason: String| {
             Err(PlanError::Parameter(format!(
-                "Specified filters are not correct: {why}"
+                "Specified filters are not correct: {reason}"
             )))
         };
         match topology.install_method(id) {
-            None if are_named => return wrong(format!("Node instance {id} is not host.")),
-            Some("none") if are_named => return wrong(format!("Agent should not be installed on node instance {id}")),
+            None if are_named => return invalid(format!("Node instance {id} is not host.")),
+            Some("none") if are_named => {
+                return invalid(format!("Agent should not be installed on node instance {id}"));
+            }
             None | Some("none") => {}
-            Some(method) if list("install_methods").is_some_and(|wanted| wanted.iter().all(|one| one != method)) => {}
+            Some(method) if list("install_methods").is_some_and(|methods| methods.iter().all(|one| one != method)) => {}
             Some(_) => match topology.state_of(id) {
                 "started" => hosts.push(id),
-                state => return Err(PlanError::Refused(format!("Node {id} is not started (state: {state})"))),
+                state => {
+                    return Err(PlanError::Rejected(format!(
+                        "Node {id} is not started (state: {state})"
+                    )));
+                }
             },
         }
     }
     Ok(hosts)
 }
 
-/// With `renews`, all agents are validated before the first is replaced.
+/// Plans either workflow. With `reinstall`, all agents are validated before the first one is replaced.
 pub(super) fn graph(
-    renews: bool,
+    reinstall: bool,
     parameters: &Value,
     topology: &Topology,
     ids: &mut dyn IdSource,
 ) -> Result<Graph, PlanError> {
-    let is_given = |key: &str| parameters[key].as_str().is_some_and(|text| !text.is_empty());
-    if is_given("install_script") {
+    let is_provided = |key: &str| parameters[key].as_str().is_some_and(|text| !text.is_empty());
+    if is_provided("install_script") {
         return Err(PlanError::Parameter(
             "install_script is not supported: agents download their program from the managers".into(),
         ));
@@ -60,16 +66,16 @@ pub(super) fn graph(
             .for_each(|task| drop(sequence.add(vec![task])));
         subgraph
     };
-    let call = |instance: &str, name: &str, more: &Value| {
+    let call = |instance: &str, name: &str, extra_inputs: &Value| {
         let mut call = topology.operation(instance, name)?;
-        call.inputs = [&call.inputs, more]
+        call.inputs = [&call.inputs, extra_inputs]
             .into_iter()
             .filter_map(Value::as_object)
             .flat_map(Clone::clone)
             .collect();
         Some(TaskKind::Operation(Box::new(call)))
     };
-    let say = |host, text| Some(Steps::new(topology, host).event(text));
+    let event = |host, text| Some(StepBuilder::new(topology, host).event(text));
     let validation = |host, is_final: bool| {
         call(
             host,
@@ -77,28 +83,28 @@ pub(super) fn graph(
             &json!({"current_amqp": is_final}),
         )
     };
-    let installs = renews && parameters["install"] != false;
+    let installs = reinstall && parameters["install"] != false;
     let mut validated = Vec::new();
     for host in hosts.iter().filter(|_| parameters["validate"] != false) {
         let tasks = vec![
-            say(host, "Validating agent connection."),
+            event(host, "Validating agent connection."),
             validation(host, !installs),
-            say(host, "Validation done"),
+            event(host, "Validation done"),
         ];
         validated.push(add("validate", host, Vec::new(), tasks));
     }
     for host in hosts.iter().filter(|_| installs) {
-        let renewal = call(host, &format!("{AGENT}.create_amqp"), parameters);
+        let reinstall_task = call(host, &format!("{AGENT}.create_amqp"), parameters);
         let mut tasks = vec![
-            say(host, "Installing new agent"),
-            renewal,
-            say(host, "New agent installed."),
+            event(host, "Installing new agent"),
+            reinstall_task,
+            event(host, "New agent installed."),
         ];
-        // One that has moved to another cluster is out of reach, and measures on.
-        if !is_given("manager_ip") {
+        // An agent that has moved to another cluster is unreachable from this one, and its monitoring keeps running.
+        if !is_provided("manager_ip") {
             tasks.push(validation(host, true));
             tasks.extend(
-                Steps::new(topology, host)
+                StepBuilder::new(topology, host)
                     .monitoring_agent(["install", "start"])
                     .into_iter()
                     .flatten()

@@ -1,20 +1,20 @@
-//! Checks whose results are kept with the instances.
+//! Status and drift checks, whose results are stored with the instances.
 
 use serde_json::Value;
 
-use super::execute::{in_order, order};
+use super::execute::{build_ordered_graph, order};
 use super::{PlanError, is_set};
-use crate::graph::{Finding, Graph, IdSource, OnFailure, OperationTask, TaskKind};
+use crate::graph::{CheckResultLocation, Graph, IdSource, OnFailure, OperationTask, TaskKind};
 use crate::topology::Topology;
 
 const STATUS: &str = "cloudify.interfaces.validation.check_status";
 pub(super) const DRIFT: &str = "cloudify.interfaces.lifecycle.check_drift";
 const RELATIONSHIP_DRIFT: &str = "cloudify.interfaces.relationship_lifecycle.check_drift";
 
-/// Asks each instance how it is. It is asked once, unless the blueprint says otherwise.
+/// Plans a status check of each instance. A check is not retried unless the blueprint sets `max_retries`.
 pub(super) fn status(
     parameters: &Value,
-    chosen: &[&str],
+    selected: &[&str],
     topology: &Topology,
     ids: &mut dyn IdSource,
 ) -> Result<Graph, PlanError> {
@@ -23,16 +23,19 @@ pub(super) fn status(
     } else {
         OnFailure::Retry
     };
-    in_order(order(parameters), on_failure, chosen, topology, ids, |id| {
+    build_ordered_graph(order(parameters), on_failure, selected, topology, ids, |id| {
         let call = topology.operation(id, STATUS);
-        Ok(call.map(|call| vec![kept(call, id, &["status"])]).into_iter().collect())
+        Ok(call
+            .map(|call| vec![check_task(call, id, &["status"])])
+            .into_iter()
+            .collect())
     })
 }
 
-/// Asks each instance, then its relationships, whether they are as the blueprint wants them.
+/// Plans a drift check of each instance, followed by drift checks of its relationships.
 pub(super) fn drift(
     parameters: &Value,
-    chosen: &[&str],
+    selected: &[&str],
     topology: &Topology,
     ids: &mut dyn IdSource,
 ) -> Result<Graph, PlanError> {
@@ -41,11 +44,11 @@ pub(super) fn drift(
     } else {
         OnFailure::Retry
     };
-    in_order(order(parameters), on_failure, chosen, topology, ids, |id| {
-        let own = topology
+    build_ordered_graph(order(parameters), on_failure, selected, topology, ids, |id| {
+        let instance_check = topology
             .operation(id, DRIFT)
-            .map(|call| kept(call, id, &["configuration_drift"]));
-        let mut of_relationships = Vec::new();
+            .map(|call| check_task(call, id, &["configuration_drift"]));
+        let mut relationship_checks = Vec::new();
         for related in topology.relationships(id) {
             for call in topology.relationship_operations(id, &related, RELATIONSHIP_DRIFT) {
                 let is_target = call.relationship.as_ref().is_some_and(|ends| ends.is_target);
@@ -54,17 +57,17 @@ pub(super) fn drift(
                 } else {
                     (id, ["source_relationships_configuration_drift", related.target])
                 };
-                of_relationships.push(kept(call, on, &path));
+                relationship_checks.push(check_task(call, on, &path));
             }
         }
-        let elements = [own.into_iter().collect::<Vec<_>>(), of_relationships];
-        Ok(elements.into_iter().filter(|element| !element.is_empty()).collect())
+        let stages = [instance_check.into_iter().collect::<Vec<_>>(), relationship_checks];
+        Ok(stages.into_iter().filter(|stage| !stage.is_empty()).collect())
     })
 }
 
-fn kept(mut call: OperationTask, instance: &str, path: &[&str]) -> TaskKind {
+fn check_task(mut call: OperationTask, instance: &str, path: &[&str]) -> TaskKind {
     call.max_retries.get_or_insert(0);
-    call.finding = Some(Finding {
+    call.check_result = Some(CheckResultLocation {
         instance: instance.to_owned(),
         path: path.iter().map(|part| (*part).to_owned()).collect(),
     });

@@ -1,4 +1,4 @@
-//! One operation on every chosen instance that has it, between two events.
+//! Runs one operation on every selected instance that implements it, with an event before and after.
 
 use std::collections::HashMap;
 
@@ -6,26 +6,26 @@ use serde_json::Value;
 
 use super::{PlanError, is_set};
 use crate::graph::{Graph, IdSource, OnFailure, OperationTask, Sequence, SubgraphTask, TaskKind};
-use crate::lifecycle::Steps;
-use crate::order::Order;
+use crate::lifecycle::StepBuilder;
+use crate::order::InstanceOrder;
 use crate::topology::Topology;
 
 const BY_DEPENDENCIES: &str = "run_by_dependency_order";
 const STOP: &str = "cloudify.interfaces.lifecycle.stop";
 
-/// What the parameters say about the order.
-pub(super) fn order(parameters: &Value) -> Order {
+/// Returns the instance order that the parameters specify.
+pub(super) fn order(parameters: &Value) -> InstanceOrder {
     if is_set(parameters, BY_DEPENDENCIES) {
-        Order::TargetsFirst
+        InstanceOrder::TargetsFirst
     } else {
-        Order::SideBySide
+        InstanceOrder::Parallel
     }
 }
 
-/// The workflow `execute_operation`.
-pub(super) fn named(
+/// Plans the `execute_operation` workflow.
+pub(super) fn execute_operation(
     parameters: &Value,
-    chosen: &[&str],
+    selected: &[&str],
     topology: &Topology,
     ids: &mut dyn IdSource,
 ) -> Result<Graph, PlanError> {
@@ -37,23 +37,23 @@ pub(super) fn named(
         &parameters["operation_kwargs"],
         may_override,
         parameters,
-        chosen,
+        selected,
         topology,
         ids,
     )
 }
 
-/// The workflows that run one operation of the lifecycle, with the parameters of this name as its inputs.
+/// Plans a workflow that runs one lifecycle operation. `inputs` names the parameter that holds the operation's inputs.
 pub(super) fn lifecycle(
     operation: &str,
     inputs: &str,
     parameters: &Value,
-    chosen: &[&str],
+    selected: &[&str],
     topology: &Topology,
     ids: &mut dyn IdSource,
 ) -> Result<Graph, PlanError> {
     let name = format!("cloudify.interfaces.lifecycle.{operation}");
-    run(&name, &parameters[inputs], true, parameters, chosen, topology, ids)
+    run(&name, &parameters[inputs], true, parameters, selected, topology, ids)
 }
 
 fn run(
@@ -61,73 +61,78 @@ fn run(
     inputs: &Value,
     may_override: bool,
     parameters: &Value,
-    chosen: &[&str],
+    selected: &[&str],
     topology: &Topology,
     ids: &mut dyn IdSource,
 ) -> Result<Graph, PlanError> {
-    let shown = match inputs.as_object() {
-        Some(given) if !given.is_empty() => format!(" (Operation parameters: {inputs})"),
+    let inputs_suffix = match inputs.as_object() {
+        Some(supplied) if !supplied.is_empty() => format!(" (Operation parameters: {inputs})"),
         _ => String::new(),
     };
-    let part = |id: &str| -> Result<Vec<Vec<TaskKind>>, PlanError> {
+    let stages_of = |id: &str| -> Result<Vec<Vec<TaskKind>>, PlanError> {
         let Some(call) = topology.operation(id, operation) else {
             return Ok(Vec::new());
         };
-        let steps = Steps::new(topology, id);
+        let steps = StepBuilder::new(topology, id);
         let call = with_inputs(call, inputs, may_override)?;
         Ok(vec![
-            vec![steps.event(&format!("Starting operation {operation}{shown}"))],
+            vec![steps.event(&format!("Starting operation {operation}{inputs_suffix}"))],
             vec![TaskKind::Operation(Box::new(call))],
             vec![steps.event(&format!("Finished operation {operation}"))],
         ])
     };
     let order = match operation {
-        // What others need stops after them.
-        STOP if is_set(parameters, BY_DEPENDENCIES) => Order::SourcesFirst,
+        // An instance stops after the instances that depend on it.
+        STOP if is_set(parameters, BY_DEPENDENCIES) => InstanceOrder::SourcesFirst,
         _ => order(parameters),
     };
-    in_order(order, OnFailure::Retry, chosen, topology, ids, part)
+    build_ordered_graph(order, OnFailure::Retry, selected, topology, ids, stages_of)
 }
 
 fn with_inputs(mut call: OperationTask, inputs: &Value, may_override: bool) -> Result<OperationTask, PlanError> {
-    let (Some(own), Some(given)) = (call.inputs.as_object_mut(), inputs.as_object()) else {
+    let (Some(declared), Some(supplied)) = (call.inputs.as_object_mut(), inputs.as_object()) else {
         return Ok(call);
     };
-    let taken: Vec<&str> = given
+    let conflicts: Vec<&str> = supplied
         .keys()
-        .filter(|name| own.contains_key(*name))
+        .filter(|name| declared.contains_key(*name))
         .map(String::as_str)
         .collect();
-    if !taken.is_empty() && !may_override {
+    if !conflicts.is_empty() && !may_override {
         return Err(PlanError::Parameter(format!(
             "operation {} of {} already defines these inputs, which operation_kwargs would override: {}; set \
              allow_kwargs_override to true to allow this",
             call.operation,
             call.instance,
-            taken.join(", ")
+            conflicts.join(", ")
         )));
     }
-    own.extend(given.clone());
-    // Where a secret is meant, its function stands in them still.
-    call.has_functions |= !given.is_empty();
+    declared.extend(supplied.clone());
+    // Inputs that refer to a secret still contain the unevaluated function.
+    call.has_functions |= !supplied.is_empty();
     Ok(call)
 }
 
-/// A subgraph for each chosen instance. They wait for each other also through instances that are not chosen.
-pub(super) fn in_order(
-    order: Order,
+/// Builds a subgraph for each selected instance. The order also follows dependencies through instances that are not
+/// selected.
+pub(super) fn build_ordered_graph(
+    order: InstanceOrder,
     on_failure: OnFailure,
-    chosen: &[&str],
+    selected: &[&str],
     topology: &Topology,
     ids: &mut dyn IdSource,
-    part: impl Fn(&str) -> Result<Vec<Vec<TaskKind>>, PlanError>,
+    stages_of: impl Fn(&str) -> Result<Vec<Vec<TaskKind>>, PlanError>,
 ) -> Result<Graph, PlanError> {
     let mut graph = Graph::default();
     let all: Vec<&str> = topology.instance_ids().collect();
-    let concerned = if order == Order::SideBySide { chosen } else { &all };
-    let wanted: std::collections::HashSet<&str> = chosen.iter().copied().collect();
+    let included = if order == InstanceOrder::Parallel {
+        selected
+    } else {
+        &all
+    };
+    let selected_set: std::collections::HashSet<&str> = selected.iter().copied().collect();
     let mut subgraphs = HashMap::new();
-    for (id, awaited) in order.arrange(topology, concerned)? {
+    for (id, awaited) in order.sort(topology, included)? {
         let after = awaited
             .iter()
             .filter_map(|other| subgraphs.get(other).copied())
@@ -139,10 +144,14 @@ pub(super) fn in_order(
         };
         let subgraph = graph.subgraph(ids, task, after);
         subgraphs.insert(id, subgraph);
-        let elements = if wanted.contains(id) { part(id)? } else { Vec::new() };
+        let stages = if selected_set.contains(id) {
+            stages_of(id)?
+        } else {
+            Vec::new()
+        };
         let mut sequence = Sequence::new(&mut graph, ids, subgraph, on_failure);
-        for element in elements {
-            sequence.add(element);
+        for stage in stages {
+            sequence.add(stage);
         }
     }
     Ok(graph)

@@ -1,7 +1,8 @@
-//! The built-in workflows (docs/workflows.md) as programs: after each phase a program names the next one.
+//! The built-in workflows (docs/workflows.md). Each is a program that chooses its next phase when the previous one
+//! ends.
 //!
-//! What comes next depends on nothing but how the phases before have ended. So a manager that takes an execution over runs the program again,
-//! finds the phases that are stored, and goes on in the one that has not ended.
+//! The choice depends only on the outcomes of the earlier phases. A manager that takes over an execution therefore
+//! reruns the program, finds the stored phases and resumes the unfinished one.
 
 mod agents;
 mod check;
@@ -15,14 +16,14 @@ use std::collections::{BTreeSet, HashSet};
 use serde_json::Value;
 
 pub use scale::Scaling;
-pub use update::{Difference, Link};
+pub use update::{Link, UpdateDiff};
 
-use crate::engine::Verdict;
+use crate::engine::GraphOutcome;
 use crate::graph::{Graph, IdSource, OnFailure};
-use crate::lifecycle::{Change, HALF_WAY, each, install, rollback, uninstall};
+use crate::lifecycle::{INCOMPLETE_STATES, InstanceAction, build_lifecycle_graph, install, rollback, uninstall};
 use crate::topology::Topology;
 
-/// Where the built-in workflows are to be found in a deployment's plan.
+/// The plugin and module of the built-in workflows in a deployment's plan.
 const PLUGIN: &str = "default_workflows";
 const MODULE: &str = "cloudify.plugins.workflows.";
 const UPDATE: &str = "update";
@@ -30,73 +31,74 @@ const UPDATE: &str = "update";
 /// A workflow of a deployment, with the parameters of an execution.
 #[derive(Debug, Clone, PartialEq)]
 pub struct WorkflowCall {
-    /// Its name in the deployment.
+    /// The workflow's name in the deployment.
     pub name: String,
-    /// The plugin that it is of.
+    /// The plugin that provides the workflow.
     pub plugin: String,
     /// The plugin's function, such as `cloudify.plugins.workflows.install`.
     pub function: String,
-    /// Merged with the defaults.
+    /// The parameters, merged with their defaults.
     pub parameters: Value,
 }
 
-/// Why a workflow cannot be planned.
+/// Error from planning a workflow.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// A parameter is missing or makes no sense.
+    /// A parameter is missing or invalid.
     #[error("{0}")]
     Parameter(String),
-    /// Instances wait for each other.
+    /// The instances have a dependency cycle.
     #[error("node instances have a dependency cycle: {0}")]
-    Circle(String),
-    /// The workflow finds that it may not go on.
+    Cycle(String),
+    /// A precondition of the workflow is not met.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
-/// A phase that has ended.
+/// A completed phase.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Phase {
     /// The name of its graph.
     pub name: String,
-    /// How it ended.
-    pub verdict: Verdict,
-    /// Instances of which a failure was passed over.
-    pub passed_over: BTreeSet<String>,
-    /// Instances that it changed, or was to change.
+    pub outcome: GraphOutcome,
+    /// The instances for which a failure was ignored.
+    pub ignored_failures: BTreeSet<String>,
+    /// The instances that the phase changed or was meant to change.
     pub instances: BTreeSet<String>,
-    /// What an update changes, when it is its beginning.
-    pub difference: Option<Difference>,
+    /// The changes of a deployment update. Set if the phase is one of the update's effects.
+    pub difference: Option<UpdateDiff>,
 }
 
-/// A change of the deployment, on behalf of a workflow. Each can be repeated, and changes nothing then.
+/// A change to the deployment that a workflow requests. Every effect is idempotent.
+///
+/// The `Debug` text of a variant is the name of its phase, so the variants must not be renamed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// The new instances are there, and nothing runs for them yet; those that go are named.
+    /// Creates the new instances without running operations, and marks the instances to remove.
     StartModification,
-    /// What goes is gone.
+    /// Deletes the instances that the modification removes.
     FinishModification,
-    /// Everything is as it was before.
+    /// Restores the state from before the modification.
     RollBackModification,
-    /// The deployment has its new blueprint and inputs; what goes is still there.
+    /// Applies the new blueprint and inputs. The nodes and instances to remove still exist.
     StartUpdate,
-    /// What goes is gone.
+    /// Deletes the nodes, instances and relationships that the update removes.
     FinishUpdate,
-    /// The deployment has its former blueprint and inputs.
+    /// Restores the previous blueprint and inputs.
     RollBackUpdate,
-    /// The deployments that it is the parent of are uninstalled.
+    /// Uninstalls the child deployments.
     UninstallChildren,
 }
 
-/// What a program wants next.
+/// A program's next action.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Next {
-    /// The graph of this name, which is unique in the execution.
+pub enum NextAction {
+    /// Run the graph with this name, which is unique within the execution.
     Graph(String),
-    /// A change of the deployment.
+    /// Change the deployment.
     Effect(Effect),
-    /// Nothing more.
-    End(Verdict),
+    /// Finish the workflow.
+    End(GraphOutcome),
 }
 
 /// A built-in workflow.
@@ -120,7 +122,7 @@ enum Kind {
     InstallNewAgents,
 }
 
-/// A built-in workflow on its way.
+/// A built-in workflow with the parameters of one execution.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Program {
     kind: Kind,
@@ -128,7 +130,8 @@ pub struct Program {
 }
 
 impl Program {
-    /// The built-in workflow that a call means: the one of the plugin and the function of that name, never one of another plugin.
+    /// Returns the built-in workflow for a call. Both the plugin and the function must match, so another plugin's
+    /// function with the same name is never used.
     pub fn find(call: WorkflowCall) -> Option<Self> {
         let function = call.function.strip_prefix(MODULE).filter(|_| call.plugin == PLUGIN)?;
         let kind = match function {
@@ -152,7 +155,7 @@ impl Program {
         Some(Self { kind, call })
     }
 
-    /// The workflow that updates a deployment. No blueprint declares it: who updates a deployment starts it.
+    /// Returns the deployment update workflow. Blueprints do not declare it; an update request starts it.
     pub fn update(parameters: Value) -> Self {
         let call = WorkflowCall {
             name: UPDATE.into(),
@@ -164,110 +167,121 @@ impl Program {
         Self { kind, call }
     }
 
-    /// Whether a call names a built-in workflow, be it one that this version does not have.
+    /// Returns whether a call names a built-in workflow, even one that this version does not implement.
     pub fn is_builtin(call: &WorkflowCall) -> bool {
         call.plugin == PLUGIN
     }
 
-    /// The names of its phases, in order.
+    /// Returns the names of the phases, in order.
     fn phases(&self) -> Vec<&str> {
         match self.kind {
             Kind::Reinstall => vec!["reinstall-uninstall", "reinstall-install"],
             Kind::Restart => vec!["stop", "start"],
             Kind::Heal => heal::phases(&self.call.parameters),
             Kind::Rollback if self.flag("full_rollback") => vec!["rollback", "uninstall"],
-            // A graph is stored under the workflow's own name since the first release.
+            // The graph has been stored under the workflow's name since the first release.
             _ => vec![&self.call.name],
         }
     }
 
-    /// Whether a user who wants the end gets it after a way back, which begins with the next phase.
-    pub fn turns_back(&self, past: &[Phase]) -> bool {
-        self.kind == Kind::Update && update::turns_back(&self.call.parameters, past)
+    /// Returns whether cancelling the workflow now starts a rollback with the next phase.
+    pub fn rolls_back_on_cancel(&self, completed: &[Phase]) -> bool {
+        self.kind == Kind::Update && update::rolls_back_on_cancel(&self.call.parameters, completed)
     }
 
-    /// Whether it is on its way back, which only force ends.
-    pub fn is_going_back(&self, past: &[Phase]) -> bool {
-        self.kind == Kind::Update && update::is_going_back(&self.call.parameters, past)
+    /// Returns whether the workflow is rolling back. Only a forced cancellation stops a rollback.
+    pub fn is_rolling_back(&self, completed: &[Phase]) -> bool {
+        self.kind == Kind::Update && update::is_rolling_back(&self.call.parameters, completed)
     }
 
-    /// What comes after the phases that have ended.
-    pub fn next(&self, past: &[Phase]) -> Next {
+    /// Returns the action that follows the completed phases.
+    pub fn next(&self, completed: &[Phase]) -> NextAction {
         match self.kind {
-            Kind::Scale => return scale::next(&self.call.parameters, past),
-            Kind::Update => return update::next(&self.call.parameters, past),
+            Kind::Scale => return scale::next(&self.call.parameters, completed),
+            Kind::Update => return update::next(&self.call.parameters, completed),
             _ => {}
         }
         if let Some(Phase {
-            verdict: Verdict::Failed(why),
+            outcome: GraphOutcome::Failed(reason),
             ..
-        }) = past.last()
+        }) = completed.last()
         {
-            return Next::End(Verdict::Failed(why.clone()));
+            return NextAction::End(GraphOutcome::Failed(reason.clone()));
         }
         let is_recursive = self.kind == Kind::Uninstall && self.flag("recursive");
-        if is_recursive && past.is_empty() {
-            return Next::Effect(Effect::UninstallChildren);
+        if is_recursive && completed.is_empty() {
+            return NextAction::Effect(Effect::UninstallChildren);
         }
-        match self.phases().get(past.len() - usize::from(is_recursive)) {
-            Some(name) => Next::Graph((*name).to_owned()),
-            None => Next::End(Verdict::Succeeded),
+        match self.phases().get(completed.len() - usize::from(is_recursive)) {
+            Some(name) => NextAction::Graph((*name).to_owned()),
+            None => NextAction::End(GraphOutcome::Succeeded),
         }
     }
 
-    /// Plans the next phase, over the deployment as it is now.
+    /// Plans the next phase from the deployment's current topology.
     ///
     /// # Errors
     /// See [`PlanError`].
-    pub fn graph(&self, past: &[Phase], topology: &Topology, ids: &mut dyn IdSource) -> Result<Graph, PlanError> {
+    pub fn graph(&self, completed: &[Phase], topology: &Topology, ids: &mut dyn IdSource) -> Result<Graph, PlanError> {
         let parameters = &self.call.parameters;
-        let chosen = || chosen_instances(parameters, topology);
-        let is_first = past.is_empty();
+        let selected = || selected_instances(parameters, topology);
+        let is_first = completed.is_empty();
         match self.kind {
-            Kind::Install => install_all(topology, &chosen(), ids),
-            Kind::Uninstall => uninstall_all(topology, &chosen(), self.flag("ignore_failure"), ids),
-            Kind::Reinstall if is_first => uninstall_all(topology, &chosen(), self.flag("ignore_failure"), ids),
-            Kind::Reinstall => install_all(topology, &chosen(), ids),
+            Kind::Install => install_all(topology, &selected(), ids),
+            Kind::Uninstall => uninstall_all(topology, &selected(), self.flag("ignore_failure"), ids),
+            Kind::Reinstall if is_first => uninstall_all(topology, &selected(), self.flag("ignore_failure"), ids),
+            Kind::Reinstall => install_all(topology, &selected(), ids),
             Kind::Rollback if is_first => {
-                let mut half_way = chosen();
-                half_way.retain(|id| HALF_WAY.contains(&topology.state_of(id)));
-                each(topology, &half_way, Change::Go, OnFailure::Ignore, ids, rollback)
+                let mut incomplete = selected();
+                incomplete.retain(|id| INCOMPLETE_STATES.contains(&topology.state_of(id)));
+                build_lifecycle_graph(
+                    topology,
+                    &incomplete,
+                    InstanceAction::Remove,
+                    OnFailure::Ignore,
+                    ids,
+                    rollback,
+                )
             }
-            Kind::Rollback => uninstall_all(topology, &chosen(), true, ids),
+            Kind::Rollback => uninstall_all(topology, &selected(), true, ids),
             Kind::Scale => {
-                let modified = past.first().map(|start| &start.instances);
+                let modified = completed.first().map(|start| &start.instances);
                 let of_modification = |id: &&str| modified.is_some_and(|modified| modified.contains(*id));
                 let modified: Vec<&str> = topology.instance_ids().filter(of_modification).collect();
-                match self.next(past) {
-                    Next::Graph(name) if name.ends_with("_install") => install_all(topology, &modified, ids),
-                    Next::Graph(name) if name.ends_with("_rollback") => uninstall_all(topology, &modified, true, ids),
+                match self.next(completed) {
+                    NextAction::Graph(name) if name.ends_with("_install") => install_all(topology, &modified, ids),
+                    NextAction::Graph(name) if name.ends_with("_rollback") => {
+                        uninstall_all(topology, &modified, true, ids)
+                    }
                     _ => uninstall_all(topology, &modified, self.flag("ignore_failure"), ids),
                 }
             }
-            Kind::Heal => heal::graph(parameters, past, topology, ids),
-            Kind::Update => match self.next(past) {
-                Next::Graph(name) => update::graph(&name, parameters, past, topology, ids),
+            Kind::Heal => heal::graph(parameters, completed, topology, ids),
+            Kind::Update => match self.next(completed) {
+                NextAction::Graph(name) => update::graph(&name, parameters, completed, topology, ids),
                 _ => Ok(Graph::default()),
             },
             Kind::ValidateAgents => agents::graph(false, parameters, topology, ids),
             Kind::InstallNewAgents => agents::graph(true, parameters, topology, ids),
-            Kind::CheckStatus => check::status(parameters, &chosen(), topology, ids),
-            Kind::CheckDrift => check::drift(parameters, &chosen(), topology, ids),
-            Kind::ExecuteOperation => execute::named(parameters, &chosen(), topology, ids),
-            Kind::Start => execute::lifecycle("start", "operation_parms", parameters, &chosen(), topology, ids),
-            Kind::Stop => execute::lifecycle("stop", "operation_parms", parameters, &chosen(), topology, ids),
-            Kind::Pull => execute::lifecycle("pull", "operation_parms", parameters, &chosen(), topology, ids),
-            Kind::Restart if is_first => execute::lifecycle("stop", "stop_parms", parameters, &chosen(), topology, ids),
-            Kind::Restart => execute::lifecycle("start", "start_parms", parameters, &chosen(), topology, ids),
+            Kind::CheckStatus => check::status(parameters, &selected(), topology, ids),
+            Kind::CheckDrift => check::drift(parameters, &selected(), topology, ids),
+            Kind::ExecuteOperation => execute::execute_operation(parameters, &selected(), topology, ids),
+            Kind::Start => execute::lifecycle("start", "operation_parms", parameters, &selected(), topology, ids),
+            Kind::Stop => execute::lifecycle("stop", "operation_parms", parameters, &selected(), topology, ids),
+            Kind::Pull => execute::lifecycle("pull", "operation_parms", parameters, &selected(), topology, ids),
+            Kind::Restart if is_first => {
+                execute::lifecycle("stop", "stop_parms", parameters, &selected(), topology, ids)
+            }
+            Kind::Restart => execute::lifecycle("start", "start_parms", parameters, &selected(), topology, ids),
         }
     }
 
-    /// What a workflow that scales wants; `groups` are the deployment's scaling groups.
+    /// Returns the change that a scale workflow requests. `groups` are the deployment's scaling groups.
     ///
     /// # Errors
-    /// When a parameter names nothing that can be scaled, or the blueprint does not allow that number.
+    /// Fails if the parameters name no scalable entity, or the blueprint does not allow the instance count.
     pub fn scaling(&self, topology: &Topology, groups: &Value) -> Result<Scaling, PlanError> {
-        scale::wanted(&self.call.parameters, topology, groups)
+        scale::requested_scaling(&self.call.parameters, topology, groups)
     }
 
     fn flag(&self, name: &str) -> bool {
@@ -279,13 +293,20 @@ fn is_set(parameters: &Value, name: &str) -> bool {
     parameters[name] == Value::Bool(true)
 }
 
-fn install_all(topology: &Topology, chosen: &[&str], ids: &mut dyn IdSource) -> Result<Graph, PlanError> {
-    each(topology, chosen, Change::Come, OnFailure::Retry, ids, install)
+fn install_all(topology: &Topology, selected: &[&str], ids: &mut dyn IdSource) -> Result<Graph, PlanError> {
+    build_lifecycle_graph(
+        topology,
+        selected,
+        InstanceAction::Install,
+        OnFailure::Retry,
+        ids,
+        install,
+    )
 }
 
 fn uninstall_all(
     topology: &Topology,
-    chosen: &[&str],
+    selected: &[&str],
     ignore_failure: bool,
     ids: &mut dyn IdSource,
 ) -> Result<Graph, PlanError> {
@@ -294,11 +315,11 @@ fn uninstall_all(
     } else {
         OnFailure::Retry
     };
-    each(topology, chosen, Change::Go, on_failure, ids, uninstall)
+    build_lifecycle_graph(topology, selected, InstanceAction::Remove, on_failure, ids, uninstall)
 }
 
-/// Instances that match every filter; an empty filter matches all.
-fn chosen_instances<'t>(parameters: &Value, topology: &'t Topology) -> Vec<&'t str> {
+/// Returns the instances that match every filter. An empty filter matches all instances.
+fn selected_instances<'t>(parameters: &Value, topology: &'t Topology) -> Vec<&'t str> {
     let list = |key: &str| -> HashSet<String> {
         let one = parameters[key].as_str();
         let items = parameters[key]

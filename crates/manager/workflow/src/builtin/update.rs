@@ -1,22 +1,22 @@
-//! Updating a deployment to another blueprint or other inputs (docs/deployment-updates.md).
+//! The workflow that updates a deployment to a new blueprint or new inputs (docs/deployment-updates.md).
 //!
-//! While it is under way, what comes and what goes are there side by side. What fails is taken back: the deployment is what it was, and what had
-//! run before runs again.
+//! During the update, the added and the removed instances both exist. A failed update is rolled back: the deployment
+//! returns to its previous state, and the instances that were running before run again.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::heal::{HEAL as HEAL_OPERATION, is_well};
-use super::{Effect, Next, Phase, PlanError, check, install_all, is_set, uninstall_all};
-use crate::engine::{Verdict, is_falsy};
+use super::heal::{HEAL as HEAL_OPERATION, is_healthy};
+use super::{Effect, NextAction, Phase, PlanError, check, install_all, is_set, uninstall_all};
+use crate::engine::{GraphOutcome, is_falsy};
 use crate::graph::{Graph, IdSource, OnFailure};
-use crate::lifecycle::{Change, Steps, each, heal, relate, update};
+use crate::lifecycle::{InstanceAction, StepBuilder, build_lifecycle_graph, build_relationship_graph, heal, update};
 use crate::topology::Topology;
 
-/// Who has one of these takes another configuration without being installed anew.
-const UPDATES: [&str; 3] = [
+/// Operations that let an instance apply a new configuration without being reinstalled.
+const UPDATE_OPERATIONS: [&str; 3] = [
     "cloudify.interfaces.lifecycle.update",
     "cloudify.interfaces.lifecycle.update_config",
     "cloudify.interfaces.lifecycle.update_apply",
@@ -28,306 +28,307 @@ const DRIFT: &str = "update_check_drift";
 const STATUS: &str = "check_status";
 const HEAL: &str = "heal";
 const UPDATE: &str = "update";
-const REMOVAL: &str = "reinstall-uninstall";
-const RETURN: &str = "reinstall-install";
+const REINSTALL_UNINSTALL: &str = "reinstall-uninstall";
+const REINSTALL_INSTALL: &str = "reinstall-install";
 const INSTALL: &str = "install";
 const ESTABLISH: &str = "establish-install";
 
-const BACK_UNLINK: &str = "rollback-unlink";
-const BACK_REMOVAL: &str = "rollback-uninstall";
-const BACK_UPDATE: &str = "rollback-update";
-const BACK_RETURN: &str = "rollback-install";
-const BACK_ESTABLISH: &str = "rollback-establish";
+const ROLLBACK_UNLINK: &str = "rollback-unlink";
+const ROLLBACK_UNINSTALL: &str = "rollback-uninstall";
+const ROLLBACK_UPDATE: &str = "rollback-update";
+const ROLLBACK_INSTALL: &str = "rollback-install";
+const ROLLBACK_ESTABLISH: &str = "rollback-establish";
 
 /// A relationship between two instances.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Link {
-    /// The instance that has it.
+    /// The source instance.
     pub source: String,
-    /// The instance that it leads to.
+    /// The target instance.
     pub target: String,
-    /// Its type.
     #[serde(rename = "type")]
     pub type_name: String,
 }
 
-/// What an update changes among the instances.
+/// The changes that an update makes to the instances.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Difference {
-    /// Instances that come.
+pub struct UpdateDiff {
+    /// Instances to add.
     pub added: BTreeSet<String>,
-    /// Instances that go.
+    /// Instances to remove.
     pub removed: BTreeSet<String>,
-    /// Relationships that come between instances that stay.
+    /// Relationships to add between kept instances.
     pub extended: BTreeSet<Link>,
-    /// Relationships that go between instances that stay.
+    /// Relationships to remove between kept instances.
     pub reduced: BTreeSet<Link>,
-    /// Instances that stay, of nodes that get other properties or operations.
+    /// Kept instances whose node's properties or operations change.
     pub changed: BTreeSet<String>,
-    /// Instances that had started before.
+    /// Instances that were started before the update.
     pub started: BTreeSet<String>,
 }
 
-/// The way there, in order. Only the parameters decide on it: a phase that finds nothing to do is empty.
-fn way_there(parameters: &Value) -> Vec<Next> {
+/// Returns the actions of a successful update, in order. They depend only on the parameters: a phase with nothing to do
+/// has an empty graph.
+fn forward_actions(parameters: &Value) -> Vec<NextAction> {
     let all = |phases: &[&'static str], skip: &str| match is_set(parameters, skip) {
         true => Vec::new(),
         false => phases.to_vec(),
     };
-    let go = all(&[UNLINK, UNINSTALL], "skip_uninstall");
+    let remove = all(&[UNLINK, UNINSTALL], "skip_uninstall");
     let change = [
         all(&[DRIFT], "skip_drift_check"),
         all(&[STATUS, HEAL], "skip_heal"),
-        vec![UPDATE, REMOVAL, RETURN],
+        vec![UPDATE, REINSTALL_UNINSTALL, REINSTALL_INSTALL],
     ];
-    let come = all(&[INSTALL, ESTABLISH], "skip_install");
+    let add = all(&[INSTALL, ESTABLISH], "skip_install");
     let phases = match is_set(parameters, "install_first") {
-        true => [come, go, change.concat()],
-        false => [go, change.concat(), come],
+        true => [add, remove, change.concat()],
+        false => [remove, change.concat(), add],
     };
-    let graphs = phases.into_iter().flatten().map(|name| Next::Graph(name.into()));
-    let start = std::iter::once(Next::Effect(Effect::StartUpdate));
+    let graphs = phases.into_iter().flatten().map(|name| NextAction::Graph(name.into()));
+    let start = std::iter::once(NextAction::Effect(Effect::StartUpdate));
     start
         .chain(graphs)
-        .chain([Next::Effect(Effect::FinishUpdate)])
+        .chain([NextAction::Effect(Effect::FinishUpdate)])
         .collect()
 }
 
-/// The way back, in order.
-fn way_back() -> [Next; 6] {
-    let graph = |name: &str| Next::Graph(name.into());
+/// Returns the actions of a rollback, in order.
+fn rollback_actions() -> [NextAction; 6] {
+    let graph = |name: &str| NextAction::Graph(name.into());
     [
-        graph(BACK_UNLINK),
-        graph(BACK_REMOVAL),
-        Next::Effect(Effect::RollBackUpdate),
-        graph(BACK_UPDATE),
-        graph(BACK_RETURN),
-        graph(BACK_ESTABLISH),
+        graph(ROLLBACK_UNLINK),
+        graph(ROLLBACK_UNINSTALL),
+        NextAction::Effect(Effect::RollBackUpdate),
+        graph(ROLLBACK_UPDATE),
+        graph(ROLLBACK_INSTALL),
+        graph(ROLLBACK_ESTABLISH),
     ]
 }
 
-/// Why the way there ends with this phase.
+/// Returns the reason why this phase fails the update, if it does.
 fn failure(parameters: &Value, phase: &Phase) -> Option<String> {
-    match &phase.verdict {
-        Verdict::Failed(why) => Some(why.clone()),
-        Verdict::Succeeded if phase.name == UPDATE && is_set(parameters, "skip_reinstall") => {
-            let failed: Vec<&str> = phase.passed_over.iter().map(String::as_str).collect();
-            let why = || {
+    match &phase.outcome {
+        GraphOutcome::Failed(reason) => Some(reason.clone()),
+        GraphOutcome::Succeeded if phase.name == UPDATE && is_set(parameters, "skip_reinstall") => {
+            let failed: Vec<&str> = phase.ignored_failures.iter().map(String::as_str).collect();
+            let reason = || {
                 format!(
                     "these instances could not be updated, and skip_reinstall prevents reinstalling them: {}",
                     failed.join(", ")
                 )
             };
-            (!failed.is_empty()).then(why)
+            (!failed.is_empty()).then(reason)
         }
-        Verdict::Succeeded => None,
+        GraphOutcome::Succeeded => None,
     }
 }
 
-/// Where the way back begins, and why.
-fn turn(parameters: &Value, past: &[Phase]) -> Option<(usize, String)> {
-    let mut phases = past.iter().enumerate();
+/// Returns the index of the first rollback phase and the reason for the rollback, if there is one.
+fn rollback_start(parameters: &Value, completed: &[Phase]) -> Option<(usize, String)> {
+    let mut phases = completed.iter().enumerate();
     phases.find_map(|(at, phase)| Some((at + 1, failure(parameters, phase)?)))
 }
 
-/// Whether an end that a user wants now leads back first: it does from the first change of the deployment on.
-pub(super) fn turns_back(parameters: &Value, past: &[Phase]) -> bool {
-    !past.is_empty() && turn(parameters, past).is_none()
+/// Returns whether a cancellation now starts a rollback. That is the case once the deployment has been changed.
+pub(super) fn rolls_back_on_cancel(parameters: &Value, completed: &[Phase]) -> bool {
+    !completed.is_empty() && rollback_start(parameters, completed).is_none()
 }
 
-/// Whether it is on its way back, which only force ends.
-pub(super) fn is_going_back(parameters: &Value, past: &[Phase]) -> bool {
-    turn(parameters, past).is_some()
+/// Returns whether the update is rolling back. Only a forced cancellation stops a rollback.
+pub(super) fn is_rolling_back(parameters: &Value, completed: &[Phase]) -> bool {
+    rollback_start(parameters, completed).is_some()
 }
 
-pub(super) fn next(parameters: &Value, past: &[Phase]) -> Next {
-    let Some((begin, why)) = turn(parameters, past) else {
-        let next = way_there(parameters).into_iter().nth(past.len());
-        return next.unwrap_or(Next::End(Verdict::Succeeded));
+pub(super) fn next(parameters: &Value, completed: &[Phase]) -> NextAction {
+    let Some((begin, reason)) = rollback_start(parameters, completed) else {
+        let next = forward_actions(parameters).into_iter().nth(completed.len());
+        return next.unwrap_or(NextAction::End(GraphOutcome::Succeeded));
     };
-    let gone_back = &past[begin..];
-    if let Some(next) = way_back().into_iter().nth(gone_back.len()) {
+    let rollback_phases = &completed[begin..];
+    if let Some(next) = rollback_actions().into_iter().nth(rollback_phases.len()) {
         return next;
     }
-    let failed = gone_back.iter().filter_map(|phase| match &phase.verdict {
-        Verdict::Failed(why) => Some(format!("\n{} failed too: {why}", phase.name)),
-        Verdict::Succeeded => None,
+    let failed = rollback_phases.iter().filter_map(|phase| match &phase.outcome {
+        GraphOutcome::Failed(reason) => Some(format!("\n{} failed too: {reason}", phase.name)),
+        GraphOutcome::Succeeded => None,
     });
     let failed: String = failed.collect();
-    Next::End(Verdict::Failed(format!(
-        "{why}\nThe update was rolled back: the deployment has its previous blueprint and inputs.{failed}"
+    NextAction::End(GraphOutcome::Failed(format!(
+        "{reason}\nThe update was rolled back: the deployment has its previous blueprint and inputs.{failed}"
     )))
 }
 
 pub(super) fn graph(
     name: &str,
     parameters: &Value,
-    past: &[Phase],
+    completed: &[Phase],
     topology: &Topology,
     ids: &mut dyn IdSource,
 ) -> Result<Graph, PlanError> {
-    let nothing = Difference::default();
-    let difference = past.first().and_then(|start| start.difference.as_ref());
-    let plan = Plan {
+    let empty = UpdateDiff::default();
+    let difference = completed.first().and_then(|start| start.difference.as_ref());
+    let planner = PhasePlanner {
         parameters,
-        past,
-        difference: difference.unwrap_or(&nothing),
+        completed,
+        difference: difference.unwrap_or(&empty),
     };
-    let chosen = plan.instances(name, topology);
-    let seen = topology.part(
-        |id| chosen.contains(id) || is_there(topology, id),
-        |link| plan.sees(name, link),
+    let selected = planner.instances(name, topology);
+    let visible = topology.filtered(
+        |id| selected.contains(id) || is_installed(topology, id),
+        |link| planner.includes_link(name, link),
     );
-    let chosen: Vec<&str> = seen.instance_ids().filter(|id| chosen.contains(*id)).collect();
+    let selected: Vec<&str> = visible.instance_ids().filter(|id| selected.contains(*id)).collect();
     let ignore_failure = is_set(parameters, "ignore_failure");
-    let asking = json!({"ignore_failure": true, "run_by_dependency_order": true});
+    let check_parameters = json!({"ignore_failure": true, "run_by_dependency_order": true});
     match name {
-        UNLINK if ignore_failure => Ok(relate(&seen, "unlink", OnFailure::Ignore, ids)),
-        UNLINK => Ok(relate(&seen, "unlink", OnFailure::Retry, ids)),
-        BACK_UNLINK => Ok(relate(&seen, "unlink", OnFailure::Ignore, ids)),
-        ESTABLISH | BACK_ESTABLISH => Ok(relate(&seen, "establish", OnFailure::Retry, ids)),
-        DRIFT => check::drift(&asking, &chosen, &seen, ids),
-        STATUS => check::status(&asking, &chosen, &seen, ids),
-        HEAL => each(&seen, &chosen, Change::Stay, OnFailure::Ignore, ids, heal),
-        UPDATE | BACK_UPDATE => {
-            let has_changed = |id: &str| name == BACK_UPDATE || plan.drift(&seen, id) == Drift::Own;
-            let part = |steps: Steps<'_>| update(steps, has_changed);
-            let graph = each(&seen, &chosen, Change::Stay, OnFailure::Retry, ids, part)?;
-            Ok(graph.passing_over())
+        UNLINK if ignore_failure => Ok(build_relationship_graph(&visible, "unlink", OnFailure::Ignore, ids)),
+        UNLINK => Ok(build_relationship_graph(&visible, "unlink", OnFailure::Retry, ids)),
+        ROLLBACK_UNLINK => Ok(build_relationship_graph(&visible, "unlink", OnFailure::Ignore, ids)),
+        ESTABLISH | ROLLBACK_ESTABLISH => Ok(build_relationship_graph(&visible, "establish", OnFailure::Retry, ids)),
+        DRIFT => check::drift(&check_parameters, &selected, &visible, ids),
+        STATUS => check::status(&check_parameters, &selected, &visible, ids),
+        HEAL => build_lifecycle_graph(&visible, &selected, InstanceAction::Keep, OnFailure::Ignore, ids, heal),
+        UPDATE | ROLLBACK_UPDATE => {
+            let has_changed = |id: &str| name == ROLLBACK_UPDATE || planner.drift(&visible, id) == Drift::Own;
+            let build = |steps: StepBuilder<'_>| update(steps, has_changed);
+            let graph = build_lifecycle_graph(&visible, &selected, InstanceAction::Keep, OnFailure::Retry, ids, build)?;
+            Ok(graph.ignoring_subgraph_failures())
         }
-        UNINSTALL | REMOVAL => uninstall_all(&seen, &chosen, ignore_failure, ids),
-        BACK_REMOVAL => uninstall_all(&seen, &chosen, true, ids),
-        _ => install_all(&seen, &chosen, ids),
+        UNINSTALL | REINSTALL_UNINSTALL => uninstall_all(&visible, &selected, ignore_failure, ids),
+        ROLLBACK_UNINSTALL => uninstall_all(&visible, &selected, true, ids),
+        _ => install_all(&visible, &selected, ids),
     }
 }
 
-fn is_there(topology: &Topology, id: &str) -> bool {
+fn is_installed(topology: &Topology, id: &str) -> bool {
     !["uninitialized", "deleted"].contains(&topology.state_of(id))
 }
 
-/// How far an instance is from what the blueprint says.
+/// The way in which an instance differs from the blueprint.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Drift {
     None,
-    /// It could not be asked.
+    /// A drift check failed.
     Unknown,
     Own,
-    /// Only relationships of it differ.
+    /// Only the instance's relationships differ.
     OfRelationships,
 }
 
-/// What a phase is planned from.
-struct Plan<'p> {
+/// The inputs for planning a phase.
+struct PhasePlanner<'p> {
     parameters: &'p Value,
-    past: &'p [Phase],
-    difference: &'p Difference,
+    completed: &'p [Phase],
+    difference: &'p UpdateDiff,
 }
 
-impl Plan<'_> {
+impl PhasePlanner<'_> {
     fn is_on(&self, name: &str) -> bool {
         is_set(self.parameters, name)
     }
 
     fn phase(&self, name: &str) -> Option<&Phase> {
-        self.past.iter().find(|phase| phase.name == name)
+        self.completed.iter().find(|phase| phase.name == name)
     }
 
-    /// The instances that a phase is for.
+    /// Returns the instances that a phase acts on.
     fn instances<'t>(&self, name: &str, topology: &'t Topology) -> BTreeSet<&'t str> {
-        let nobody = BTreeSet::new();
-        let touched = |phase: &str| self.phase(phase).map_or(&nobody, |phase| &phase.instances);
-        let those = |is_one: &dyn Fn(&str) -> bool| topology.instance_ids().filter(|id| is_one(id)).collect();
+        let empty = BTreeSet::new();
+        let touched = |phase: &str| self.phase(phase).map_or(&empty, |phase| &phase.instances);
+        let matching = |predicate: &dyn Fn(&str) -> bool| topology.instance_ids().filter(|id| predicate(id)).collect();
         let state = |id: &str| topology.state_of(id);
         let difference = self.difference;
         match name {
-            UNINSTALL => those(&|id| difference.removed.contains(id)),
-            DRIFT => self.staying(topology),
-            STATUS => self.sort(topology).0,
-            HEAL => self.ill(topology, true),
+            UNINSTALL => matching(&|id| difference.removed.contains(id)),
+            DRIFT => self.kept(topology),
+            STATUS => self.classify(topology).0,
+            HEAL => self.unhealthy(topology, true),
             UPDATE => {
-                let helpless = self.helpless(topology);
-                let able = self.sort(topology).0.into_iter();
-                able.filter(|id| !helpless.contains(id)).collect()
+                let unhealed = self.unhealed(topology);
+                let updatable = self.classify(topology).0.into_iter();
+                updatable.filter(|id| !unhealed.contains(id)).collect()
             }
-            REMOVAL if self.is_on("skip_reinstall") => self.listed(topology),
-            REMOVAL => {
-                let mut roots = self.helpless(topology);
-                roots.extend(self.sort(topology).1);
-                let failed = self.phase(UPDATE).map_or(&nobody, |phase| &phase.passed_over);
+            REINSTALL_UNINSTALL if self.is_on("skip_reinstall") => self.reinstall_list(topology),
+            REINSTALL_UNINSTALL => {
+                let mut roots = self.unhealed(topology);
+                roots.extend(self.classify(topology).1);
+                let failed = self.phase(UPDATE).map_or(&empty, |phase| &phase.ignored_failures);
                 roots.extend(topology.instance_ids().filter(|id| failed.contains(*id)));
                 self.with_contents(topology, roots)
             }
-            RETURN => those(&|id| touched(REMOVAL).contains(id)),
-            INSTALL => those(&|id| difference.added.contains(id)),
-            // What the update has installed, and what it has left half-way.
-            BACK_REMOVAL => those(&|id| {
-                let is_new =
-                    difference.added.contains(id) || self.phase(RETURN).is_some() && touched(REMOVAL).contains(id);
-                let is_half = difference.started.contains(id) && state(id) != "started";
-                is_there(topology, id) && (is_new || is_half)
+            REINSTALL_INSTALL => matching(&|id| touched(REINSTALL_UNINSTALL).contains(id)),
+            INSTALL => matching(&|id| difference.added.contains(id)),
+            // The rollback uninstalls the instances that the update installed or left incomplete.
+            ROLLBACK_UNINSTALL => matching(&|id| {
+                let is_new = difference.added.contains(id)
+                    || self.phase(REINSTALL_INSTALL).is_some() && touched(REINSTALL_UNINSTALL).contains(id);
+                let is_incomplete = difference.started.contains(id) && state(id) != "started";
+                is_installed(topology, id) && (is_new || is_incomplete)
             }),
-            BACK_UPDATE => those(&|id| touched(UPDATE).contains(id) && state(id) == "started"),
-            BACK_RETURN => those(&|id| difference.started.contains(id) && state(id) != "started"),
+            ROLLBACK_UPDATE => matching(&|id| touched(UPDATE).contains(id) && state(id) == "started"),
+            ROLLBACK_INSTALL => matching(&|id| difference.started.contains(id) && state(id) != "started"),
             _ => BTreeSet::new(),
         }
     }
 
-    /// Whether a relationship has a part in a phase: those that are still to come, and those that have gone, have none.
-    fn sees(&self, name: &str, link: &Link) -> bool {
+    /// Returns whether a phase includes a relationship. Relationships that are not established yet, or are already
+    /// unlinked, are excluded.
+    fn includes_link(&self, name: &str, link: &Link) -> bool {
         let is_new = self.difference.extended.contains(link);
         let is_old = self.difference.reduced.contains(link);
-        let had = |phase: &str| self.phase(phase).is_some();
+        let has_run = |phase: &str| self.phase(phase).is_some();
         match name {
             UNLINK => is_old,
             ESTABLISH => is_new,
-            BACK_UNLINK => is_new && had(ESTABLISH),
-            BACK_REMOVAL => !(is_new || is_old && had(UNLINK)),
-            BACK_UPDATE | BACK_RETURN => true,
-            BACK_ESTABLISH => {
-                let returned = self.phase(BACK_RETURN).map(|phase| &phase.instances);
-                let is_done = |id: &String| returned.is_some_and(|returned| returned.contains(id));
-                is_old && had(UNLINK) && !is_done(&link.source) && !is_done(&link.target)
+            ROLLBACK_UNLINK => is_new && has_run(ESTABLISH),
+            ROLLBACK_UNINSTALL => !(is_new || is_old && has_run(UNLINK)),
+            ROLLBACK_UPDATE | ROLLBACK_INSTALL => true,
+            ROLLBACK_ESTABLISH => {
+                let reinstalled = self.phase(ROLLBACK_INSTALL).map(|phase| &phase.instances);
+                let is_done = |id: &String| reinstalled.is_some_and(|reinstalled| reinstalled.contains(id));
+                is_old && has_run(UNLINK) && !is_done(&link.source) && !is_done(&link.target)
             }
-            _ => (!is_new || had(ESTABLISH)) && !(is_old && had(UNLINK)),
+            _ => (!is_new || has_run(ESTABLISH)) && !(is_old && has_run(UNLINK)),
         }
     }
 
-    /// What had started and stays.
-    fn staying<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
+    /// Returns the started instances that the update keeps.
+    fn kept<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
         let ids = topology.instance_ids().filter(|id| topology.state_of(id) == "started");
         ids.filter(|id| !self.difference.added.contains(*id) && !self.difference.removed.contains(*id))
             .collect()
     }
 
     fn with_contents<'t>(&self, topology: &'t Topology, roots: BTreeSet<&str>) -> BTreeSet<&'t str> {
-        let staying = self.staying(topology);
+        let kept = self.kept(topology);
         let roots: Vec<&str> = roots.into_iter().collect();
         let contained = topology.contained(&roots).into_iter();
-        contained.filter(|id| staying.contains(id)).collect()
+        contained.filter(|id| kept.contains(id)).collect()
     }
 
-    /// What a user wants to be installed anew.
-    fn listed<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
-        let listed = self.parameters["reinstall_list"].as_array().into_iter().flatten();
-        self.with_contents(topology, listed.filter_map(Value::as_str).collect())
+    /// Returns the instances in the user's `reinstall_list`, with the instances that they contain.
+    fn reinstall_list<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
+        let reinstall_list = self.parameters["reinstall_list"].as_array().into_iter().flatten();
+        self.with_contents(topology, reinstall_list.filter_map(Value::as_str).collect())
     }
 
     fn drift(&self, topology: &Topology, id: &str) -> Drift {
-        let is_asked = !self.is_on("skip_drift_check");
-        let found = topology.findings(id);
+        let is_checked = !self.is_on("skip_drift_check");
+        let found = topology.check_results(id);
         let own = &found["configuration_drift"];
         let of_relationships = ["source", "target"].iter().flat_map(|end| {
             let found = found[format!("{end}_relationships_configuration_drift")].as_object();
             found.into_iter().flat_map(serde_json::Map::values)
         });
-        let of_relationships: Vec<&Value> = of_relationships.filter(|_| is_asked).collect();
-        let own = is_asked.then_some(own).filter(|own| !own.is_null());
-        let has_drift = |answer: &&Value| !is_falsy(&answer["result"]);
-        let mut answers = own.iter().chain(&of_relationships);
-        let can_tell = is_asked && topology.operation(id, check::DRIFT).is_some();
-        if answers.any(|answer| answer["ok"] != Value::Bool(true)) {
+        let of_relationships: Vec<&Value> = of_relationships.filter(|_| is_checked).collect();
+        let own = is_checked.then_some(own).filter(|own| !own.is_null());
+        let has_drift = |check: &&Value| !is_falsy(&check["result"]);
+        let mut checks = own.iter().chain(&of_relationships);
+        let has_drift_check = is_checked && topology.operation(id, check::DRIFT).is_some();
+        if checks.any(|check| check["ok"] != Value::Bool(true)) {
             Drift::Unknown
-        } else if own.as_ref().is_some_and(has_drift) || !can_tell && self.difference.changed.contains(id) {
+        } else if own.as_ref().is_some_and(has_drift) || !has_drift_check && self.difference.changed.contains(id) {
             Drift::Own
         } else if of_relationships.iter().any(has_drift) {
             Drift::OfRelationships
@@ -336,43 +337,49 @@ impl Plan<'_> {
         }
     }
 
-    /// What takes its new configuration as it is, and what is to be installed anew.
-    fn sort<'t>(&self, topology: &'t Topology) -> (BTreeSet<&'t str>, BTreeSet<&'t str>) {
-        let mut anew = self.listed(topology);
-        let mut able = BTreeSet::new();
-        for id in self.staying(topology) {
-            let can_update = || UPDATES.iter().any(|name| topology.operation(id, name).is_some());
+    /// Returns the instances that can be updated in place, and the instances that must be reinstalled.
+    fn classify<'t>(&self, topology: &'t Topology) -> (BTreeSet<&'t str>, BTreeSet<&'t str>) {
+        let mut to_reinstall = self.reinstall_list(topology);
+        let mut updatable = BTreeSet::new();
+        for id in self.kept(topology) {
+            let can_update = || {
+                UPDATE_OPERATIONS
+                    .iter()
+                    .any(|name| topology.operation(id, name).is_some())
+            };
             match self.drift(topology, id) {
                 Drift::None => {}
-                Drift::Own if can_update() && !self.is_on("force_reinstall") => drop(able.insert(id)),
-                Drift::OfRelationships if !self.is_on("force_reinstall") => drop(able.insert(id)),
-                _ => drop(anew.insert(id)),
+                Drift::Own if can_update() && !self.is_on("force_reinstall") => drop(updatable.insert(id)),
+                Drift::OfRelationships if !self.is_on("force_reinstall") => drop(updatable.insert(id)),
+                _ => drop(to_reinstall.insert(id)),
             }
         }
-        let anew = self.with_contents(topology, anew);
-        able.retain(|id| !anew.contains(id));
-        (able, anew)
+        let to_reinstall = self.with_contents(topology, to_reinstall);
+        updatable.retain(|id| !to_reinstall.contains(id));
+        (updatable, to_reinstall)
     }
 
-    /// Those of the able that are not well, with or without an operation that heals them.
-    fn ill<'t>(&self, topology: &'t Topology, can_heal: bool) -> BTreeSet<&'t str> {
+    /// Returns the updatable instances that are unhealthy. `can_heal` selects those with or those without a heal
+    /// operation.
+    fn unhealthy<'t>(&self, topology: &'t Topology, can_heal: bool) -> BTreeSet<&'t str> {
         if self.phase(STATUS).is_none() {
             return BTreeSet::new();
         }
-        let able = self.sort(topology).0.into_iter();
-        let ill = able.filter(|id| !is_well(&Value::Null, topology, id));
-        ill.filter(|id| topology.operation(id, HEAL_OPERATION).is_some() == can_heal)
+        let updatable = self.classify(topology).0.into_iter();
+        let unhealthy = updatable.filter(|id| !is_healthy(&Value::Null, topology, id));
+        unhealthy
+            .filter(|id| topology.operation(id, HEAL_OPERATION).is_some() == can_heal)
             .collect()
     }
 
-    /// The ill that nothing has healed.
-    fn helpless<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
-        let mut helpless = self.ill(topology, false);
-        let failed = self.phase(HEAL).map(|phase| &phase.passed_over);
+    /// Returns the unhealthy instances that have no heal operation, or whose heal failed.
+    fn unhealed<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
+        let mut unhealed = self.unhealthy(topology, false);
+        let failed = self.phase(HEAL).map(|phase| &phase.ignored_failures);
         let failed = topology
             .instance_ids()
             .filter(|id| failed.is_some_and(|failed| failed.contains(*id)));
-        helpless.extend(failed);
-        helpless
+        unhealed.extend(failed);
+        unhealed
     }
 }

@@ -1,11 +1,12 @@
-//! Advances a graph (docs/reference/executions.md#tasks).
+//! The state machine that advances a task graph (docs/reference/executions.md#tasks).
 //!
-//! A cycle: [`Engine::advance`] says what has happened and what is to be begun; the caller records it in one transaction, and only then
-//! runs the operations that it names; their ends come back through [`Engine::succeeded`] and [`Engine::failed`]. An engine whose step could not
-//! be recorded is thrown away: whoever owns the execution loads another one from the record.
+//! [`Engine::advance`] returns a step with the state changes and the operations to start. The caller records the step
+//! in one transaction, and only then runs the operations. It reports their results with [`Engine::succeeded`] and
+//! [`Engine::failed`]. If a step cannot be recorded, the engine must be discarded, and the execution's owner loads a
+//! new one from the database.
 
-mod again;
 mod load;
+mod retry;
 mod step;
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
@@ -17,58 +18,58 @@ use crate::graph::{Graph, IdSource, Milestone, OperationTask, Task, TaskKind};
 use crate::report;
 use crate::topology::Topology;
 
-use step::found;
-pub use step::{Change, Failure, FailureKind, Found, InstanceState, Settings, Step, Verdict};
+use step::check_result;
+pub use step::{CheckResult, Failure, FailureKind, GraphOutcome, InstanceStateChange, Settings, Step, TaskStateChange};
 
-/// Tasks that one step changes at most: it is one transaction.
-const STEP_TASKS: usize = 2000;
+/// Maximum number of task changes in one step, which is one transaction.
+const MAX_CHANGES_PER_STEP: usize = 2000;
 
-/// What became of an operation, until it is recorded.
-enum Ended {
+/// An operation's result that has not been recorded yet.
+enum OperationResult {
     Succeeded(Value),
     Failed(Failure),
 }
 
-/// A task that is not gone.
+/// A task that the engine still tracks.
 struct Entry {
     task: Task,
-    /// What has to happen before it begins: the ends of its dependencies, and the beginning of its subgraph.
-    missing: usize,
-    /// A subgraph's tasks that are not gone.
+    /// The number of unmet preconditions: unfinished dependencies, plus one if the task's subgraph has not started.
+    blockers: usize,
+    /// For a subgraph, the number of its tasks that the engine still tracks.
     open: usize,
-    /// A subgraph's tasks that have begun and not ended.
+    /// For a subgraph, the number of its running tasks.
     running: usize,
-    /// Why a subgraph is going to fail, once nothing of it runs any more.
+    /// For a subgraph, the reason with which it will fail once none of its tasks is running.
     failure: Option<String>,
 }
 
-/// The state of a graph's run.
+/// The state of one run of a graph.
 pub struct Engine {
     settings: Settings,
     tasks: HashMap<OperationId, Entry>,
     dependents: HashMap<OperationId, Vec<OperationId>>,
     members: HashMap<OperationId, Vec<OperationId>>,
     ready: VecDeque<OperationId>,
-    /// Attempts that wait for their time.
+    /// Delayed retries, ordered by their due time.
     delayed: BTreeSet<(i64, OperationId)>,
-    /// Operations that were handed out.
+    /// Operations that have been dispatched.
     running: HashSet<OperationId>,
-    /// Operations that were under way when an earlier run ended.
+    /// Operations that were running when an earlier run ended.
     interrupted: HashSet<OperationId>,
-    ended: Vec<(OperationId, Ended)>,
+    results: Vec<(OperationId, OperationResult)>,
     errors: Vec<String>,
     first_failure_ms: Option<i64>,
-    /// Instances of which a failure was passed over.
-    passed_over: BTreeSet<String>,
-    /// What lifecycles are planned over that are run again.
+    /// The instances for which a failure was ignored.
+    ignored_failures: BTreeSet<String>,
+    /// The topology for planning lifecycle retries.
     topology: Topology,
-    /// Tasks that are to be recorded with the next step.
+    /// New tasks to record with the next step.
     added: Vec<Task>,
 }
 
 impl Engine {
-    /// An engine for a graph, new or loaded. What has succeeded is not done again. An operation that was under way is handed out
-    /// once more: whoever ran it is gone, and its claim with it.
+    /// Creates an engine for a new or stored graph. Tasks that have succeeded do not run again. An operation that was
+    /// running is dispatched again, because the owner that dispatched it has lost its claim.
     pub fn new(graph: Graph, settings: Settings) -> Self {
         let mut engine = Self {
             settings,
@@ -79,10 +80,10 @@ impl Engine {
             delayed: BTreeSet::new(),
             running: HashSet::new(),
             interrupted: HashSet::new(),
-            ended: Vec::new(),
+            results: Vec::new(),
             errors: Vec::new(),
             first_failure_ms: None,
-            passed_over: BTreeSet::new(),
+            ignored_failures: BTreeSet::new(),
             topology: Topology::default(),
             added: Vec::new(),
         };
@@ -90,9 +91,9 @@ impl Engine {
         engine
     }
 
-    fn insert(&mut self, task: Task, missing: usize) {
+    fn insert(&mut self, task: Task, blockers: usize) {
         let entry = Entry {
-            missing,
+            blockers,
             open: 0,
             running: 0,
             failure: None,
@@ -110,7 +111,7 @@ impl Engine {
         }
     }
 
-    /// The operation of a task that was handed out.
+    /// Returns the operation of a dispatched task.
     pub fn operation(&self, id: OperationId) -> Option<&OperationTask> {
         match &self.tasks.get(&id)?.task.kind {
             TaskKind::Operation(call) => Some(call),
@@ -118,36 +119,37 @@ impl Engine {
         }
     }
 
-    /// Whether an earlier run of this same attempt may have done something of it.
+    /// Returns whether an earlier run may have partly executed this same attempt.
     pub fn is_interrupted(&self, id: OperationId) -> bool {
         self.interrupted.contains(&id)
     }
 
-    /// When there is something to do by itself, in milliseconds since the epoch.
+    /// Returns when the next delayed task is due, in milliseconds since the Unix epoch.
     pub fn next_wake_ms(&self) -> Option<i64> {
         self.delayed.first().map(|(at, _)| *at)
     }
 
-    /// Instances of which a failure was passed over, in this run or before.
-    pub fn passed_over(&self) -> &BTreeSet<String> {
-        &self.passed_over
+    /// Returns the instances for which a failure was ignored, in this run or an earlier one.
+    pub fn ignored_failures(&self) -> &BTreeSet<String> {
+        &self.ignored_failures
     }
 
-    /// An operation has succeeded. Ends of operations that are not under way are ignored.
+    /// Reports that an operation has succeeded. Results of operations that are not running are ignored.
     pub fn succeeded(&mut self, id: OperationId, result: Value) {
         if self.running.remove(&id) {
-            self.ended.push((id, Ended::Succeeded(result)));
+            self.results.push((id, OperationResult::Succeeded(result)));
         }
     }
 
-    /// An operation has failed.
+    /// Reports that an operation has failed.
     pub fn failed(&mut self, id: OperationId, failure: Failure) {
         if self.running.remove(&id) {
-            self.ended.push((id, Ended::Failed(failure)));
+            self.results.push((id, OperationResult::Failed(failure)));
         }
     }
 
-    /// Goes on as far as it can without the end of another operation, or as far as one transaction should go.
+    /// Advances the graph until it needs another operation's result, or until the step reaches the size limit for one
+    /// transaction.
     pub fn advance(&mut self, now_ms: i64, ids: &mut dyn IdSource) -> Step {
         let mut step = Step {
             retries: std::mem::take(&mut self.added),
@@ -156,24 +158,24 @@ impl Engine {
         if !self.errors.is_empty() {
             self.first_failure_ms.get_or_insert(now_ms);
         }
-        for (id, ended) in std::mem::take(&mut self.ended) {
-            match ended {
-                Ended::Succeeded(result) => self.take_result(id, result, now_ms, ids, &mut step),
-                Ended::Failed(failure) => self.take_failure(id, &failure, now_ms, ids, &mut step),
+        for (id, finished) in std::mem::take(&mut self.results) {
+            match finished {
+                OperationResult::Succeeded(result) => self.handle_success(id, result, now_ms, ids, &mut step),
+                OperationResult::Failed(failure) => self.handle_failure(id, &failure, now_ms, ids, &mut step),
             }
         }
         while let Some((_, id)) = self.delayed.first().copied().filter(|(at, _)| *at <= now_ms) {
             self.delayed.pop_first();
             self.ready.push_back(id);
         }
-        while step.changes.len() < STEP_TASKS && !self.is_stopped(now_ms) {
+        while step.changes.len() < MAX_CHANGES_PER_STEP && !self.is_stopped(now_ms) {
             let Some(id) = self.ready.pop_front() else { break };
             self.begin(id, now_ms, ids, &mut step);
         }
         step
     }
 
-    /// What has come of the operations that were under way, when the run is about to end: nothing is begun any more.
+    /// Returns a last step with the results received so far, for a run that is about to end. No more tasks are started.
     pub fn stop(mut self, now_ms: i64, ids: &mut dyn IdSource) -> Step {
         self.ready.clear();
         self.delayed.clear();
@@ -182,21 +184,22 @@ impl Engine {
         self.advance(now_ms, ids)
     }
 
-    /// After a failure independent tasks are started for a while yet, then no more.
+    /// Returns whether the engine has stopped starting tasks. Independent tasks still start for `wait_after_fail`
+    /// seconds after the first failure.
     fn is_stopped(&self, now_ms: i64) -> bool {
         self.first_failure_ms
             .is_some_and(|at| (now_ms - at) as f64 / 1000.0 >= self.settings.wait_after_fail)
     }
 
-    /// Local tasks are done by being recorded; operations are claimed by it.
+    /// Starts a task. Recording the step completes a local task, and claims an operation.
     fn begin(&mut self, id: OperationId, now_ms: i64, ids: &mut dyn IdSource, step: &mut Step) {
         let Some(entry) = self.tasks.get_mut(&id) else { return };
-        let began = std::mem::replace(&mut entry.task.state, OperationState::Started) == OperationState::Started;
+        let was_started = std::mem::replace(&mut entry.task.state, OperationState::Started) == OperationState::Started;
         match &entry.task.kind {
             TaskKind::Operation(call) => {
-                step.notes.extend(report::started(call, &self.settings));
+                step.events.extend(report::started(call, &self.settings));
                 if self.settings.is_dry_run {
-                    step.notes.push(report::succeeded(call, &Value::Null, &self.settings));
+                    step.events.push(report::succeeded(call, &Value::Null, &self.settings));
                 } else {
                     step.change(id, OperationState::Started);
                     step.started.push(id);
@@ -207,7 +210,7 @@ impl Engine {
                 }
             }
             TaskKind::Subgraph(_) => {
-                if !began {
+                if !was_started {
                     step.change(id, OperationState::Started);
                     let parent = entry.task.parent;
                     self.count_running(parent, 1);
@@ -218,7 +221,7 @@ impl Engine {
                 if self.tasks.get(&id).is_some_and(|entry| entry.open == 0) {
                     self.end_subgraph(id, step);
                 }
-                return self.settle(Some(id), now_ms, ids, step);
+                return self.finish_failed_subgraph(Some(id), now_ms, ids, step);
             }
             TaskKind::Milestones {
                 instance,
@@ -228,13 +231,13 @@ impl Engine {
                 for milestone in milestones {
                     match milestone {
                         Milestone::Event(text) => {
-                            let note = report::node_event(instance, node, text, &self.settings);
-                            step.notes.push(note);
+                            let event = report::node_event(instance, node, text, &self.settings);
+                            step.events.push(event);
                         }
                         Milestone::State(_) if self.settings.is_dry_run => {}
                         Milestone::State(state) => {
                             self.topology.set_state(instance, state);
-                            step.instances.push(InstanceState {
+                            step.instances.push(InstanceStateChange {
                                 instance: instance.clone(),
                                 state: state.clone(),
                             });
@@ -253,12 +256,12 @@ impl Engine {
         }
     }
 
-    /// One thing less that the task waits for.
+    /// Marks one of a task's preconditions as met.
     fn release(&mut self, id: OperationId) {
         let Some(entry) = self.tasks.get_mut(&id) else { return };
-        entry.missing = entry.missing.saturating_sub(1);
+        entry.blockers = entry.blockers.saturating_sub(1);
         let parent = entry.task.parent;
-        if entry.missing == 0 && !self.is_failing(parent) {
+        if entry.blockers == 0 && !self.is_failing(parent) {
             self.make_ready(id);
         }
     }
@@ -268,7 +271,7 @@ impl Engine {
         entry.is_some_and(|entry| entry.failure.is_some() || self.is_failing(entry.task.parent))
     }
 
-    fn take_result(&mut self, id: OperationId, result: Value, now_ms: i64, ids: &mut dyn IdSource, step: &mut Step) {
+    fn handle_success(&mut self, id: OperationId, result: Value, now_ms: i64, ids: &mut dyn IdSource, step: &mut Step) {
         let Some((call, parent)) = self.running_operation(id) else {
             return;
         };
@@ -280,11 +283,11 @@ impl Engine {
                 error: Value::Null,
                 causes: Value::Array(Vec::new()),
             };
-            return self.take_failure(id, &failure, now_ms, ids, step);
+            return self.handle_failure(id, &failure, now_ms, ids, step);
         }
-        step.notes.push(report::succeeded(&call, &result, &self.settings));
-        step.found.extend(found(&call, true, &result, now_ms));
-        step.changes.push(Change {
+        step.events.push(report::succeeded(&call, &result, &self.settings));
+        step.check_results.extend(check_result(&call, true, &result, now_ms));
+        step.changes.push(TaskStateChange {
             task: id,
             state: OperationState::Succeeded,
             result: Some(result),
@@ -292,14 +295,14 @@ impl Engine {
         });
         self.count_running(parent, -1);
         self.remove(id, step);
-        self.settle(parent, now_ms, ids, step);
+        self.finish_failed_subgraph(parent, now_ms, ids, step);
     }
 
     fn running_operation(&self, id: OperationId) -> Option<(OperationTask, Option<OperationId>)> {
         Some((self.operation(id)?.clone(), self.tasks.get(&id)?.task.parent))
     }
 
-    fn take_failure(
+    fn handle_failure(
         &mut self,
         id: OperationId,
         failure: &Failure,
@@ -317,9 +320,9 @@ impl Engine {
         } else {
             OperationState::Failed
         };
-        step.notes
+        step.events
             .push(report::failed(call, failure, next.is_some(), &self.settings));
-        step.changes.push(Change {
+        step.changes.push(TaskStateChange {
             task: id,
             state,
             result: None,
@@ -332,45 +335,46 @@ impl Engine {
                 self.replace(id, next);
             }
             None => {
-                let said = Value::String(failure.text.clone());
-                step.found.extend(found(call, false, &said, now_ms));
-                self.fail(id, report::why(call, failure), now_ms, step);
+                let message = Value::String(failure.text.clone());
+                step.check_results.extend(check_result(call, false, &message, now_ms));
+                self.fail(id, report::failure_text(call, failure), now_ms, step);
             }
         }
-        self.settle(task.parent, now_ms, ids, step);
+        self.finish_failed_subgraph(task.parent, now_ms, ids, step);
     }
 
-    /// A failure that is final.
-    fn fail(&mut self, id: OperationId, why: String, now_ms: i64, step: &mut Step) {
+    /// Handles a failure that will not be retried.
+    fn fail(&mut self, id: OperationId, reason: String, now_ms: i64, step: &mut Step) {
         let Some(entry) = self.tasks.get_mut(&id) else { return };
         entry.task.state = OperationState::Failed;
-        if entry.task.on_failure.is_passed_over() {
-            step.notes.extend(report::passed_over(&entry.task));
-            self.passed_over.extend(instance(&entry.task));
+        if entry.task.on_failure.is_ignored() {
+            step.events.extend(report::failure_ignored(&entry.task));
+            self.ignored_failures.extend(instance(&entry.task));
             self.abandon(id);
             return self.remove(id, step);
         }
         let Some(parent) = entry.task.parent else {
-            self.errors.push(why);
+            self.errors.push(reason);
             self.first_failure_ms.get_or_insert(now_ms);
             return;
         };
         if let Some(subgraph) = self.tasks.get_mut(&parent) {
-            subgraph.failure.get_or_insert(why);
+            subgraph.failure.get_or_insert(reason);
         }
-        // What belongs to it and has not begun never does.
+        // Tasks of the failed subgraph that have not started never will.
         for member in self.members.get(&parent).into_iter().flatten() {
             let due = self.operation(*member).map(|call| call.execute_after_ms);
             let is_delayed = due.is_some_and(|at| self.delayed.remove(&(at, *member)));
-            // Of thousands of subgraphs that fail, few have anything ready.
-            let may_be_ready = |entry: &Entry| entry.missing == 0 && entry.task.state != OperationState::Failed;
+            // Thousands of subgraphs may fail, and few of them have a ready task. This check avoids scanning the ready
+            // queue for the others.
+            let may_be_ready = |entry: &Entry| entry.blockers == 0 && entry.task.state != OperationState::Failed;
             if !is_delayed && !self.running.contains(member) && self.tasks.get(member).is_some_and(may_be_ready) {
                 self.ready.retain(|ready| ready != member);
             }
         }
     }
 
-    /// What is left of a subgraph that is passed over will never run; what waits for it from outside goes on.
+    /// Drops the remaining tasks of a subgraph whose failure is ignored, and releases the tasks that wait for them.
     fn abandon(&mut self, subgraph: OperationId) {
         for member in self.members.remove(&subgraph).unwrap_or_default() {
             self.abandon(member);
@@ -382,35 +386,41 @@ impl Engine {
         }
     }
 
-    /// A subgraph of which a task has failed ends when nothing of it runs any more.
-    fn settle(&mut self, subgraph: Option<OperationId>, now_ms: i64, ids: &mut dyn IdSource, step: &mut Step) {
+    /// Fails or retries a subgraph that has a failed task, once none of its tasks is running.
+    fn finish_failed_subgraph(
+        &mut self,
+        subgraph: Option<OperationId>,
+        now_ms: i64,
+        ids: &mut dyn IdSource,
+        step: &mut Step,
+    ) {
         let Some(id) = subgraph else { return };
         let Some(entry) = self.tasks.get(&id) else { return };
-        let is_over = entry.running == 0 && entry.task.state == OperationState::Started;
-        let (Some(why), true, parent) = (entry.failure.clone(), is_over, entry.task.parent) else {
+        let is_idle = entry.running == 0 && entry.task.state == OperationState::Started;
+        let (Some(reason), true, parent) = (entry.failure.clone(), is_idle, entry.task.parent) else {
             return;
         };
-        let next = self.next_run(id, ids);
+        let next = self.plan_lifecycle_retry(id, ids);
         let state = if next.is_some() {
             OperationState::Rescheduled
         } else {
             OperationState::Failed
         };
-        step.changes.push(Change {
+        step.changes.push(TaskStateChange {
             task: id,
             state,
             result: None,
-            error: Some(serde_json::json!({"message": why})),
+            error: Some(serde_json::json!({"message": reason})),
         });
         self.count_running(parent, -1);
         match next {
             Some(next) => {
                 step.retries.extend(next.iter().cloned());
-                self.run_again(id, next);
+                self.replace_subgraph(id, next);
             }
             None => {
-                self.fail(id, why, now_ms, step);
-                self.settle(parent, now_ms, ids, step);
+                self.fail(id, reason, now_ms, step);
+                self.finish_failed_subgraph(parent, now_ms, ids, step);
             }
         }
     }
@@ -422,7 +432,7 @@ impl Engine {
         self.remove(id, step);
     }
 
-    /// A task is gone: what waited for it may be ready, and its subgraph may have ended.
+    /// Removes a finished task. This may make its dependents ready and finish its subgraph.
     fn remove(&mut self, id: OperationId, step: &mut Step) {
         let Some(removed) = self.tasks.remove(&id) else { return };
         for dependent in self.dependents.remove(&id).unwrap_or_default() {
@@ -438,9 +448,9 @@ impl Engine {
         }
     }
 
-    /// The end, once nothing is under way and nothing more can be.
-    pub fn verdict(&self, now_ms: i64) -> Option<Verdict> {
-        if !self.running.is_empty() || !self.ended.is_empty() {
+    /// Returns the graph's outcome once no task is running and no more can start.
+    pub fn outcome(&self, now_ms: i64) -> Option<GraphOutcome> {
+        if !self.running.is_empty() || !self.results.is_empty() {
             return None;
         }
         let waiting = !self.ready.is_empty() || !self.delayed.is_empty();
@@ -448,9 +458,9 @@ impl Engine {
             return None;
         }
         match self.errors.as_slice() {
-            [] if self.tasks.is_empty() => Some(Verdict::Succeeded),
-            [] => Some(Verdict::Failed("some tasks are unreachable".into())),
-            errors => Some(Verdict::Failed(report::all_failures(errors))),
+            [] if self.tasks.is_empty() => Some(GraphOutcome::Succeeded),
+            [] => Some(GraphOutcome::Failed("some tasks are unreachable".into())),
+            errors => Some(GraphOutcome::Failed(report::all_failures(errors))),
         }
     }
 }
@@ -463,7 +473,7 @@ fn instance(task: &Task) -> Option<String> {
     }
 }
 
-/// As Python sees it.
+/// Returns whether Python would treat the value as false.
 pub(crate) fn is_falsy(value: &Value) -> bool {
     match value {
         Value::Null => true,

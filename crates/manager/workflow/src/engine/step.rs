@@ -1,108 +1,100 @@
-//! What an engine is told, and what it says.
+//! The engine's input and output types.
 
 use conclave_types::{OperationId, OperationState};
 use serde_json::Value;
 
-use crate::graph::{Finding, OperationTask, Task};
-use crate::report::Note;
+use crate::graph::{CheckResultLocation, OperationTask, Task};
+use crate::report::TaskEvent;
 
-/// Defaults for operations that say nothing else, and how the whole is run.
+/// Default retry settings for operations, and options for the entire run.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Settings {
-    /// Attempts after the first; -1 is without end.
+    /// Maximum number of retries; -1 means unlimited.
     pub max_retries: i64,
     /// Seconds between attempts.
     pub retry_interval: f64,
-    /// How often the lifecycle of an instance is run again after it has failed; -1 is without end.
+    /// Maximum number of retries of an instance's failed lifecycle; -1 means unlimited.
     pub lifecycle_retries: i64,
-    /// Seconds that independent tasks go on after the first failure.
+    /// Seconds for which independent tasks continue after the first failure.
     pub wait_after_fail: f64,
-    /// Whether operations are only named, and nothing is changed.
+    /// Whether operations are only reported, without running them or changing anything.
     pub is_dry_run: bool,
 }
 
-/// Whether a failed operation may be tried again.
+/// Whether a failed operation may be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FailureKind {
-    /// While attempts are left.
+    /// The operation is retried while attempts remain.
     Recoverable,
-    /// Never.
+    /// The operation is never retried.
     NonRecoverable,
-    /// The operation asks for another attempt.
+    /// The operation requested a retry.
     Retry,
 }
 
-/// How an operation failed.
+/// The failure of an operation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Failure {
-    /// Whether another attempt makes sense.
     pub kind: FailureKind,
-    /// Seconds until the next attempt, if the operation says so.
+    /// Seconds until the next attempt, if the operation specified a delay.
     pub retry_after: Option<f64>,
     /// `<Type>: <message>`.
     pub text: String,
-    /// As recorded.
+    /// The error as it is stored.
     pub error: Value,
-    /// For the event.
+    /// The error causes for the event.
     pub causes: Value,
 }
 
-/// A task's new state, with what it gave or what went wrong.
+/// A task's new state, with its result or error.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Change {
-    /// Which task.
+pub struct TaskStateChange {
     pub task: OperationId,
-    /// Its new state.
     pub state: OperationState,
-    /// What it gave.
     pub result: Option<Value>,
-    /// What went wrong.
     pub error: Option<Value>,
 }
 
 /// A node instance's new state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InstanceState {
-    /// Which instance.
+pub struct InstanceStateChange {
     pub instance: String,
-    /// Its new state.
     pub state: String,
 }
 
 /// The result of a check.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Found {
-    /// Where it is kept.
-    pub place: Finding,
-    /// `ok`, `timestamp`, `task` and `result`.
+pub struct CheckResult {
+    /// The location where the result is stored.
+    pub location: CheckResultLocation,
+    /// An object with the keys `ok`, `timestamp`, `task` and `result`.
     pub value: Value,
 }
 
-/// What is to be recorded as one.
+/// Changes that must be recorded in one transaction.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Step {
     /// New states of tasks, in order.
-    pub changes: Vec<Change>,
-    /// New tasks: further attempts, and lifecycles that are run again.
+    pub changes: Vec<TaskStateChange>,
+    /// New tasks for operation retries and lifecycle retries.
     pub retries: Vec<Task>,
     /// New states of instances, in order.
-    pub instances: Vec<InstanceState>,
-    /// Results of checks.
-    pub found: Vec<Found>,
+    pub instances: Vec<InstanceStateChange>,
+    pub check_results: Vec<CheckResult>,
     /// Events, in order.
-    pub notes: Vec<Note>,
-    /// Operations to be run once this is recorded.
+    pub events: Vec<TaskEvent>,
+    /// Operations to run once this step is recorded.
     pub started: Vec<OperationId>,
 }
 
 impl Step {
-    /// Whether there is nothing to record.
+    /// Returns whether there is nothing to record.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
 
     pub(super) fn change(&mut self, task: OperationId, state: OperationState) {
-        self.changes.push(Change {
+        self.changes.push(TaskStateChange {
             task,
             state,
             result: None,
@@ -111,22 +103,22 @@ impl Step {
     }
 }
 
-/// How a graph ended.
+/// The outcome of a graph or a workflow.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
-    /// Everything was done.
+pub enum GraphOutcome {
+    /// All tasks completed.
     Succeeded,
-    /// Something failed; the text names it.
+    /// The graph failed with this message.
     Failed(String),
 }
 
-/// What a check has found, as the original keeps it.
-pub(super) fn found(call: &OperationTask, ok: bool, result: &Value, now_ms: i64) -> Option<Found> {
-    let place = call.finding.clone()?;
-    // Any time that a clock shows can be written.
+/// Returns a check's result in Cloudify's format, or `None` if the operation is not a check.
+pub(super) fn check_result(call: &OperationTask, ok: bool, result: &Value, now_ms: i64) -> Option<CheckResult> {
+    let location = call.check_result.clone()?;
+    // The conversion succeeds for any real clock value.
     let timestamp = jiff::Timestamp::from_millisecond(now_ms)
         .unwrap_or_default()
         .to_string();
     let value = serde_json::json!({"ok": ok, "timestamp": timestamp, "task": call.function, "result": result});
-    Some(Found { place, value })
+    Some(CheckResult { location, value })
 }

@@ -1,12 +1,12 @@
-//! What is done for a host's agent, after the host has started and before it stops.
+//! The steps for a host's agent, which run after the host starts and before it stops.
 
-use super::{Element, Steps, task};
+use super::{Stage, StepBuilder, task};
 
 pub(crate) const AGENT: &str = "cloudify.interfaces.cloudify_agent";
 const MONITORING_AGENT: &str = "cloudify.interfaces.monitoring_agent";
 
-impl Steps<'_> {
-    fn agent(self, name: &str, before: &str, after: Option<&str>) -> Vec<Element> {
+impl StepBuilder<'_> {
+    fn agent(self, name: &str, before: &str, after: Option<&str>) -> Vec<Stage> {
         self.operation(
             AGENT,
             name,
@@ -15,7 +15,7 @@ impl Steps<'_> {
         )
     }
 
-    pub(crate) fn monitoring_agent(self, names: [&str; 2]) -> Vec<Element> {
+    pub(crate) fn monitoring_agent(self, names: [&str; 2]) -> Vec<Stage> {
         let calls = names.iter().filter_map(|name| {
             self.topology
                 .operation(self.instance, &format!("{MONITORING_AGENT}.{name}"))
@@ -24,33 +24,33 @@ impl Steps<'_> {
     }
 }
 
-pub(super) fn after_start(steps: Steps<'_>) -> Vec<Element> {
+pub(super) fn after_start(steps: StepBuilder<'_>) -> Vec<Stage> {
     let Some(method) = steps.topology.install_method(steps.instance) else {
         return Vec::new();
     };
-    let mut elements = Vec::new();
+    let mut stages = Vec::new();
     if method != "none" {
-        elements.extend(steps.agent("create", "Creating agent", Some("Agent created")));
+        stages.extend(steps.agent("create", "Creating agent", Some("Agent created")));
     }
     if ["plugin", "init_script"].contains(&method) {
-        elements.extend(steps.agent("start", "Waiting for agent to start", Some("Agent started")));
+        stages.extend(steps.agent("start", "Waiting for agent to start", Some("Agent started")));
     }
-    elements.extend(steps.monitoring_agent(["install", "start"]));
-    elements
+    stages.extend(steps.monitoring_agent(["install", "start"]));
+    stages
 }
 
-pub(super) fn before_stop(steps: Steps<'_>) -> Vec<Element> {
+pub(super) fn before_stop(steps: StepBuilder<'_>) -> Vec<Stage> {
     let Some(method) = steps.topology.install_method(steps.instance) else {
         return Vec::new();
     };
-    let mut elements = steps.monitoring_agent(["stop", "uninstall"]);
+    let mut stages = steps.monitoring_agent(["stop", "uninstall"]);
     if method != "none" {
-        elements.extend(steps.agent(
+        stages.extend(steps.agent(
             if method == "remote" { "stop" } else { "stop_amqp" },
             "Stopping agent",
             None,
         ));
-        elements.extend(steps.agent("delete", "Deleting agent", Some("Agent deleted")));
+        stages.extend(steps.agent("delete", "Deleting agent", Some("Agent deleted")));
     }
-    elements
+    stages
 }

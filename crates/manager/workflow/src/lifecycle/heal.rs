@@ -1,30 +1,30 @@
-//! Healing one instance by its own operations.
+//! Heals one instance with its heal operations.
 
-use super::{LIFECYCLE, Part, Steps};
-use crate::graph::{Finding, TaskKind};
+use super::{LIFECYCLE, StepBuilder, SubgraphPlan};
+use crate::graph::{CheckResultLocation, TaskKind};
 
-pub(crate) fn heal(steps: Steps<'_>) -> Part {
+pub(crate) fn heal(steps: StepBuilder<'_>) -> SubgraphPlan {
     let run = |name: &str| steps.operation(LIFECYCLE, name, Vec::new(), Vec::new());
     let mut healing = run("heal");
     for task in healing.iter_mut().flatten() {
         if let TaskKind::Operation(call) = task {
-            // Who was healed is well until somebody asks again.
-            call.finding = Some(Finding {
+            // A healed instance counts as healthy until the next status check.
+            call.check_result = Some(CheckResultLocation {
                 instance: steps.instance.to_owned(),
                 path: vec!["status".to_owned()],
             });
         }
     }
-    let elements = [
+    let stages = [
         vec![vec![steps.event("Healing node instance")]],
         run("preheal"),
         healing,
         run("postheal"),
         vec![vec![steps.event("Node instance healed")]],
     ];
-    Part {
+    SubgraphPlan {
         name: format!("heal_{}", steps.instance),
         lifecycle: None,
-        elements: elements.concat(),
+        stages: stages.concat(),
     }
 }

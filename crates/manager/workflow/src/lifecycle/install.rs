@@ -1,17 +1,17 @@
-//! Installing one instance. Where an earlier install stopped, it goes on.
+//! Installs one instance, continuing from the state in which an earlier install stopped.
 
-use super::{Element, LIFECYCLE, MONITORING, Part, Steps, VALIDATION, task};
+use super::{LIFECYCLE, MONITORING, Stage, StepBuilder, SubgraphPlan, VALIDATION, task};
 use crate::graph::Lifecycle;
 
-pub(crate) fn install(steps: Steps<'_>) -> Part {
-    Part {
+pub(crate) fn install(steps: StepBuilder<'_>) -> SubgraphPlan {
+    SubgraphPlan {
         name: format!("install_{}", steps.instance),
         lifecycle: Some(Lifecycle::Install),
-        elements: elements(steps),
+        stages: stages(steps),
     }
 }
 
-pub(super) fn elements(steps: Steps<'_>) -> Vec<Element> {
+pub(super) fn stages(steps: StepBuilder<'_>) -> Vec<Stage> {
     let done = vec![vec![
         steps.state("started"),
         steps.event("Node instance started (nothing to do)"),
@@ -55,7 +55,7 @@ pub(super) fn elements(steps: Steps<'_>) -> Vec<Element> {
     );
     let before = vec![steps.state("starting"), steps.event("Starting node instance")];
     let start = steps.operation(LIFECYCLE, "start", before, Vec::new());
-    let host = [host_started(steps), super::agent::after_start(steps)].concat();
+    let host = [wait_for_host(steps), super::agent::after_start(steps)].concat();
     let before = vec![steps.event("Poststarting node instance")];
     let after = vec![steps.event("Node instance poststarted")];
     let poststart = steps.operation(LIFECYCLE, "poststart", before, after);
@@ -78,26 +78,26 @@ pub(super) fn elements(steps: Steps<'_>) -> Vec<Element> {
     if all.iter().all(|step| step.is_empty()) {
         return done;
     }
-    let elements = [
+    let stages = [
         vec![vec![steps.state("initializing")]],
-        steps.or_say(validation, "Validating node instance before creation: nothing to do"),
-        steps.or_say(precreate, "Precreating node instance: nothing to do"),
-        steps.or_say(create, "Creating node instance: nothing to do"),
+        steps.or_event(validation, "Validating node instance before creation: nothing to do"),
+        steps.or_event(precreate, "Precreating node instance: nothing to do"),
+        steps.or_event(create, "Creating node instance: nothing to do"),
         preconfigure,
-        steps.or_say(configure, "Configuring node instance: nothing to do"),
+        steps.or_event(configure, "Configuring node instance: nothing to do"),
         postconfigure,
-        steps.or_say(start, "Starting node instance: nothing to do"),
+        steps.or_event(start, "Starting node instance: nothing to do"),
         host,
-        steps.or_say(poststart, "Poststarting node instance: nothing to do"),
+        steps.or_event(poststart, "Poststarting node instance: nothing to do"),
         monitoring,
         establish,
         vec![vec![steps.state("started"), steps.event("Node instance started")]],
     ];
-    elements.concat()
+    stages.concat()
 }
 
-/// A host has started when it says so.
-fn host_started(steps: Steps<'_>) -> Vec<Element> {
+/// Returns the stage that polls a host's `get_state` operation until it reports that the host has started.
+fn wait_for_host(steps: StepBuilder<'_>) -> Vec<Stage> {
     let host = steps.topology.is_host(steps.instance);
     let state = host.then(|| {
         steps

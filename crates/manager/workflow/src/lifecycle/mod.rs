@@ -1,9 +1,10 @@
-//! What is done for one node instance, and how instances wait for each other (docs/reference/executions.md#the-lifecycle).
+//! Builds the lifecycle tasks of node instances and the dependencies between instances
+//! (docs/reference/executions.md#the-lifecycle).
 
-mod again;
 mod agent;
 mod heal;
 mod install;
+mod retry;
 mod rollback;
 mod uninstall;
 mod update;
@@ -14,14 +15,14 @@ use conclave_types::OperationId;
 
 use crate::builtin::PlanError;
 use crate::graph::{Graph, IdSource, Lifecycle, Milestone, OnFailure, OperationTask, Sequence, SubgraphTask, TaskKind};
-use crate::order::Order;
+use crate::order::InstanceOrder;
 use crate::topology::Topology;
 
-pub(crate) use again::{again, clean_up, half_done};
 pub(crate) use agent::AGENT;
 pub(crate) use heal::heal;
 pub(crate) use install::install;
-pub(crate) use rollback::{HALF_WAY, rollback};
+pub(crate) use retry::{incomplete_operation, plan_resume_cleanup, retry_lifecycle};
+pub(crate) use rollback::{INCOMPLETE_STATES, rollback};
 pub(crate) use uninstall::uninstall;
 pub(crate) use update::update;
 
@@ -30,18 +31,18 @@ const VALIDATION: &str = "cloudify.interfaces.validation";
 const MONITORING: &str = "cloudify.interfaces.monitoring";
 const RELATIONSHIP: &str = "cloudify.interfaces.relationship_lifecycle";
 
-/// Tasks that run side by side.
-type Element = Vec<TaskKind>;
+/// Tasks that run concurrently.
+type Stage = Vec<TaskKind>;
 
-/// Names what is done for an instance, in the original's words.
+/// Builder for the tasks of one instance. Its events use Cloudify's wording.
 #[derive(Clone, Copy)]
-pub(crate) struct Steps<'t> {
+pub(crate) struct StepBuilder<'t> {
     topology: &'t Topology,
     instance: &'t str,
     state: &'t str,
 }
 
-impl<'t> Steps<'t> {
+impl<'t> StepBuilder<'t> {
     pub(crate) fn new(topology: &'t Topology, instance: &'t str) -> Self {
         let state = topology.state_of(instance);
         Self {
@@ -51,7 +52,7 @@ impl<'t> Steps<'t> {
         }
     }
 
-    /// The same once the instance is gone.
+    /// Returns a builder that treats the instance as deleted.
     fn after_deletion(self) -> Self {
         Self {
             state: "deleted",
@@ -79,18 +80,19 @@ impl<'t> Steps<'t> {
         }
     }
 
-    /// An operation between what is said before and after it; nothing at all when the operation does nothing.
-    fn operation(self, interface: &str, name: &str, before: Element, after: Element) -> Vec<Element> {
+    /// Returns the stages for an operation with the tasks before and after it, or no stages if the operation has no
+    /// implementation.
+    fn operation(self, interface: &str, name: &str, before: Stage, after: Stage) -> Vec<Stage> {
         match self.topology.operation(self.instance, &format!("{interface}.{name}")) {
             Some(call) => vec![before, vec![task(call)], after],
             None => Vec::new(),
         }
     }
 
-    /// Relationship operations: groups of consecutive relationships to one node, one group after the other.
-    fn relationships(self, operation: &str, before: &str, after: &str) -> Vec<Element> {
+    /// Returns the stages for a relationship operation. Consecutive relationships to the same node form one stage.
+    fn relationships(self, operation: &str, before: &str, after: &str) -> Vec<Stage> {
         let name = format!("{RELATIONSHIP}.{operation}");
-        let mut groups: Vec<(&str, Element)> = Vec::new();
+        let mut groups: Vec<(&str, Stage)> = Vec::new();
         for related in self.topology.relationships(self.instance) {
             let calls = self.topology.relationship_operations(self.instance, &related, &name);
             let calls = calls.into_iter().map(task);
@@ -106,16 +108,16 @@ impl<'t> Steps<'t> {
         if operation == "unlink" {
             groups.reverse();
         }
-        let mut elements = vec![vec![self.event(before)]];
-        elements.extend(groups.into_iter().map(|(_, calls)| calls));
-        elements.push(vec![self.event(after)]);
-        elements
+        let mut stages = vec![vec![self.event(before)]];
+        stages.extend(groups.into_iter().map(|(_, calls)| calls));
+        stages.push(vec![self.event(after)]);
+        stages
     }
 
-    /// What is said in place of a step that does nothing.
-    fn or_say(self, step: Vec<Element>, nothing: &str) -> Vec<Element> {
+    /// Returns `step`, or a single event with the text `fallback` if `step` is empty.
+    fn or_event(self, step: Vec<Stage>, fallback: &str) -> Vec<Stage> {
         if step.is_empty() {
-            vec![vec![self.event(nothing)]]
+            vec![vec![self.event(fallback)]]
         } else {
             step
         }
@@ -126,32 +128,33 @@ fn task(call: OperationTask) -> TaskKind {
     TaskKind::Operation(Box::new(call))
 }
 
-/// What becomes of the chosen instances. It decides how they wait for each other, and what others do about their relationships to them.
+/// The action on the selected instances. It determines their order, and what other instances do with their
+/// relationships to them.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Change {
-    /// They come: after all that they have relationships to. Others establish theirs.
-    Come,
-    /// They go: after all that have relationships to them. Others unlink theirs first.
-    Go,
-    /// They stay: after all that they have relationships to.
-    Stay,
+pub(crate) enum InstanceAction {
+    /// The instances are installed after the targets of their relationships. Other instances then establish their
+    /// relationships to them.
+    Install,
+    /// The instances are removed after the sources of relationships to them. Other instances unlink from them first.
+    Remove,
+    /// The instances are kept, and are processed after the targets of their relationships.
+    Keep,
 }
 
-/// The tasks of an element, and the lifecycle operation that it is, if it is one.
-type Added = (Option<String>, Vec<OperationId>);
+/// The name of a stage's lifecycle operation, if it has one, and the stage's task IDs.
+type AddedStage = (Option<String>, Vec<OperationId>);
 
-/// What is done for an instance.
-pub(crate) struct Part {
-    /// Its subgraph's name.
+/// The planned subgraph of one instance.
+pub(crate) struct SubgraphPlan {
     name: String,
-    /// The lifecycle that it is, if it is a whole one.
+    /// Set if the subgraph is a complete lifecycle.
     lifecycle: Option<Lifecycle>,
-    /// One after the other.
-    elements: Vec<Element>,
+    /// The stages, in execution order.
+    stages: Vec<Stage>,
 }
 
-impl Part {
-    /// Adds it to a graph, and answers the tasks of each element.
+impl SubgraphPlan {
+    /// Adds the subgraph to a graph. Returns its ID and the tasks of each stage.
     fn add(
         self,
         instance: &str,
@@ -159,7 +162,7 @@ impl Part {
         on_failure: OnFailure,
         graph: &mut Graph,
         ids: &mut dyn IdSource,
-    ) -> (OperationId, Vec<Added>) {
+    ) -> (OperationId, Vec<AddedStage>) {
         let task = SubgraphTask {
             name: self.name,
             instance: instance.to_owned(),
@@ -168,91 +171,108 @@ impl Part {
         };
         let subgraph = graph.subgraph(ids, task, after);
         let mut sequence = Sequence::new(graph, ids, subgraph, on_failure);
-        let added = joined(self.elements)
+        let added = with_merged_milestones(self.stages)
             .into_iter()
-            .map(|element| (lifecycle_operation(&element), sequence.add(element)));
+            .map(|stage| (lifecycle_operation(&stage), sequence.add(stage)));
         (subgraph, added.collect())
     }
 }
 
-/// The same with one task for all milestones between two operations.
-fn joined(elements: Vec<Element>) -> Vec<Element> {
-    let mut joined: Vec<Element> = Vec::with_capacity(elements.len());
-    for element in elements {
-        let mut side_by_side = Vec::new();
-        for task in element {
-            match (joined.last_mut().map(Vec::as_mut_slice), task) {
+/// Merges all milestones between two operations into one task.
+fn with_merged_milestones(stages: Vec<Stage>) -> Vec<Stage> {
+    let mut with_merged_milestones: Vec<Stage> = Vec::with_capacity(stages.len());
+    for stage in stages {
+        let mut concurrent = Vec::new();
+        for task in stage {
+            match (with_merged_milestones.last_mut().map(Vec::as_mut_slice), task) {
                 (Some([TaskKind::Milestones { milestones, .. }]), TaskKind::Milestones { milestones: more, .. }) => {
                     milestones.extend(more);
                 }
-                (_, task @ TaskKind::Milestones { .. }) => joined.push(vec![task]),
-                (_, task) => side_by_side.push(task),
+                (_, task @ TaskKind::Milestones { .. }) => with_merged_milestones.push(vec![task]),
+                (_, task) => concurrent.push(task),
             }
         }
-        if !side_by_side.is_empty() {
-            joined.push(side_by_side);
+        if !concurrent.is_empty() {
+            with_merged_milestones.push(concurrent);
         }
     }
-    joined
+    with_merged_milestones
 }
 
-/// A subgraph for each chosen instance.
-pub(crate) fn each(
+/// Builds a graph with a subgraph for each selected instance.
+pub(crate) fn build_lifecycle_graph(
     topology: &Topology,
-    chosen: &[&str],
-    change: Change,
+    selected: &[&str],
+    action: InstanceAction,
     on_failure: OnFailure,
     ids: &mut dyn IdSource,
-    part: impl Fn(Steps<'_>) -> Part,
+    plan_subgraph: impl Fn(StepBuilder<'_>) -> SubgraphPlan,
 ) -> Result<Graph, PlanError> {
     let mut graph = Graph::default();
-    let mut built = Built::default();
-    let order = if change == Change::Go {
-        Order::SourcesFirst
+    let mut built = BuiltTasks::default();
+    let order = if action == InstanceAction::Remove {
+        InstanceOrder::SourcesFirst
     } else {
-        Order::TargetsFirst
+        InstanceOrder::TargetsFirst
     };
-    let others = if change == Change::Stay {
+    let unselected_sources = if action == InstanceAction::Keep {
         Vec::new()
     } else {
-        others(topology, chosen)
+        unselected_sources(topology, selected)
     };
-    if change == Change::Go {
-        built.links = links(topology, &others, "unlink", OnFailure::Ignore, &mut graph, ids, &built);
+    if action == InstanceAction::Remove {
+        built.links = links(
+            topology,
+            &unselected_sources,
+            "unlink",
+            OnFailure::Ignore,
+            &mut graph,
+            ids,
+            &built,
+        );
     }
-    for (id, awaited) in order.arrange(topology, chosen)? {
-        let after = match change {
-            Change::Come | Change::Stay => built.ends_of_targets(topology, id),
-            Change::Go => built.ends_of_sources(id, &awaited),
+    for (id, awaited) in order.sort(topology, selected)? {
+        let after = match action {
+            InstanceAction::Install | InstanceAction::Keep => built.target_dependencies(topology, id),
+            InstanceAction::Remove => built.source_dependencies(id, &awaited),
         };
-        let (subgraph, elements) = part(Steps::new(topology, id)).add(id, after, on_failure, &mut graph, ids);
+        let (subgraph, stages) =
+            plan_subgraph(StepBuilder::new(topology, id)).add(id, after, on_failure, &mut graph, ids);
         built.subgraphs.insert(id.to_owned(), subgraph);
         let mut before = None;
-        for (next, added) in elements {
+        for (next, added) in stages {
             if let Some(operation) = std::mem::replace(&mut before, next) {
                 built.after_operation.insert((id.to_owned(), operation), added);
             }
         }
     }
-    if change == Change::Come {
-        links(topology, &others, "establish", on_failure, &mut graph, ids, &built);
+    if action == InstanceAction::Install {
+        links(
+            topology,
+            &unselected_sources,
+            "establish",
+            on_failure,
+            &mut graph,
+            ids,
+            &built,
+        );
     }
     Ok(graph)
 }
 
-/// What there is already, for whoever has to wait for it.
+/// The tasks built so far, which later subgraphs can depend on.
 #[derive(Default)]
-struct Built {
+struct BuiltTasks {
     subgraphs: HashMap<String, OperationId>,
-    /// What follows a lifecycle operation of an instance.
+    /// The tasks that follow a lifecycle operation, by instance and operation.
     after_operation: HashMap<(String, String), Vec<OperationId>>,
-    /// What instances that stay do about their relationships to one that goes.
+    /// For each removed instance, the subgraphs in which kept instances unlink from it.
     links: HashMap<String, Vec<OperationId>>,
 }
 
-impl Built {
-    /// Targets that are not chosen are not built, and not waited for.
-    fn ends_of_targets(&self, topology: &Topology, id: &str) -> Vec<OperationId> {
+impl BuiltTasks {
+    /// Returns the tasks of an instance's targets that it must wait for. Targets that are not selected have no tasks.
+    fn target_dependencies(&self, topology: &Topology, id: &str) -> Vec<OperationId> {
         let mut after = Vec::new();
         for related in topology.relationships(id) {
             let key = |operation: &str| (related.target.to_owned(), operation.to_owned());
@@ -269,38 +289,43 @@ impl Built {
         after
     }
 
-    fn ends_of_sources(&self, id: &str, sources: &[&str]) -> Vec<OperationId> {
+    fn source_dependencies(&self, id: &str, sources: &[&str]) -> Vec<OperationId> {
         let subgraphs = sources.iter().filter_map(|source| self.subgraphs.get(*source));
         let links = self.links.get(id).into_iter().flatten();
         subgraphs.chain(links).copied().collect()
     }
 }
 
-fn lifecycle_operation(element: &Element) -> Option<String> {
-    let [TaskKind::Operation(call)] = element.as_slice() else {
+fn lifecycle_operation(stage: &Stage) -> Option<String> {
+    let [TaskKind::Operation(call)] = stage.as_slice() else {
         return None;
     };
     let name = call.operation.strip_prefix(LIFECYCLE)?.strip_prefix('.')?;
     Some(name.to_owned())
 }
 
-/// Instances that are not chosen, with the chosen ones that they have relationships to.
-fn others<'t>(topology: &'t Topology, chosen: &[&str]) -> Vec<(&'t str, Vec<&'t str>)> {
-    let chosen: std::collections::HashSet<&str> = chosen.iter().copied().collect();
-    if chosen.len() == topology.instance_ids().count() {
+/// Returns the unselected instances that have relationships to selected ones, each with those targets.
+fn unselected_sources<'t>(topology: &'t Topology, selected: &[&str]) -> Vec<(&'t str, Vec<&'t str>)> {
+    let selected: std::collections::HashSet<&str> = selected.iter().copied().collect();
+    if selected.len() == topology.instance_ids().count() {
         return Vec::new();
     }
-    let rest = topology.instance_ids().filter(|id| !chosen.contains(id));
+    let rest = topology.instance_ids().filter(|id| !selected.contains(id));
     rest.filter_map(|id| {
         let targets = topology.relationships(id).into_iter().map(|related| related.target);
-        let targets: Vec<&str> = targets.filter(|target| chosen.contains(target)).collect();
+        let targets: Vec<&str> = targets.filter(|target| selected.contains(target)).collect();
         (!targets.is_empty()).then_some((id, targets))
     })
     .collect()
 }
 
-/// The relationship operation of every instance for all of its relationships.
-pub(crate) fn relate(topology: &Topology, operation: &str, on_failure: OnFailure, ids: &mut dyn IdSource) -> Graph {
+/// Builds a graph that runs a relationship operation for all relationships of every instance.
+pub(crate) fn build_relationship_graph(
+    topology: &Topology,
+    operation: &str,
+    on_failure: OnFailure,
+    ids: &mut dyn IdSource,
+) -> Graph {
     let targets = |id| topology.relationships(id).into_iter().map(|related| related.target);
     let sources: Vec<(&str, Vec<&str>)> = topology.instance_ids().map(|id| (id, targets(id).collect())).collect();
     let mut graph = Graph::default();
@@ -311,12 +336,13 @@ pub(crate) fn relate(topology: &Topology, operation: &str, on_failure: OnFailure
         on_failure,
         &mut graph,
         ids,
-        &Built::default(),
+        &BuiltTasks::default(),
     );
     graph
 }
 
-/// The relationship operation of instances that stay as they are, for relationships to instances that change.
+/// Adds subgraphs that run a relationship operation from unchanged instances to the instances that change. Returns the
+/// subgraphs by target.
 fn links(
     topology: &Topology,
     sources: &[(&str, Vec<&str>)],
@@ -324,14 +350,14 @@ fn links(
     on_failure: OnFailure,
     graph: &mut Graph,
     ids: &mut dyn IdSource,
-    built: &Built,
+    built: &BuiltTasks,
 ) -> HashMap<String, Vec<OperationId>> {
     let name = format!("{RELATIONSHIP}.{operation}");
     let mut links: HashMap<String, Vec<OperationId>> = HashMap::new();
     for (source, targets) in sources {
         let mut related = topology.relationships(source);
         related.retain(|related| targets.contains(&related.target));
-        let calls: Vec<Element> = related
+        let calls: Vec<Stage> = related
             .iter()
             .map(|related| {
                 topology
@@ -340,7 +366,7 @@ fn links(
                     .map(task)
                     .collect()
             })
-            .filter(|calls: &Element| !calls.is_empty())
+            .filter(|calls: &Stage| !calls.is_empty())
             .collect();
         if calls.is_empty() {
             continue;
@@ -356,8 +382,8 @@ fn links(
         };
         let subgraph = graph.subgraph(ids, task, after);
         let mut sequence = Sequence::new(graph, ids, subgraph, on_failure);
-        for element in calls {
-            sequence.add(element);
+        for stage in calls {
+            sequence.add(stage);
         }
         for target in targets {
             links.entry((*target).to_owned()).or_default().push(subgraph);

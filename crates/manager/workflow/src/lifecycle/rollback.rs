@@ -1,32 +1,32 @@
-//! Taking back an installation that stopped half-way.
+//! Rolls back an incomplete install of one instance.
 
 use super::uninstall::{NO_VALIDATION, delete, stop};
-use super::{Part, Steps};
+use super::{StepBuilder, SubgraphPlan};
 
-/// The states of instances that are half-way.
-pub(crate) const HALF_WAY: [&str; 3] = ["creating", "configuring", "starting"];
+/// The states of an instance whose install is incomplete.
+pub(crate) const INCOMPLETE_STATES: [&str; 3] = ["creating", "configuring", "starting"];
 
-pub(crate) fn rollback(steps: Steps<'_>) -> Part {
+pub(crate) fn rollback(steps: StepBuilder<'_>) -> SubgraphPlan {
     let state = steps.state;
-    let mut elements = Vec::new();
+    let mut stages = Vec::new();
     if steps.is(&["starting"]) {
-        elements.extend(stop(steps));
-        elements.push(vec![steps.state("configured")]);
+        stages.extend(stop(steps));
+        stages.push(vec![steps.state("configured")]);
     } else {
-        let nothing = format!("Rollback Stop: nothing to do, instance state is {state}");
-        elements.extend([vec![steps.event(NO_VALIDATION)], vec![steps.event(&nothing)]]);
+        let message = format!("Rollback Stop: nothing to do, instance state is {state}");
+        stages.extend([vec![steps.event(NO_VALIDATION)], vec![steps.event(&message)]]);
     }
     if steps.is(&["creating", "configuring"]) {
-        elements.extend(delete(steps));
-        elements.push(vec![steps.state("uninitialized")]);
+        stages.extend(delete(steps));
+        stages.push(vec![steps.state("uninitialized")]);
     } else {
-        let nothing = format!("Rollback Delete: nothing to do, instance state is {state}");
-        elements.push(vec![steps.event(&nothing)]);
+        let message = format!("Rollback Delete: nothing to do, instance state is {state}");
+        stages.push(vec![steps.event(&message)]);
     }
-    elements.push(vec![steps.event("Rollbacked node instance")]);
-    Part {
+    stages.push(vec![steps.event("Rollbacked node instance")]);
+    SubgraphPlan {
         name: format!("rollback_{}", steps.instance),
         lifecycle: None,
-        elements,
+        stages,
     }
 }

@@ -1,22 +1,22 @@
-//! Uninstalling one instance, from the state that it is in.
+//! Uninstalls one instance, starting from its current state.
 
-use super::{Element, LIFECYCLE, MONITORING, Part, Steps, VALIDATION};
+use super::{LIFECYCLE, MONITORING, Stage, StepBuilder, SubgraphPlan, VALIDATION};
 use crate::graph::Lifecycle;
 
-/// The original says "after".
+/// The word "after" matches Cloudify's message, although the validation runs before deletion.
 pub(super) const NO_VALIDATION: &str = "Validating node instance after deletion: nothing to do";
 
-pub(crate) fn uninstall(steps: Steps<'_>) -> Part {
-    Part {
+pub(crate) fn uninstall(steps: StepBuilder<'_>) -> SubgraphPlan {
+    SubgraphPlan {
         name: format!("uninstall_{}", steps.instance),
         lifecycle: Some(Lifecycle::Uninstall),
-        elements: elements(steps),
+        stages: stages(steps),
     }
 }
 
-pub(super) fn elements(steps: Steps<'_>) -> Vec<Element> {
+pub(super) fn stages(steps: StepBuilder<'_>) -> Vec<Stage> {
     let state = steps.state;
-    let mut elements = if steps.is(&["stopped", "deleting", "deleted", "uninitialized", "configured"]) {
+    let mut stages = if steps.is(&["stopped", "deleting", "deleted", "uninitialized", "configured"]) {
         vec![
             vec![steps.event(NO_VALIDATION)],
             vec![steps.event(&format!("Stop: instance already {state}"))],
@@ -25,20 +25,20 @@ pub(super) fn elements(steps: Steps<'_>) -> Vec<Element> {
         stop(steps)
     };
     if !steps.is(&["stopped", "deleting", "deleted"]) {
-        elements.push(vec![steps.state("stopped")]);
+        stages.push(vec![steps.state("stopped")]);
     }
     if steps.is(&["deleted", "uninitialized"]) {
-        elements.push(vec![steps.event(&format!("Delete: instance already {state}"))]);
+        stages.push(vec![steps.event(&format!("Delete: instance already {state}"))]);
     } else {
-        elements.extend(delete(steps));
+        stages.extend(delete(steps));
     }
     if !steps.is(&["deleted"]) {
-        elements.push(vec![steps.state("deleted"), steps.event("Deleted node instance")]);
+        stages.push(vec![steps.state("deleted"), steps.event("Deleted node instance")]);
     }
-    elements
+    stages
 }
 
-pub(super) fn stop(steps: Steps<'_>) -> Vec<Element> {
+pub(super) fn stop(steps: StepBuilder<'_>) -> Vec<Stage> {
     let before = vec![steps.event("Validating node instance before deletion")];
     let after = vec![steps.event("Node instance validated before deletion")];
     let validation = steps.operation(VALIDATION, "delete", before, after);
@@ -49,23 +49,23 @@ pub(super) fn stop(steps: Steps<'_>) -> Vec<Element> {
     let stop = steps.operation(LIFECYCLE, "stop", Vec::new(), after);
     [
         vec![vec![steps.state("stopping"), steps.event("Stopping node instance")]],
-        steps.or_say(validation, NO_VALIDATION),
+        steps.or_event(validation, NO_VALIDATION),
         steps.operation(MONITORING, "stop", Vec::new(), Vec::new()),
         prestop,
         super::agent::before_stop(steps),
-        steps.or_say(stop, "Stopped node instance: nothing to do"),
+        steps.or_event(stop, "Stopped node instance: nothing to do"),
     ]
     .concat()
 }
 
-pub(super) fn delete(steps: Steps<'_>) -> Vec<Element> {
+pub(super) fn delete(steps: StepBuilder<'_>) -> Vec<Stage> {
     let before = vec![steps.state("deleting"), steps.event("Deleting node instance")];
     let delete = steps.operation(LIFECYCLE, "delete", before, Vec::new());
     let before = vec![steps.event("Postdeleting node instance")];
     let after = vec![steps.event("Node instance postdeleted")];
     [
         steps.relationships("unlink", "Unlinking relationships", "Relationships unlinked"),
-        steps.or_say(delete, "Deleting node instance: nothing to do"),
+        steps.or_event(delete, "Deleting node instance: nothing to do"),
         steps.operation(LIFECYCLE, "postdelete", before, after),
     ]
     .concat()

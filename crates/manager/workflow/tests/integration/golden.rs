@@ -1,48 +1,49 @@
-//! What becomes of each node instance is what becomes of it in the original. `golden/make.py` has written that down; `deploy/traces` runs it again.
+//! Checks that each node instance goes through the same states and events as in Cloudify. `golden/make.py` recorded the
+//! expected traces, and `deploy/traces` regenerates them.
 
 use std::collections::BTreeMap;
 
 use conclave_workflow::WorkflowCall;
 use serde_json::{Value, json};
 
-use crate::support::{Seen, watch_program};
+use crate::support::{RunLog, run_program_with_log};
 
-/// What became of an instance: its states, and what was said about it, with the operations that ran.
+/// An instance's states, and its events and operations.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Trace {
     states: Vec<String>,
-    said: Vec<String>,
-    /// The first and the last state, and the same of what was said, counted over all instances.
-    places: [Option<(usize, usize)>; 2],
+    events: Vec<String>,
+    /// The global positions of this instance's first and last state, and of its first and last event.
+    positions: [Option<(usize, usize)>; 2],
 }
 
 impl Trace {
     fn is_before(&self, other: &Self) -> bool {
-        let pairs = self.places.iter().zip(&other.places);
+        let pairs = self.positions.iter().zip(&other.positions);
         pairs
             .filter_map(|(own, others)| Some((own.as_ref()?, others.as_ref()?)))
             .all(|((_, last), (first, _))| last < first)
     }
 }
 
-fn traces(seen: &Seen) -> BTreeMap<String, Trace> {
+fn traces(run_log: &RunLog) -> BTreeMap<String, Trace> {
     let mut traces = BTreeMap::<String, Trace>::new();
-    let mut place = 0;
+    let mut position = 0;
     let mut add = |instance: &str, state: Option<&str>, text: Option<String>| {
-        place += 1;
+        position += 1;
         let trace = traces.entry(instance.to_owned()).or_default();
-        let places = &mut trace.places[usize::from(state.is_none())];
-        places.get_or_insert((place, place)).1 = place;
+        let positions = &mut trace.positions[usize::from(state.is_none())];
+        positions.get_or_insert((position, position)).1 = position;
         trace.states.extend(state.map(str::to_owned));
-        trace.said.extend(text);
+        trace.events.extend(text);
     };
-    for step in &seen.steps {
+    for step in &run_log.steps {
         for change in &step.instances {
             add(&change.instance, Some(&change.state), None);
         }
-        for note in &step.notes {
+        for note in &step.events {
             let operation = note.operation.clone().unwrap_or_default();
-            match (&note.ends, &note.instance, note.event_type) {
+            match (&note.relationship, &note.instance, note.event_type) {
                 (_, Some((instance, _)), "workflow_node_event") => add(instance, None, Some(note.message.clone())),
                 (Some((source, target)), _, "task_started") => {
                     add(source, None, Some(format!("{operation} ({source} -> {target})")));
@@ -53,15 +54,15 @@ fn traces(seen: &Seen) -> BTreeMap<String, Trace> {
         }
     }
     for trace in traces.values_mut() {
-        // Calls of a relationship operation run side by side.
-        let of_one =
+        // The calls of one relationship operation run concurrently, so their order is normalized.
+        let is_same_operation =
             |one: &String, other: &String| one.contains(" -> ") && one.split(" (").next() == other.split(" (").next();
-        trace.said.chunk_by_mut(of_one).for_each(<[String]>::sort);
+        trace.events.chunk_by_mut(is_same_operation).for_each(<[String]>::sort);
     }
     traces
 }
 
-fn texts(list: &Value) -> Vec<&str> {
+fn strings(list: &Value) -> Vec<&str> {
     list.as_array()
         .unwrap()
         .iter()
@@ -70,7 +71,7 @@ fn texts(list: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn instances_go_through_the_same_as_in_the_original() {
+fn instance_traces_match_cloudify() {
     let golden: Value = serde_json::from_str(include_str!("../golden/traces.json")).unwrap();
     let nodes = golden["nodes"].as_array().unwrap();
     for expected in golden["traces"].as_array().unwrap() {
@@ -101,31 +102,31 @@ fn instances_go_through_the_same_as_in_the_original() {
                 .any(|name| name.starts_with(&format!("{instance}:")) && name.ends_with(&format!(".{operation}")))
         };
         let name = format!("{} after {}", call.name, expected["before"]);
-        let (_, seen) = watch_program(call, nodes, nodes.iter().map(instance).collect(), fail);
-        let found = traces(&seen);
+        let (_, run_log) = run_program_with_log(call, nodes, nodes.iter().map(instance).collect(), fail);
+        let found = traces(&run_log);
         let instances = expected["instances"].as_object().unwrap();
         assert!(
             found.keys().eq(instances.keys()),
-            "{name}: {:?} in place of {:?}",
+            "{name}: got {:?}, expected {:?}",
             found.keys(),
             instances.keys()
         );
         for (instance, expected) in instances {
             assert_eq!(
                 found[instance].states,
-                texts(&expected["states"]),
+                strings(&expected["states"]),
                 "{name}: states of {instance}"
             );
-            assert_eq!(found[instance].said, texts(&expected["said"]), "{name}: {instance}");
+            assert_eq!(found[instance].events, strings(&expected["said"]), "{name}: {instance}");
         }
-        // The original stops what others need before them.
+        // Cloudify's `stop` workflow stops an instance before its dependents, so its order is not compared.
         for pair in expected["order"]
             .as_array()
             .unwrap()
             .iter()
             .filter(|_| text("workflow") != "stop")
         {
-            let [first, then] = texts(pair)[..] else {
+            let [first, then] = strings(pair)[..] else {
                 unreachable!("pairs")
             };
             assert!(

@@ -2,8 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
-mod again;
 mod golden;
+mod retry;
 mod simulation;
 mod support;
 mod updates;

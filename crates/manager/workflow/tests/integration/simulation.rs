@@ -1,14 +1,15 @@
-//! Workflows over random deployments: operations fail and end in any order, managers die, users cancel and resume. In the end all has to be as it is
-//! without trouble.
+//! Simulates workflows on random deployments. Operations fail and finish in any order, managers crash, and users cancel
+//! and resume. The final state must match that of a run without faults.
 //!
-//! Every run is made of one seed: `CONCLAVE_SIM_SEED=N` repeats one, `CONCLAVE_SIM_SEEDS=N` runs as many.
+//! One seed determines each run. `CONCLAVE_SIM_SEED=N` repeats one run, and `CONCLAVE_SIM_SEEDS=N` sets the number of
+//! runs.
 
 use std::collections::{BTreeMap, HashMap};
 
 use conclave_types::{OperationId, OperationState};
 use conclave_workflow::{
-    Engine, Failure, FailureKind, Graph, Lifecycle, Next, OperationTask, Phase, Program, Settings, Step, Task,
-    TaskKind, Topology, Verdict, WorkflowCall,
+    Engine, Failure, FailureKind, Graph, GraphOutcome, Lifecycle, NextAction, OperationTask, Phase, Program, Settings,
+    Step, Task, TaskKind, Topology, WorkflowCall,
 };
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -20,35 +21,35 @@ use crate::support::{Ids, row_of, rows, settings};
 const SEEDS: u64 = 1000;
 const OPERATIONS: [&str; 5] = ["create", "configure", "start", "stop", "delete"];
 
-/// Why a manager does not go on with an execution.
-enum End {
-    Ended(Verdict),
-    Died,
+/// The reason why a manager stops running an execution.
+enum RunEnd {
+    Ended(GraphOutcome),
+    Crashed,
     Cancelled,
 }
 
 /// A stored graph.
 #[derive(Clone)]
-struct Stored {
+struct StoredGraph {
     tasks: Vec<Task>,
     failure: Option<String>,
 }
 
-/// A deployment, the record of its execution, and what will go wrong.
+/// A deployment, the stored state of its execution, and the faults to inject.
 struct World {
     random: StdRng,
     now: i64,
     ids: Ids,
     nodes: Vec<Value>,
     instances: Vec<Value>,
-    /// Instances, and what they have relationships to.
+    /// The relationships, as pairs of source and target instance.
     related: Vec<(String, String)>,
-    graphs: BTreeMap<String, Stored>,
-    /// How often operations fail before they succeed.
+    graphs: BTreeMap<String, StoredGraph>,
+    /// The number of times that each operation fails before it succeeds.
     failures: HashMap<String, u32>,
-    /// Deaths and cancels that are still to come.
-    trouble: u32,
-    /// How often operations have succeeded, as recorded.
+    /// The number of crashes and cancellations still to inject.
+    remaining_faults: u32,
+    /// The recorded number of successes of each operation.
     successes: BTreeMap<String, u32>,
 }
 
@@ -95,7 +96,7 @@ impl World {
                 .collect(),
             graphs: BTreeMap::new(),
             failures: HashMap::new(),
-            trouble: 0,
+            remaining_faults: 0,
             successes: BTreeMap::new(),
         }
     }
@@ -104,45 +105,46 @@ impl World {
         Topology::new(self.nodes.clone(), self.instances.clone())
     }
 
-    fn strikes(&mut self) -> bool {
-        let strikes = self.trouble > 0 && self.random.random_bool(0.15);
-        self.trouble -= u32::from(strikes);
-        strikes
+    fn inject_fault(&mut self) -> bool {
+        let inject_fault = self.remaining_faults > 0 && self.random.random_bool(0.15);
+        self.remaining_faults -= u32::from(inject_fault);
+        inject_fault
     }
 
-    /// Goes through the workflow as a manager does that has claimed its execution.
-    fn manage(&mut self, program: &Program) -> End {
-        let mut past = Vec::new();
+    /// Runs the workflow like a manager that has claimed its execution.
+    fn run_manager(&mut self, program: &Program) -> RunEnd {
+        let mut completed = Vec::new();
         loop {
-            match program.next(&past) {
-                Next::End(verdict) => return End::Ended(verdict),
-                Next::Effect(_) => unreachable!("none of these workflows changes the deployment"),
-                Next::Graph(name) => match self.phase(program, &name, &past) {
-                    Ok(phase) => past.push(phase),
+            match program.next(&completed) {
+                NextAction::End(outcome) => return RunEnd::Ended(outcome),
+                NextAction::Effect(_) => unreachable!("none of these workflows changes the deployment"),
+                NextAction::Graph(name) => match self.phase(program, &name, &completed) {
+                    Ok(phase) => completed.push(phase),
                     Err(end) => return end,
                 },
             }
         }
     }
 
-    fn phase(&mut self, program: &Program, name: &str, past: &[Phase]) -> Result<Phase, End> {
+    fn phase(&mut self, program: &Program, name: &str, completed: &[Phase]) -> Result<Phase, RunEnd> {
         if !self.graphs.contains_key(name) {
-            let tasks = program.graph(past, &self.topology(), &mut self.ids).unwrap().tasks;
-            self.graphs.insert(name.to_owned(), Stored { tasks, failure: None });
+            let tasks = program.graph(completed, &self.topology(), &mut self.ids).unwrap().tasks;
+            self.graphs
+                .insert(name.to_owned(), StoredGraph { tasks, failure: None });
         }
-        let Stored { tasks, failure } = self.graphs[name].clone();
+        let StoredGraph { tasks, failure } = self.graphs[name].clone();
         let graph = Graph { tasks };
         let instances = graph.instances();
         let mut engine = Engine::new(graph, settings());
-        let ended = |verdict: Verdict, engine: &Engine| Phase {
+        let ended = |outcome: GraphOutcome, engine: &Engine| Phase {
             name: name.to_owned(),
-            verdict,
-            passed_over: engine.passed_over().clone(),
+            outcome,
+            ignored_failures: engine.ignored_failures().clone(),
             instances: instances.clone(),
             difference: None,
         };
-        if let Some(why) = failure {
-            return Ok(ended(Verdict::Failed(why), &engine));
+        if let Some(reason) = failure {
+            return Ok(ended(GraphOutcome::Failed(reason), &engine));
         }
         if engine.needs_topology() {
             engine.set_topology(self.topology(), &mut self.ids);
@@ -151,43 +153,45 @@ impl World {
         loop {
             let step = engine.advance(self.now, &mut self.ids);
             if !step.is_empty() {
-                if self.strikes() {
-                    return Err(End::Died);
+                if self.inject_fault() {
+                    return Err(RunEnd::Crashed);
                 }
                 self.record(name, &step);
                 running.extend(step.started);
-                if self.strikes() {
-                    return Err(End::Died);
+                if self.inject_fault() {
+                    return Err(RunEnd::Crashed);
                 }
                 continue;
             }
-            if let Some(verdict) = engine.verdict(self.now) {
-                if let Verdict::Failed(why) = &verdict {
-                    self.graphs.get_mut(name).unwrap().failure = Some(why.clone());
+            if let Some(outcome) = engine.outcome(self.now) {
+                if let GraphOutcome::Failed(reason) = &outcome {
+                    self.graphs.get_mut(name).unwrap().failure = Some(reason.clone());
                 }
-                return Ok(ended(verdict, &engine));
+                return Ok(ended(outcome, &engine));
             }
-            if self.strikes() {
-                // Some of them still say what came of them.
+            if self.inject_fault() {
+                // Some of the running operations still report their results.
                 for id in running {
                     if self.random.random() {
-                        self.end(&mut engine, id);
+                        self.finish_operation(&mut engine, id);
                     }
                 }
                 let last = engine.stop(self.now, &mut self.ids);
                 self.record(name, &last);
-                return Err(End::Cancelled);
+                return Err(RunEnd::Cancelled);
             }
             if running.is_empty() {
-                self.now = engine.next_wake_ms().expect("something must happen");
+                self.now = engine
+                    .next_wake_ms()
+                    .expect("an unfinished graph must have a delayed task");
             } else {
                 let next = self.random.random_range(0..running.len());
-                self.end(&mut engine, running.swap_remove(next));
+                self.finish_operation(&mut engine, running.swap_remove(next));
             }
         }
     }
 
-    fn end(&mut self, engine: &mut Engine, id: OperationId) {
+    fn finish_operation(&mut self, engine: &mut Engine, id: OperationId) {
         let left = self.failures.entry(name(engine.operation(id).unwrap())).or_default();
         if *left == 0 {
             return engine.succeeded(id, Value::Null);
@@ -208,7 +212,7 @@ impl World {
         engine.failed(id, failure);
     }
 
-    /// Stores a step as the record does it, and looks whether its operations may run now.
+    /// Stores a step as the database does, and asserts that the dependencies of its started operations are met.
     fn record(&mut self, graph: &str, step: &Step) {
         let mut tasks = std::mem::take(&mut self.graphs.get_mut(graph).unwrap().tasks);
         tasks.extend(step.retries.iter().cloned());
@@ -230,14 +234,14 @@ impl World {
             let TaskKind::Operation(call) = &task.kind else {
                 unreachable!("only operations are run")
             };
-            let own = call.relationship.as_ref().map_or(&call.instance, |ends| &ends.source);
+            let own = call.relationship.as_ref().map_or(&call.instance, |side| &side.source);
             let (others, state): (Vec<&String>, _) = match lifecycle(&tasks, task) {
                 Some(Lifecycle::Install) => (
-                    self.ends(|(source, target)| (source == own).then_some(target)),
+                    self.related_instances(|(source, target)| (source == own).then_some(target)),
                     "started",
                 ),
                 Some(Lifecycle::Uninstall) => (
-                    self.ends(|(source, target)| (target == own).then_some(source)),
+                    self.related_instances(|(source, target)| (target == own).then_some(source)),
                     "deleted",
                 ),
                 None => continue,
@@ -250,11 +254,11 @@ impl World {
         self.graphs.get_mut(graph).unwrap().tasks = tasks;
     }
 
-    fn ends<'w>(&'w self, which: impl Fn(&'w (String, String)) -> Option<&'w String>) -> Vec<&'w String> {
+    fn related_instances<'w>(&'w self, which: impl Fn(&'w (String, String)) -> Option<&'w String>) -> Vec<&'w String> {
         self.related.iter().filter_map(which).collect()
     }
 
-    /// What a user's resume makes of the record.
+    /// Changes the stored state as a user's resume does.
     fn resume(&mut self) {
         for stored in self.graphs.values_mut() {
             stored.failure = None;
@@ -276,7 +280,7 @@ impl World {
     }
 }
 
-/// The lifecycle that a task is a part of. What is taken back before an installation goes on is part of none.
+/// Returns the lifecycle that a task belongs to. The cleanup before a resumed install belongs to none.
 fn lifecycle(tasks: &[Task], task: &Task) -> Option<Lifecycle> {
     let parent = tasks.iter().find(|parent| Some(parent.id) == task.parent)?;
     match &parent.kind {
@@ -298,59 +302,62 @@ fn simulate(seed: u64) {
         parameters: json!({}),
     });
     let program = program.unwrap();
-    let mut calm = World::new(seed, state);
-    assert!(matches!(calm.manage(&program), End::Ended(Verdict::Succeeded)));
+    let mut baseline = World::new(seed, state);
+    assert!(matches!(
+        baseline.run_manager(&program),
+        RunEnd::Ended(GraphOutcome::Succeeded)
+    ));
 
     let mut world = World::new(seed, state);
-    world.trouble = world.random.random_range(0..12);
-    for operation in calm.successes.keys() {
+    world.remaining_faults = world.random.random_range(0..12);
+    for operation in baseline.successes.keys() {
         let (_, operation) = operation.split_once(": ").unwrap();
         let failures = [0, 0, 0, 1, 2, 5].choose(&mut world.random).unwrap();
         world.failures.insert(operation.to_owned(), *failures);
     }
     loop {
         let fails = world.failures.values().sum::<u32>();
-        match world.manage(&program) {
-            End::Died => {}
-            End::Cancelled => world.resume(),
-            End::Ended(Verdict::Succeeded) => break,
-            End::Ended(Verdict::Failed(why)) => {
+        match world.run_manager(&program) {
+            RunEnd::Crashed => {}
+            RunEnd::Cancelled => world.resume(),
+            RunEnd::Ended(GraphOutcome::Succeeded) => break,
+            RunEnd::Ended(GraphOutcome::Failed(reason)) => {
                 assert!(
-                    why.contains("E: no") && world.failures.values().sum::<u32>() <= fails,
-                    "{why}"
+                    reason.contains("E: no") && world.failures.values().sum::<u32>() <= fails,
+                    "{reason}"
                 );
                 world.resume();
             }
         }
     }
-    assert_eq!(world.states(), calm.states());
-    assert_eq!(world.successes, calm.successes, "each operation succeeds once");
+    assert_eq!(world.states(), baseline.states());
+    assert_eq!(world.successes, baseline.successes, "each operation succeeds once");
 
-    // A dry run of one phase says what the real one does.
-    if calm.graphs.len() == 1 {
+    // A dry run of a single-phase workflow reports as many operations as the real run executes.
+    if baseline.graphs.len() == 1 {
         let before = World::new(seed, state);
         let graph = program.graph(&[], &before.topology(), &mut Ids(0)).unwrap();
         let dry = Settings {
             is_dry_run: true,
             ..settings()
         };
-        let notes = Engine::new(graph, dry).advance(0, &mut Ids(1 << 64)).notes;
-        let said = notes.iter().filter(|note| note.event_type == "task_started");
-        assert_eq!(said.count(), calm.successes.len());
+        let events = Engine::new(graph, dry).advance(0, &mut Ids(1 << 64)).events;
+        let started = events.iter().filter(|event| event.event_type == "task_started");
+        assert_eq!(started.count(), baseline.successes.len());
     }
 }
 
 #[test]
-fn whatever_happens_it_ends_as_without_trouble() {
+fn injected_faults_do_not_change_the_final_state() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let seeds = match number("CONCLAVE_SIM_SEED") {
         Some(seed) => seed..seed + 1,
         None => 0..number("CONCLAVE_SIM_SEEDS").unwrap_or(SEEDS),
     };
     for seed in seeds {
-        if let Err(why) = std::panic::catch_unwind(|| simulate(seed)) {
+        if let Err(reason) = std::panic::catch_unwind(|| simulate(seed)) {
             eprintln!("CONCLAVE_SIM_SEED={seed}");
-            std::panic::resume_unwind(why);
+            std::panic::resume_unwind(reason);
         }
     }
 }

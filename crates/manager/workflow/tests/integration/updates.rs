@@ -1,14 +1,15 @@
-//! Updates of small deployments: what runs in which order, and what is left of those that fail, are cancelled or change their owner.
+//! Tests updates of small deployments: the order of operations, and the state after a failure, a cancellation or a
+//! change of owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_workflow::{Difference, Effect, Link, Next, Phase, Program, Topology, Verdict};
+use conclave_workflow::{Effect, GraphOutcome, Link, NextAction, Phase, Program, Topology, UpdateDiff};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use crate::support::{Ids, Seen, row_of, rows, run_phase};
+use crate::support::{Ids, RunLog, row_of, rows, run_phase};
 
-/// A deployment of nodes with one instance each: their operations, and who has a relationship to whom.
+/// Nodes with one instance each, their operations and their relationships.
 #[derive(Clone, Debug, Default)]
 struct Blueprint {
     nodes: BTreeMap<&'static str, Vec<&'static str>>,
@@ -39,7 +40,7 @@ fn instance(node: &str) -> String {
     format!("{node}_1")
 }
 
-fn difference(old: &Blueprint, new: &Blueprint, changed: &[&str]) -> Difference {
+fn difference(old: &Blueprint, new: &Blueprint, changed: &[&str]) -> UpdateDiff {
     let only = |one: &Blueprint, other: &Blueprint| -> BTreeSet<String> {
         let names = one.nodes.keys().filter(|name| !other.nodes.contains_key(*name));
         names.map(|name| instance(name)).collect()
@@ -62,7 +63,7 @@ fn difference(old: &Blueprint, new: &Blueprint, changed: &[&str]) -> Difference 
         };
         links.map(link).collect()
     };
-    Difference {
+    UpdateDiff {
         added: only(new, old),
         removed: only(old, new),
         extended: links(new, old),
@@ -72,15 +73,15 @@ fn difference(old: &Blueprint, new: &Blueprint, changed: &[&str]) -> Difference 
     }
 }
 
-/// A deployment whose blueprint is updated, as the record holds it.
+/// The simulated database state of a deployment that is being updated.
 struct Deployment {
     old: Blueprint,
     new: Blueprint,
-    difference: Difference,
+    difference: UpdateDiff,
     nodes: Vec<Value>,
     instances: Vec<Value>,
-    /// What is stored of the phases that have ended, and how the effects went.
-    ended: BTreeMap<String, Phase>,
+    /// The stored results of completed phases and effects.
+    stored_phases: BTreeMap<String, Phase>,
     attempts: Vec<String>,
 }
 
@@ -93,12 +94,12 @@ impl Deployment {
             new,
             nodes,
             instances,
-            ended: BTreeMap::new(),
+            stored_phases: BTreeMap::new(),
             attempts: Vec::new(),
         }
     }
 
-    /// As the record does it: what comes is there at once, what goes goes in the end.
+    /// Applies an effect as the database does: additions appear immediately, and removals happen at the end.
     fn effect(&mut self, effect: Effect) {
         let keep = |blueprint: &Blueprint, rows: &mut Vec<Value>| {
             rows.retain(|row| blueprint.has(row["id"].as_str().unwrap()))
@@ -113,9 +114,9 @@ impl Deployment {
                     None => nodes.push(old),
                     Some(node) => {
                         let relationships = node["relationships"].as_array_mut().unwrap();
-                        let gone = old["relationships"].as_array().unwrap().iter();
-                        let gone: Vec<Value> = gone.filter(|old| !relationships.contains(old)).cloned().collect();
-                        relationships.extend(gone);
+                        let removed = old["relationships"].as_array().unwrap().iter();
+                        let removed: Vec<Value> = removed.filter(|old| !relationships.contains(old)).cloned().collect();
+                        relationships.extend(removed);
                     }
                 }
             }
@@ -130,9 +131,9 @@ impl Deployment {
                 }
                 Some(own) if effect == Effect::StartUpdate => {
                     let own = own["relationships"].as_array_mut().unwrap();
-                    let come = row["relationships"].as_array().unwrap().iter();
-                    let come: Vec<Value> = come.filter(|new| !own.contains(new)).cloned().collect();
-                    own.extend(come);
+                    let added = row["relationships"].as_array().unwrap().iter();
+                    let added: Vec<Value> = added.filter(|new| !own.contains(new)).cloned().collect();
+                    own.extend(added);
                 }
                 Some(own) => own["relationships"] = row["relationships"].clone(),
             }
@@ -144,19 +145,19 @@ impl Deployment {
         }
     }
 
-    /// Runs the workflow as one owner does, who goes on after what is stored, and dies after `phases` more.
-    fn run(&mut self, parameters: &Value, fail: &dyn Fn(&str) -> bool, mut phases: usize) -> Option<Verdict> {
+    /// Runs the workflow as one owner, which resumes after the stored phases and crashes after `phases` more.
+    fn run(&mut self, parameters: &Value, fail: &dyn Fn(&str) -> bool, mut phases: usize) -> Option<GraphOutcome> {
         let program = Program::update(parameters.clone());
-        let (mut past, mut ids) = (Vec::new(), Ids(self.ended.len() as u128 * 10_000));
+        let (mut completed, mut ids) = (Vec::new(), Ids(self.stored_phases.len() as u128 * 10_000));
         loop {
-            let next = program.next(&past);
+            let next = program.next(&completed);
             let name = match &next {
-                Next::End(verdict) => return Some(verdict.clone()),
-                Next::Effect(effect) => format!("{effect:?}"),
-                Next::Graph(name) => name.clone(),
+                NextAction::End(outcome) => return Some(outcome.clone()),
+                NextAction::Effect(effect) => format!("{effect:?}"),
+                NextAction::Graph(name) => name.clone(),
             };
-            if let Some(phase) = self.ended.get(&name) {
-                past.push(phase.clone());
+            if let Some(phase) = self.stored_phases.get(&name) {
+                completed.push(phase.clone());
                 continue;
             }
             if phases == 0 {
@@ -164,31 +165,31 @@ impl Deployment {
             }
             phases -= 1;
             let phase = match next {
-                Next::Effect(effect) => {
+                NextAction::Effect(effect) => {
                     self.effect(effect);
                     Phase {
                         name: name.clone(),
-                        verdict: Verdict::Succeeded,
-                        passed_over: BTreeSet::new(),
+                        outcome: GraphOutcome::Succeeded,
+                        ignored_failures: BTreeSet::new(),
                         instances: BTreeSet::new(),
                         difference: Some(self.difference.clone()),
                     }
                 }
                 _ => {
                     let topology = Topology::new(self.nodes.clone(), self.instances.clone());
-                    let graph = program.graph(&past, &topology, &mut ids).unwrap();
-                    let mut seen = Seen::default();
-                    let phase = run_phase(&name, graph, &mut self.instances, &mut ids, fail, &mut seen);
-                    self.attempts.append(&mut seen.attempts);
+                    let graph = program.graph(&completed, &topology, &mut ids).unwrap();
+                    let mut run_log = RunLog::default();
+                    let phase = run_phase(&name, graph, &mut self.instances, &mut ids, fail, &mut run_log);
+                    self.attempts.append(&mut run_log.attempts);
                     phase
                 }
             };
-            self.ended.insert(name, phase.clone());
-            past.push(phase);
+            self.stored_phases.insert(name, phase.clone());
+            completed.push(phase);
         }
     }
 
-    /// The states of all instances.
+    /// Returns the states of all instances.
     fn states(&self) -> Vec<(String, String)> {
         let text = |row: &Value, key: &str| row[key].as_str().unwrap().to_owned();
         let mut states: Vec<_> = self
@@ -209,21 +210,24 @@ fn all_started(blueprint: &Blueprint) -> Vec<(String, String)> {
         .collect()
 }
 
-const WHOLE: usize = usize::MAX;
+const ALL_PHASES: usize = usize::MAX;
 
-/// `app` on `host` stays, gets `cache` and loses `old`; `host` gets another property.
-fn garden() -> (Blueprint, Blueprint) {
+/// Returns an old and a new blueprint. `app` stays on `host`, gains `cache` and loses `old`.
+fn old_and_new_blueprint() -> (Blueprint, Blueprint) {
     let old = blueprint(&["app", "host", "old"], &[("app", "host"), ("app", "old")]);
     let new = blueprint(&["app", "cache", "host"], &[("app", "host"), ("app", "cache")]);
     (old, new)
 }
 
 #[test]
-fn what_goes_goes_first_and_what_comes_comes_last() {
-    let (old, new) = garden();
+fn update_uninstalls_first_and_installs_last() {
+    let (old, new) = old_and_new_blueprint();
     let run = |parameters: Value| {
         let mut deployment = Deployment::new(old.clone(), new.clone(), &[]);
-        assert_eq!(deployment.run(&parameters, &|_| false, WHOLE), Some(Verdict::Succeeded));
+        assert_eq!(
+            deployment.run(&parameters, &|_| false, ALL_PHASES),
+            Some(GraphOutcome::Succeeded)
+        );
         (deployment.states(), deployment.attempts)
     };
     let (states, attempts) = run(json!({}));
@@ -246,17 +250,17 @@ fn what_goes_goes_first_and_what_comes_comes_last() {
 }
 
 #[test]
-fn what_has_changed_is_updated_or_installed_anew_with_its_contents() {
+fn changed_instance_is_updated_or_reinstalled_with_its_contents() {
     let old = blueprint(&["app", "host"], &[("app", "host")]);
     let run = |own: &[&'static str], parameters: Value, fail: &dyn Fn(&str) -> bool| {
         let mut new = old.clone();
         new.nodes.insert("host", [SCRIPTS.as_slice(), own].concat());
         let mut deployment = Deployment::new(new.clone(), new, &["host"]);
-        let verdict = deployment.run(&parameters, fail, WHOLE).unwrap();
+        let outcome = deployment.run(&parameters, fail, ALL_PHASES).unwrap();
         assert_eq!(deployment.states(), all_started(&old));
-        (verdict, deployment.attempts)
+        (outcome, deployment.attempts)
     };
-    let anew = [
+    let reinstall = [
         "app_1:unlink",
         "app_1:delete",
         "host_1:delete",
@@ -264,7 +268,7 @@ fn what_has_changed_is_updated_or_installed_anew_with_its_contents() {
         "app_1:create",
         "app_1:establish",
     ];
-    assert_eq!(run(&[], json!({}), &|_| false).1, anew);
+    assert_eq!(run(&[], json!({}), &|_| false).1, reinstall);
     assert!(run(&[], json!({"skip_reinstall": true}), &|_| false).1.is_empty());
     let listed = json!({"skip_reinstall": true, "reinstall_list": ["app_1"]});
     assert_eq!(
@@ -276,31 +280,34 @@ fn what_has_changed_is_updated_or_installed_anew_with_its_contents() {
         run(&update, json!({}), &|_| false).1,
         ["host_1:preupdate", "host_1:update"]
     );
-    assert_eq!(run(&update, json!({"force_reinstall": true}), &|_| false).1, anew);
-    let cannot = |attempt: &str| attempt == "host_1:preupdate";
-    let (verdict, attempts) = run(&update, json!({}), &cannot);
+    assert_eq!(run(&update, json!({"force_reinstall": true}), &|_| false).1, reinstall);
+    let fails = |attempt: &str| attempt == "host_1:preupdate";
+    let (outcome, attempts) = run(&update, json!({}), &fails);
     assert_eq!(
-        (verdict, &attempts[1..]),
-        (Verdict::Succeeded, anew.map(str::to_owned).as_slice())
+        (outcome, &attempts[1..]),
+        (GraphOutcome::Succeeded, reinstall.map(str::to_owned).as_slice())
     );
-    let (verdict, _) = run(&update, json!({"skip_reinstall": true}), &cannot);
+    let (outcome, _) = run(&update, json!({"skip_reinstall": true}), &fails);
     assert!(
-        matches!(verdict, Verdict::Failed(why) if why.contains("skip_reinstall prevents reinstalling them: host_1"))
+        matches!(outcome, GraphOutcome::Failed(reason) if reason.contains("skip_reinstall prevents reinstalling them: host_1"))
     );
-    // It says itself that nothing has to be done.
+    // The node's own drift check reports that no update is needed.
     assert_eq!(run(&["check_drift"], json!({}), &|_| false).1, ["host_1:check_drift"]);
     assert_eq!(
         run(&["check_drift"], json!({"skip_drift_check": true}), &|_| false).1,
-        anew
+        reinstall
     );
 }
 
 #[test]
-fn relationships_between_what_stays_come_and_go() {
+fn relationships_between_kept_instances_are_added_and_removed() {
     let old = blueprint(&["a", "b", "c"], &[("a", "b")]);
     let new = blueprint(&["a", "b", "c"], &[("a", "c")]);
     let mut deployment = Deployment::new(old.clone(), new.clone(), &[]);
-    assert_eq!(deployment.run(&json!({}), &|_| false, WHOLE), Some(Verdict::Succeeded));
+    assert_eq!(
+        deployment.run(&json!({}), &|_| false, ALL_PHASES),
+        Some(GraphOutcome::Succeeded)
+    );
     assert_eq!(deployment.attempts, ["a_1:unlink", "a_1:establish"]);
     let links = &row_of(&mut deployment.instances, "a_1")["relationships"];
     assert_eq!(
@@ -312,13 +319,13 @@ fn relationships_between_what_stays_come_and_go() {
             .collect::<Vec<_>>(),
         ["c_1"]
     );
-    // An establishment that fails is taken back, and the relationship that went is there again.
+    // A failed establish is rolled back, and the removed relationship is restored.
     let attempts = std::cell::Cell::new(0);
     let first_fails = |attempt: &str| attempt == "a_1:establish" && attempts.replace(attempts.get() + 1) == 0;
     let mut deployment = Deployment::new(old, new, &[]);
     assert!(matches!(
-        deployment.run(&json!({}), &first_fails, WHOLE),
-        Some(Verdict::Failed(_))
+        deployment.run(&json!({}), &first_fails, ALL_PHASES),
+        Some(GraphOutcome::Failed(_))
     ));
     assert_eq!(
         deployment.attempts,
@@ -327,21 +334,25 @@ fn relationships_between_what_stays_come_and_go() {
 }
 
 #[test]
-fn what_fails_is_taken_back() {
-    let (old, new) = garden();
+fn failed_update_is_rolled_back() {
+    let (old, new) = old_and_new_blueprint();
     let mut deployment = Deployment::new(old.clone(), new, &["host"]);
-    let cannot = |attempt: &str| attempt == "cache_1:create";
-    let Some(Verdict::Failed(why)) = deployment.run(&json!({}), &cannot, WHOLE) else {
-        panic!("it must fail")
+    let fails = |attempt: &str| attempt == "cache_1:create";
+    let Some(GraphOutcome::Failed(reason)) = deployment.run(&json!({}), &fails, ALL_PHASES) else {
+        panic!("the workflow must fail")
     };
     assert!(
-        why.contains("cache_1:cloudify.interfaces.lifecycle.create") && why.contains("rolled back"),
-        "{why}"
+        reason.contains("cache_1:cloudify.interfaces.lifecycle.create") && reason.contains("rolled back"),
+        "{reason}"
     );
     assert_eq!(deployment.states(), all_started(&old));
     let program = Program::update(json!({}));
-    let past: Vec<Phase> = vec![deployment.ended["StartUpdate"].clone()];
-    assert!(!program.turns_back(&[]) && program.turns_back(&past) && !program.is_going_back(&past));
+    let completed: Vec<Phase> = vec![deployment.stored_phases["StartUpdate"].clone()];
+    assert!(
+        !program.rolls_back_on_cancel(&[])
+            && program.rolls_back_on_cancel(&completed)
+            && !program.is_rolling_back(&completed)
+    );
 }
 
 fn blueprints() -> impl Strategy<Value = Blueprint> {
@@ -350,11 +361,11 @@ fn blueprints() -> impl Strategy<Value = Blueprint> {
         proptest::collection::vec(any::<bool>(), 5),
         proptest::collection::vec(any::<bool>(), 10),
     )
-        .prop_map(|(there, links)| {
+        .prop_map(|(is_present, links)| {
             let names: Vec<&'static str> = NAMES
                 .into_iter()
-                .zip(there)
-                .filter_map(|(name, there)| there.then_some(name))
+                .zip(is_present)
+                .filter_map(|(name, is_present)| is_present.then_some(name))
                 .collect();
             let pairs = NAMES
                 .iter()
@@ -362,7 +373,7 @@ fn blueprints() -> impl Strategy<Value = Blueprint> {
                 .flat_map(|(at, source)| NAMES[..at].iter().map(move |target| (*source, *target)));
             let related: Vec<_> = pairs
                 .zip(links)
-                .filter_map(|(pair, there)| there.then_some(pair))
+                .filter_map(|(pair, is_present)| is_present.then_some(pair))
                 .collect();
             let related: Vec<_> = related
                 .into_iter()
@@ -373,9 +384,10 @@ fn blueprints() -> impl Strategy<Value = Blueprint> {
 }
 
 proptest! {
-    /// Whatever fails, once, and whenever the owner changes: the deployment is wholly what it is to be, or wholly what it was.
+    /// With at most one failure and any changes of owner, the deployment ends up either fully updated or fully
+    /// restored.
     #[test]
-    fn an_update_is_whole_or_was_never_there(
+    fn update_is_fully_applied_or_fully_rolled_back(
         old in blueprints(), new in blueprints(), changed in 0usize..5, failing in 0usize..40, deaths in proptest::collection::vec(0usize..6, 0..4),
         install_first in any::<bool>(),
     ) {
@@ -385,12 +397,12 @@ proptest! {
         let count = std::cell::Cell::new(0);
         let fail = |_: &str| count.replace(count.get() + 1) == failing;
         let mut deployment = Deployment::new(old.clone(), new.clone(), &changed);
-        let mut verdict = None;
+        let mut outcome = None;
         for phases in deaths {
-            verdict = verdict.or_else(|| deployment.run(&parameters, &fail, phases));
+            outcome = outcome.or_else(|| deployment.run(&parameters, &fail, phases));
         }
-        let verdict = verdict.or_else(|| deployment.run(&parameters, &fail, WHOLE)).unwrap();
-        let is_done = verdict == Verdict::Succeeded;
+        let outcome = outcome.or_else(|| deployment.run(&parameters, &fail, ALL_PHASES)).unwrap();
+        let is_done = outcome == GraphOutcome::Succeeded;
         prop_assert!(is_done || count.get() > failing);
         let expected = if is_done { &new } else { &old };
         prop_assert_eq!(deployment.states(), all_started(expected));

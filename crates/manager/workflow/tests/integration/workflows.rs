@@ -1,17 +1,18 @@
-//! Plans and runs of small deployments.
+//! Tests the planning and running of workflows on small deployments.
 
 use std::collections::BTreeMap;
 
 use conclave_types::OperationState;
 use conclave_workflow::{
-    Engine, Failure, FailureKind, Graph, Placement, Program, Settings, Task, TaskKind, Topology, Verdict, WorkflowCall,
+    Engine, Failure, FailureKind, Graph, GraphOutcome, Placement, Program, Settings, Task, TaskKind, Topology,
+    WorkflowCall,
 };
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use crate::support::{Ids, rows, run_program, settings};
 
-/// `count` nodes, each connected to the one before; every node has create and start.
+/// Returns `count` nodes, each connected to the previous one. Every node has create, start and stop operations.
 fn chain(count: usize, state: &str) -> Topology {
     let operation = |script: &str| {
         json!({"plugin": "script", "operation": "script_runner.tasks.run", "executor": "central_deployment_agent",
@@ -51,41 +52,48 @@ fn call(function: &str, parameters: Value) -> WorkflowCall {
     }
 }
 
-/// What a stored graph would look like.
+/// The simulated database state of a graph.
 #[derive(Default)]
-struct Record {
+struct FakeDatabase {
     tasks: Vec<Task>,
-    notes: Vec<String>,
+    events: Vec<String>,
     states: Vec<String>,
     attempts: BTreeMap<String, usize>,
 }
 
-/// Runs a graph to its end; `fail` decides about each attempt. At each of these moments the manager dies, and a new engine goes on from the
-/// record. There are two in each step: before it is recorded, when its operations have ended for nothing, and after that.
-fn run(graph: Graph, fail: impl Fn(&str, i64) -> Option<FailureKind>, deaths: &[usize]) -> (Verdict, Record) {
+/// Runs a graph to completion. `fail` decides the result of each attempt. At each point in `deaths` the manager
+/// crashes, and a new engine resumes from the stored state. Each step has two crash points: before it is recorded,
+/// which loses its operations' results, and after it is recorded.
+fn run(
+    graph: Graph,
+    fail: impl Fn(&str, i64) -> Option<FailureKind>,
+    deaths: &[usize],
+) -> (GraphOutcome, FakeDatabase) {
     let mut ids = Ids(1 << 64);
-    let mut record = Record {
+    let mut record = FakeDatabase {
         tasks: graph.tasks.clone(),
-        ..Record::default()
+        ..FakeDatabase::default()
     };
     let mut engine = Engine::new(graph, settings());
-    let (mut now, mut moment) = (0, 0);
+    let (mut now, mut crash_point) = (0, 0);
     loop {
         let step = engine.advance(now, &mut ids);
         if step.is_empty() {
-            if let Some(verdict) = engine.verdict(now) {
-                return (verdict, record);
+            if let Some(outcome) = engine.outcome(now) {
+                return (outcome, record);
             }
-            now = engine.next_wake_ms().expect("something must happen");
+            now = engine
+                .next_wake_ms()
+                .expect("an unfinished graph must have a delayed task");
             continue;
         }
-        let again = |record: &Record| {
+        let reload_engine = |record: &FakeDatabase| {
             let tasks = record.tasks.clone();
             Engine::new(Graph { tasks }, settings())
         };
-        moment += 2;
-        if deaths.contains(&(moment - 2)) {
-            engine = again(&record);
+        crash_point += 2;
+        if deaths.contains(&(crash_point - 2)) {
+            engine = reload_engine(&record);
             continue;
         }
         record.tasks.extend(step.retries.iter().cloned());
@@ -97,7 +105,9 @@ fn run(graph: Graph, fail: impl Fn(&str, i64) -> Option<FailureKind>, deaths: &[
                 .as_ref()
                 .map(|error| error["message"].as_str().unwrap_or("E: no").to_owned());
         }
-        record.notes.extend(step.notes.iter().map(|note| note.message.clone()));
+        record
+            .events
+            .extend(step.events.iter().map(|note| note.message.clone()));
         record.states.extend(
             step.instances
                 .iter()
@@ -111,9 +121,9 @@ fn run(graph: Graph, fail: impl Fn(&str, i64) -> Option<FailureKind>, deaths: &[
                 .entry(format!("{}:{}", operation.instance, operation.operation))
                 .or_default() += 1;
         }
-        if deaths.contains(&(moment - 1)) {
-            // The operations under way die with their manager.
-            engine = again(&record);
+        if deaths.contains(&(crash_point - 1)) {
+            // The running operations are lost with their manager.
+            engine = reload_engine(&record);
             continue;
         }
         for id in started {
@@ -147,13 +157,13 @@ fn planned(topology: &Topology, function: &str, parameters: Value) -> Graph {
 
 #[test]
 fn install_reports_every_step_in_order() {
-    let (verdict, record) = run(
+    let (outcome, record) = run(
         planned(&chain(1, "uninitialized"), "install", json!({})),
         |_, _| None,
         &[],
     );
-    assert_eq!(verdict, Verdict::Succeeded);
-    let texts: Vec<&str> = record.notes.iter().map(String::as_str).collect();
+    assert_eq!(outcome, GraphOutcome::Succeeded);
+    let texts: Vec<&str> = record.events.iter().map(String::as_str).collect();
     assert_eq!(
         texts,
         [
@@ -178,9 +188,9 @@ fn install_reports_every_step_in_order() {
 }
 
 #[test]
-fn uninstall_goes_the_other_way() {
-    let (verdict, record) = run(planned(&chain(2, "started"), "uninstall", json!({})), |_, _| None, &[]);
-    assert_eq!(verdict, Verdict::Succeeded);
+fn uninstall_runs_in_reverse_dependency_order() {
+    let (outcome, record) = run(planned(&chain(2, "started"), "uninstall", json!({})), |_, _| None, &[]);
+    assert_eq!(outcome, GraphOutcome::Succeeded);
     let deleted: Vec<_> = record
         .states
         .iter()
@@ -194,27 +204,27 @@ fn a_recoverable_failure_is_retried_until_the_attempts_are_used_up() {
     let create = |name: &str| name == "n0_x:cloudify.interfaces.lifecycle.create";
     let graph = || planned(&chain(2, "uninitialized"), "install", json!({}));
     let once = |name: &str, attempt: i64| (create(name) && attempt == 0).then_some(FailureKind::Recoverable);
-    let (verdict, record) = run(graph(), once, &[]);
+    let (outcome, record) = run(graph(), once, &[]);
     assert_eq!(
-        (verdict, record.attempts["n0_x:cloudify.interfaces.lifecycle.create"]),
-        (Verdict::Succeeded, 2)
+        (outcome, record.attempts["n0_x:cloudify.interfaces.lifecycle.create"]),
+        (GraphOutcome::Succeeded, 2)
     );
     assert!(
         record
-            .notes
+            .events
             .contains(&"Task succeeded 'script_runner.tasks.run' [retry 1/2]".to_owned())
     );
     let always = |name: &str, _: i64| create(name).then_some(FailureKind::Recoverable);
-    let (verdict, record) = run(graph(), always, &[]);
+    let (outcome, record) = run(graph(), always, &[]);
     assert_eq!(record.attempts["n0_x:cloudify.interfaces.lifecycle.create"], 3);
     assert!(
         !record
             .attempts
             .contains_key("n1_x:cloudify.interfaces.lifecycle.create"),
-        "what depends on it never runs"
+        "dependents of the failed operation never run"
     );
-    let Verdict::Failed(text) = verdict else {
-        panic!("it must fail")
+    let GraphOutcome::Failed(text) = outcome else {
+        panic!("the workflow must fail")
     };
     assert_eq!(
         text,
@@ -230,28 +240,31 @@ fn a_recoverable_failure_is_retried_until_the_attempts_are_used_up() {
 #[test]
 fn an_ignored_failure_stops_nothing() {
     let graph = planned(&chain(2, "started"), "uninstall", json!({"ignore_failure": true}));
-    let (verdict, record) = run(graph, |_, _| Some(FailureKind::NonRecoverable), &[]);
-    assert_eq!(verdict, Verdict::Succeeded);
+    let (outcome, record) = run(graph, |_, _| Some(FailureKind::NonRecoverable), &[]);
+    assert_eq!(outcome, GraphOutcome::Succeeded);
     assert!(
         record
-            .notes
+            .events
             .iter()
             .any(|note| note == "Ignoring task script_runner.tasks.run failure")
     );
 }
 
 #[test]
-fn an_unknown_workflow_is_refused() {
+fn an_unknown_workflow_is_rejected() {
     assert!(Program::find(call("dance", json!({}))).is_none());
     let of_a_plugin = WorkflowCall {
         plugin: "mine".into(),
         ..call("install", json!({}))
     };
-    assert!(Program::find(of_a_plugin).is_none(), "a plugin's install is its own");
+    assert!(
+        Program::find(of_a_plugin).is_none(),
+        "a plugin's install workflow is not the built-in one"
+    );
 }
 
 #[test]
-fn what_cannot_heal_itself_is_installed_anew_with_all_that_it_contains() {
+fn heal_reinstalls_unhealable_instance_with_its_contents() {
     let all = ["create", "delete", "check_status"];
     let (nodes, instances) = rows(
         &[
@@ -264,9 +277,9 @@ fn what_cannot_heal_itself_is_installed_anew_with_all_that_it_contains() {
     );
     let parameters = json!({"check_status": true, "allow_reinstall": true, "ignore_failure": true});
     let heal = call("auto_heal_reinstall_node_subgraph", parameters.clone());
-    let ill = |attempt: &str| ["host_1:check_status", "able_1:check_status"].contains(&attempt);
-    let (verdict, attempts) = run_program(heal.clone(), &nodes, instances.clone(), ill);
-    assert_eq!(verdict, Verdict::Succeeded);
+    let unhealthy = |attempt: &str| ["host_1:check_status", "able_1:check_status"].contains(&attempt);
+    let (outcome, attempts) = run_program(heal.clone(), &nodes, instances.clone(), unhealthy);
+    assert_eq!(outcome, GraphOutcome::Succeeded);
     assert_eq!(
         attempts,
         [
@@ -282,38 +295,38 @@ fn what_cannot_heal_itself_is_installed_anew_with_all_that_it_contains() {
             "app_1:establish"
         ]
     );
-    let and_helpless = |attempt: &str| ill(attempt) || attempt == "able_1:heal";
-    let (_, attempts) = run_program(heal, &nodes, instances.clone(), and_helpless);
+    let unhealthy_and_heal_fails = |attempt: &str| unhealthy(attempt) || attempt == "able_1:heal";
+    let (_, attempts) = run_program(heal, &nodes, instances.clone(), unhealthy_and_heal_fails);
     assert!(
         attempts.contains(&"able_1:create".to_owned()),
-        "a heal that fails leads to another installation"
+        "a failed heal causes a reinstall"
     );
     let mut strict = parameters;
     strict["allow_reinstall"] = json!(false);
-    let (verdict, _) = run_program(
+    let (outcome, _) = run_program(
         call("auto_heal_reinstall_node_subgraph", strict),
         &nodes,
         instances,
-        ill,
+        unhealthy,
     );
-    let Verdict::Failed(why) = verdict else {
-        panic!("it must fail")
+    let GraphOutcome::Failed(reason) = outcome else {
+        panic!("the workflow must fail")
     };
     assert_eq!(
-        why,
+        reason,
         "allow_reinstall is false, but would need to reinstall instances: app_1, host_1"
     );
 }
 
 #[test]
-fn an_instance_that_is_named_is_asked_first() {
+fn heal_checks_the_status_of_the_named_instance_first() {
     let (nodes, instances) = rows(&[("bed", &["create", "delete", "check_status"])], &[]);
     let heal = call(
         "auto_heal_reinstall_node_subgraph",
         json!({"node_instance_id": "bed_1"}),
     );
-    let run = |ill: bool| {
-        let fail = move |attempt: &str| ill && attempt == "bed_1:check_status";
+    let run = |unhealthy: bool| {
+        let fail = move |attempt: &str| unhealthy && attempt == "bed_1:check_status";
         run_program(heal.clone(), &nodes, instances.clone(), fail).1
     };
     assert_eq!(run(false), ["bed_1:check_status"]);
@@ -321,14 +334,14 @@ fn an_instance_that_is_named_is_asked_first() {
 }
 
 #[test]
-fn instances_that_stay_look_after_their_relationships_to_those_that_change() {
+fn kept_instances_relink_to_reinstalled_instances() {
     let (nodes, instances) = rows(
         &[("db", &["create", "delete"]), ("app", &["create", "delete"])],
         &[("app", "db")],
     );
     let only_db = call("reinstall", json!({"node_ids": ["db"]}));
-    let (verdict, attempts) = run_program(only_db, &nodes, instances, |_| false);
-    assert_eq!(verdict, Verdict::Succeeded);
+    let (outcome, attempts) = run_program(only_db, &nodes, instances, |_| false);
+    assert_eq!(outcome, GraphOutcome::Succeeded);
     assert_eq!(
         attempts,
         ["app_1:unlink", "db_1:delete", "db_1:create", "app_1:establish"]
@@ -336,7 +349,7 @@ fn instances_that_stay_look_after_their_relationships_to_those_that_change() {
 }
 
 #[test]
-fn operations_follow_the_dependencies_when_they_are_told_to() {
+fn run_by_dependency_order_orders_operations() {
     let (nodes, instances) = rows(&[("app", &["stop"]), ("db", &["stop"])], &[("app", "db")]);
     let stop = |ordered: bool| call("stop", json!({"run_by_dependency_order": ordered}));
     let run = |ordered| run_program(stop(ordered), &nodes, instances.clone(), |_| false).1;
@@ -352,7 +365,7 @@ fn operations_follow_the_dependencies_when_they_are_told_to() {
 }
 
 #[test]
-fn a_dry_run_names_everything_and_changes_nothing() {
+fn dry_run_reports_operations_and_changes_nothing() {
     let graph = planned(&chain(2, "uninitialized"), "install", json!({}));
     let dry = Settings {
         is_dry_run: true,
@@ -361,15 +374,15 @@ fn a_dry_run_names_everything_and_changes_nothing() {
     let mut engine = Engine::new(graph, dry);
     let step = engine.advance(0, &mut Ids(1 << 64));
     assert!(step.instances.is_empty() && step.started.is_empty());
-    let texts: Vec<&str> = step.notes.iter().map(|note| note.message.as_str()).collect();
+    let texts: Vec<&str> = step.events.iter().map(|note| note.message.as_str()).collect();
     assert!(texts.contains(&"Task succeeded 'script_runner.tasks.run' (dry run)"));
     assert!(texts.iter().all(|text| text.ends_with("(dry run)")));
     assert!(engine.advance(0, &mut Ids(1 << 65)).is_empty());
-    assert_eq!(engine.verdict(0), Some(Verdict::Succeeded));
+    assert_eq!(engine.outcome(0), Some(GraphOutcome::Succeeded));
 }
 
 #[test]
-fn what_is_hosted_belongs_on_its_host() {
+fn hosted_operation_is_placed_on_its_host() {
     let (mut nodes, mut instances) = rows(&[("app", &["create"])], &[]);
     let mut placement = |executor: &str, host: Value| {
         nodes[0]["operations"]["cloudify.interfaces.lifecycle.create"]["executor"] = json!(executor);
@@ -390,38 +403,40 @@ fn what_is_hosted_belongs_on_its_host() {
 }
 
 proptest! {
-    /// Whatever fails and whenever the manager dies, it comes to an end, and nothing runs after something that it depends on has failed.
+    /// With any failures and a crash at any point, the workflow terminates, and no operation runs after one of its
+    /// dependencies has failed.
     #[test]
-    fn it_always_comes_to_an_end(count in 1usize..6, crash in 1usize..40, failing in proptest::collection::vec(any::<bool>(), 18)) {
+    fn workflow_terminates_despite_failures_and_a_crash(count in 1usize..6, crash in 1usize..40, failing in proptest::collection::vec(any::<bool>(), 18)) {
         let position = |name: &str| {
             let node: usize = name[1..].split('_').next().unwrap().parse().unwrap();
             node * 3 + ["create", "start", "establish"].iter().position(|operation| name.ends_with(operation)).unwrap()
         };
         let fail = |name: &str, _: i64| failing[position(name)].then_some(FailureKind::NonRecoverable);
-        let (verdict, record) = run(planned(&chain(count, "uninitialized"), "install", json!({})), fail, &[crash]);
+        let (outcome, record) = run(planned(&chain(count, "uninitialized"), "install", json!({})), fail, &[crash]);
         let first = (0..count * 3).find(|place| failing[*place] && *place != 2);
-        prop_assert_eq!(verdict == Verdict::Succeeded, first.is_none());
+        prop_assert_eq!(outcome == GraphOutcome::Succeeded, first.is_none());
         for name in record.attempts.keys() {
             let later = first.is_some_and(|first| position(name) / 3 > first / 3);
             prop_assert!(!later, "{} ran after its target had failed", name);
         }
     }
 
-    /// Whenever the manager dies, everything is done in the end, and nothing but what was under way is done twice.
+    /// With a crash at any point, every task eventually succeeds, and only operations that were running are executed
+    /// twice.
     #[test]
     fn a_crash_costs_one_attempt_at_most(count in 1usize..6, crash in 1usize..60) {
-        let (verdict, record) = run(planned(&chain(count, "uninitialized"), "install", json!({})), |_, _| None, &[crash]);
-        prop_assert_eq!(verdict, Verdict::Succeeded);
+        let (outcome, record) = run(planned(&chain(count, "uninitialized"), "install", json!({})), |_, _| None, &[crash]);
+        prop_assert_eq!(outcome, GraphOutcome::Succeeded);
         prop_assert!(record.tasks.iter().all(|task| task.state == OperationState::Succeeded));
         let operations = record.tasks.iter().filter(|task| matches!(task.kind, TaskKind::Operation(_))).count();
         let attempts: usize = record.attempts.values().sum();
         prop_assert!(attempts >= operations && record.attempts.values().all(|attempts| *attempts <= 2));
     }
 
-    /// However often the manager dies, an operation has as many recorded attempts as it would have had without that, and is run once more for
-    /// each death at most.
+    /// Crashes do not change an operation's number of recorded attempts, and each crash reruns an operation at most
+    /// once.
     #[test]
-    fn deaths_cost_no_attempt(
+    fn crashes_do_not_use_up_retries(
         count in 1usize..5, deaths in proptest::collection::vec(0usize..80, 0..8), failures in proptest::collection::vec(0i64..4, 15),
     ) {
         let names = ["create", "start", "establish"];
@@ -431,17 +446,17 @@ proptest! {
         };
         let fail = |name: &str, attempt: i64| (attempt < wanted(name)).then_some(FailureKind::Recoverable);
         let graph = || planned(&chain(count, "uninitialized"), "install", json!({}));
-        let ((calm, without), (verdict, record)) = (run(graph(), fail, &[]), run(graph(), fail, &deaths));
-        prop_assert_eq!(calm, verdict);
-        let recorded = |record: &Record| record.notes.iter().filter(|note| note.starts_with("Task failed") || note.starts_with("Task succeeded")).count();
+        let ((calm, without), (outcome, record)) = (run(graph(), fail, &[]), run(graph(), fail, &deaths));
+        prop_assert_eq!(calm, outcome);
+        let recorded = |record: &FakeDatabase| record.events.iter().filter(|note| note.starts_with("Task failed") || note.starts_with("Task succeeded")).count();
         prop_assert_eq!(recorded(&without), recorded(&record));
         for (name, attempts) in &record.attempts {
             let own = without.attempts[name];
-            prop_assert!((own..=own + deaths.len()).contains(attempts), "{} was run {} times in place of {}", name, attempts, own);
+            prop_assert!((own..=own + deaths.len()).contains(attempts), "{} ran {} times instead of {}", name, attempts, own);
         }
     }
 
-    /// An instance starts after all that it has relationships to.
+    /// An instance starts after all targets of its relationships.
     #[test]
     fn targets_start_before_sources(count in 2usize..8) {
         let (_, record) = run(planned(&chain(count, "uninitialized"), "install", json!({})), |_, _| None, &[]);

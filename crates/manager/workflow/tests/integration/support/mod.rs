@@ -1,13 +1,13 @@
-//! Deployments and runs of workflows without a manager.
+//! Helpers that build deployments and run workflows without a manager.
 
 use conclave_types::OperationId;
 use conclave_workflow::{
-    Engine, Failure, FailureKind, Graph, IdSource, Next, Phase, Program, Settings, Step, Topology, Verdict,
+    Engine, Failure, FailureKind, Graph, GraphOutcome, IdSource, NextAction, Phase, Program, Settings, Step, Topology,
     WorkflowCall,
 };
 use serde_json::{Value, json};
 
-/// Counts.
+/// Generates sequential IDs.
 pub struct Ids(pub u128);
 
 impl IdSource for Ids {
@@ -27,32 +27,32 @@ pub fn settings() -> Settings {
     }
 }
 
-/// The row of this id.
+/// Returns the row with this ID.
 pub fn row_of<'r>(rows: &'r mut [Value], id: &str) -> &'r mut Value {
     rows.iter_mut().find(|row| row["id"] == id).unwrap()
 }
 
-/// What there was to see of a run.
+/// The attempts and steps observed during a run.
 #[derive(Default)]
-pub struct Seen {
+pub struct RunLog {
     /// Operations in the order in which they ran.
     pub attempts: Vec<String>,
     pub steps: Vec<Step>,
 }
 
-/// Runs a graph to its end over rows that change as the record would.
+/// Runs a graph to completion, and updates the instance rows as the database would.
 pub fn run_phase(
     name: &str,
     graph: Graph,
     instances: &mut [Value],
     ids: &mut Ids,
     fail: &dyn Fn(&str) -> bool,
-    seen: &mut Seen,
+    run_log: &mut RunLog,
 ) -> Phase {
     let touched = graph.instances();
     let mut engine = Engine::new(graph, settings());
     let mut now = 0;
-    let verdict = loop {
+    let outcome = loop {
         let step = engine.advance(now, ids);
         for change in &step.instances {
             let row = row_of(instances, &change.instance);
@@ -61,8 +61,9 @@ pub fn run_phase(
                 row["system_properties"] = json!({});
             }
         }
-        for found in &step.found {
-            row_of(instances, &found.place.instance)["system_properties"][&found.place.path[0]] = found.value.clone();
+        for check in &step.check_results {
+            row_of(instances, &check.location.instance)["system_properties"][&check.location.path[0]] =
+                check.value.clone();
         }
         for id in &step.started {
             let operation = engine.operation(*id).unwrap().clone();
@@ -80,60 +81,62 @@ pub fn run_phase(
             } else {
                 engine.succeeded(*id, json!(!attempt.ends_with("check_drift")));
             }
-            seen.attempts.push(attempt);
+            run_log.attempts.push(attempt);
         }
         if step.is_empty() {
-            if let Some(verdict) = engine.verdict(now) {
-                break verdict;
+            if let Some(outcome) = engine.outcome(now) {
+                break outcome;
             }
-            now = engine.next_wake_ms().expect("something must happen");
+            now = engine
+                .next_wake_ms()
+                .expect("an unfinished graph must have a delayed task");
         }
-        seen.steps.push(step);
+        run_log.steps.push(step);
     };
     Phase {
         name: name.to_owned(),
-        verdict,
-        passed_over: engine.passed_over().clone(),
+        outcome,
+        ignored_failures: engine.ignored_failures().clone(),
         instances: touched,
         difference: None,
     }
 }
 
-/// Runs a program phase by phase; answers its end and the attempts in order.
+/// Runs a program phase by phase. Returns its outcome and the attempts in order.
 pub fn run_program(
     call: WorkflowCall,
     nodes: &[Value],
     instances: Vec<Value>,
     fail: impl Fn(&str) -> bool,
-) -> (Verdict, Vec<String>) {
-    let (verdict, seen) = watch_program(call, nodes, instances, fail);
-    (verdict, seen.attempts)
+) -> (GraphOutcome, Vec<String>) {
+    let (outcome, run_log) = run_program_with_log(call, nodes, instances, fail);
+    (outcome, run_log.attempts)
 }
 
-/// The same with all that there was to see.
-pub fn watch_program(
+/// Runs a program like [`run_program`], but returns everything that was observed.
+pub fn run_program_with_log(
     call: WorkflowCall,
     nodes: &[Value],
     mut instances: Vec<Value>,
     fail: impl Fn(&str) -> bool,
-) -> (Verdict, Seen) {
+) -> (GraphOutcome, RunLog) {
     let program = Program::find(call).unwrap();
-    let (mut ids, mut past, mut seen) = (Ids(0), Vec::new(), Seen::default());
+    let (mut ids, mut completed, mut run_log) = (Ids(0), Vec::new(), RunLog::default());
     loop {
-        let name = match program.next(&past) {
-            Next::End(verdict) => return (verdict, seen),
-            Next::Effect(_) => unreachable!("none of these workflows changes the deployment"),
-            Next::Graph(name) => name,
+        let name = match program.next(&completed) {
+            NextAction::End(outcome) => return (outcome, run_log),
+            NextAction::Effect(_) => unreachable!("none of these workflows changes the deployment"),
+            NextAction::Graph(name) => name,
         };
         let topology = Topology::new(nodes.to_vec(), instances.clone());
-        match program.graph(&past, &topology, &mut ids) {
-            Ok(graph) => past.push(run_phase(&name, graph, &mut instances, &mut ids, &fail, &mut seen)),
-            Err(error) => return (Verdict::Failed(error.to_string()), seen),
+        match program.graph(&completed, &topology, &mut ids) {
+            Ok(graph) => completed.push(run_phase(&name, graph, &mut instances, &mut ids, &fail, &mut run_log)),
+            Err(error) => return (GraphOutcome::Failed(error.to_string()), run_log),
         }
     }
 }
 
-/// Nodes of one instance each with these operations, and the relationships between them.
+/// Builds the rows for nodes with one instance each, with the given operations and relationships.
 pub fn rows(nodes: &[(&str, &[&str])], related: &[(&str, &str)]) -> (Vec<Value>, Vec<Value>) {
     let script = json!({"plugin": "script", "operation": "script_runner.tasks.run", "executor": "central_deployment_agent", "inputs": {}});
     let links = |name: &str| -> Vec<&str> {
@@ -170,11 +173,11 @@ pub fn rows(nodes: &[(&str, &[&str])], related: &[(&str, &str)]) -> (Vec<Value>,
         });
         Value::Object(named.collect())
     };
-    let made = nodes.iter().map(|(name, names)| {
+    let node_rows = nodes.iter().map(|(name, names)| {
         json!({"id": name, "type_hierarchy": ["t"], "operations": operations(names), "relationships": declared(name)})
     });
     let instances = nodes.iter().map(|(name, _)| {
         json!({"id": format!("{name}_1"), "node_id": name, "state": "started", "relationships": own(name), "system_properties": {}})
     });
-    (made.collect(), instances.collect())
+    (node_rows.collect(), instances.collect())
 }

@@ -1,14 +1,15 @@
-//! What is planned while a graph runs: further attempts, lifecycles that are run again, and what a resumed installation takes back first.
+//! Plans the tasks that are added while a graph runs: operation retries, lifecycle retries, and the cleanup before an
+//! install resumes.
 
 use conclave_types::{OperationId, OperationState};
 
 use super::{Engine, Failure, FailureKind};
 use crate::graph::{IdSource, Lifecycle, OnFailure, OperationTask, Task, TaskKind};
-use crate::lifecycle::{again, clean_up, half_done};
+use crate::lifecycle::{incomplete_operation, plan_resume_cleanup, retry_lifecycle};
 use crate::topology::Topology;
 
 impl Engine {
-    /// The next attempt, if there is one: a task with an id of its own.
+    /// Returns the next attempt as a task with a new ID, or `None` if the operation is not retried.
     pub(super) fn next_attempt(
         &self,
         task: &Task,
@@ -18,13 +19,13 @@ impl Engine {
         ids: &mut dyn IdSource,
     ) -> Option<Task> {
         let limit = call.max_retries.unwrap_or(self.settings.max_retries);
-        let is_left = limit < 0 || call.retry_number < limit || call.until_true;
-        let is_wanted = match failure.kind {
+        let has_retries_left = limit < 0 || call.retry_number < limit || call.until_true;
+        let is_retryable = match failure.kind {
             FailureKind::NonRecoverable => false,
             FailureKind::Recoverable => task.on_failure == OnFailure::Retry,
             FailureKind::Retry => true,
         };
-        if !is_left || !is_wanted {
+        if !has_retries_left || !is_retryable {
             return None;
         }
         let interval = call.retry_interval.unwrap_or(self.settings.retry_interval);
@@ -46,7 +47,7 @@ impl Engine {
         })
     }
 
-    /// The next attempt takes the place of the one before, also among what belongs to its subgraph.
+    /// Replaces an attempt with its retry, both as a dependency and as a member of its subgraph.
     pub(super) fn replace(&mut self, old: OperationId, next: Task) {
         self.tasks.remove(&old);
         let dependents = self.dependents.remove(&old).unwrap_or_default();
@@ -61,34 +62,34 @@ impl Engine {
         }
     }
 
-    /// Whether it has to know the deployment before it advances.
+    /// Returns whether the caller must call [`Self::set_topology`] before it advances the engine.
     pub fn needs_topology(&self) -> bool {
         let is_reset = |id| self.operation(id).is_some_and(|call| call.is_reset);
         self.settings.lifecycle_retries != 0 || self.tasks.keys().any(|id| is_reset(*id))
     }
 
-    /// Tells it the deployment as it is now. Where a user resumes an installation that had failed in the middle of an operation, what that has left is
-    /// taken back before it runs again.
+    /// Sets the deployment's current topology. If a user resumed an install that failed during an operation, this adds
+    /// tasks that clean up the partial work before the operation runs again.
     pub fn set_topology(&mut self, topology: Topology, ids: &mut dyn IdSource) {
         self.topology = topology;
-        for (operation, instance) in self.half_done() {
-            let tasks = clean_up(&self.topology, &instance, operation, ids).tasks;
+        for (operation, instance) in self.incomplete_operations() {
+            let tasks = plan_resume_cleanup(&self.topology, &instance, operation, ids).tasks;
             let Some(first) = tasks.first().map(|task| task.id) else {
                 continue;
             };
             self.ready.retain(|ready| *ready != operation);
             if let Some(entry) = self.tasks.get_mut(&operation) {
-                entry.missing += 1;
+                entry.blockers += 1;
             }
             self.added.extend(tasks.iter().cloned());
-            self.adopt(tasks);
+            self.add_subgraph(tasks);
             self.dependents.entry(first).or_default().push(operation);
             self.make_ready(first);
         }
     }
 
-    /// Operations that are about to run again on an instance that is in the middle of them.
-    fn half_done(&self) -> Vec<(OperationId, String)> {
+    /// Returns the operations that are about to rerun on an instance where they were left incomplete.
+    fn incomplete_operations(&self) -> Vec<(OperationId, String)> {
         let is_awaited = |id: OperationId| {
             let mut subgraphs = self.tasks.values().filter_map(|entry| match &entry.task.kind {
                 TaskKind::Subgraph(subgraph) => subgraph.precedes,
@@ -109,7 +110,7 @@ impl Engine {
             if call.is_reset
                 && !self.interrupted.contains(id)
                 && is_install(entry.task.parent)
-                && half_done(&self.topology, &call.instance).as_ref() == Some(&call.operation)
+                && incomplete_operation(&self.topology, &call.instance).as_ref() == Some(&call.operation)
                 && !is_awaited(*id)
             {
                 found.push((*id, call.instance.clone()));
@@ -119,24 +120,24 @@ impl Engine {
         found
     }
 
-    /// Another run of the lifecycle that a subgraph is, if there is one left. The first task is its subgraph.
-    pub(super) fn next_run(&self, id: OperationId, ids: &mut dyn IdSource) -> Option<Vec<Task>> {
+    /// Returns the tasks for retrying a lifecycle subgraph, if any retries remain. The first task is the new subgraph.
+    pub(super) fn plan_lifecycle_retry(&self, id: OperationId, ids: &mut dyn IdSource) -> Option<Vec<Task>> {
         let task = &self.tasks.get(&id)?.task;
         let TaskKind::Subgraph(subgraph) = &task.kind else {
             return None;
         };
         let limit = self.settings.lifecycle_retries;
-        let is_left = limit < 0 || subgraph.retry_number < limit;
+        let has_retries_left = limit < 0 || subgraph.retry_number < limit;
         let is_known = self.topology.has(&subgraph.instance);
         let lifecycle = subgraph
             .lifecycle
-            .filter(|_| is_left && is_known && task.on_failure == OnFailure::Retry)?;
-        Some(again(&self.topology, (id, subgraph), lifecycle, ids).tasks)
+            .filter(|_| has_retries_left && is_known && task.on_failure == OnFailure::Retry)?;
+        Some(retry_lifecycle(&self.topology, (id, subgraph), lifecycle, ids).tasks)
     }
 
-    /// Puts the next run in the place of the subgraph that has failed. What waited for that one, or for a part of it that never came, waits for
-    /// the next one.
-    pub(super) fn run_again(&mut self, failed: OperationId, next: Vec<Task>) {
+    /// Replaces a failed subgraph with its retry. Tasks that waited for the failed subgraph, or for one of its
+    /// unfinished tasks, now wait for the retry.
+    pub(super) fn replace_subgraph(&mut self, failed: OperationId, next: Vec<Task>) {
         let Some(first) = next.first().map(|task| task.id) else {
             return;
         };
@@ -147,26 +148,26 @@ impl Engine {
                 waiting.extend(self.dependents.remove(&member).unwrap_or_default());
             }
         }
-        self.adopt(next);
+        self.add_subgraph(next);
         self.dependents.entry(first).or_default().extend(waiting);
         self.make_ready(first);
     }
 
-    /// Takes in a new subgraph with its tasks, which wait for nothing else.
-    fn adopt(&mut self, tasks: Vec<Task>) {
+    /// Adds a new subgraph and its tasks, which have no dependencies outside the subgraph.
+    fn add_subgraph(&mut self, tasks: Vec<Task>) {
         for task in tasks {
             debug_assert_eq!(task.state, OperationState::Pending);
             for dependency in &task.dependencies {
                 self.dependents.entry(*dependency).or_default().push(task.id);
             }
-            let missing = task.dependencies.len() + usize::from(task.parent.is_some());
+            let blockers = task.dependencies.len() + usize::from(task.parent.is_some());
             if let Some(parent) = task.parent {
                 self.members.entry(parent).or_default().push(task.id);
                 if let Some(entry) = self.tasks.get_mut(&parent) {
                     entry.open += 1;
                 }
             }
-            self.insert(task, missing);
+            self.insert(task, blockers);
         }
     }
 }

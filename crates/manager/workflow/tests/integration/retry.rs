@@ -1,26 +1,26 @@
-//! Lifecycles that fail and are run again, and installations that go on after a user has resumed them.
+//! Tests lifecycle retries, and installs that a user resumes.
 
 use conclave_types::OperationState;
 use conclave_workflow::{
-    Engine, Failure, FailureKind, Graph, Program, Settings, Task, TaskKind, Topology, Verdict, WorkflowCall,
+    Engine, Failure, FailureKind, Graph, GraphOutcome, Program, Settings, Task, TaskKind, Topology, WorkflowCall,
 };
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use crate::support::{Ids, row_of, rows, settings};
 
-/// A deployment with the stored graph of a workflow.
-struct Record {
+/// A simulated database with a deployment and the stored graph of a workflow.
+struct FakeDatabase {
     nodes: Vec<Value>,
     instances: Vec<Value>,
     tasks: Vec<Task>,
     ids: Ids,
     /// Operations in the order in which they ran.
     attempts: Vec<String>,
-    notes: Vec<String>,
+    events: Vec<String>,
 }
 
-impl Record {
+impl FakeDatabase {
     fn new(function: &str, state: &str, (nodes, mut instances): (Vec<Value>, Vec<Value>)) -> Self {
         instances
             .iter_mut()
@@ -40,7 +40,7 @@ impl Record {
             tasks: graph.tasks,
             ids,
             attempts: Vec::new(),
-            notes: Vec::new(),
+            events: Vec::new(),
         }
     }
 
@@ -61,17 +61,20 @@ impl Record {
         engine
     }
 
-    /// Runs it to its end. `fails` is asked with the operation and how often it has run before. The manager dies after each of these steps.
-    fn run(&mut self, lifecycle_retries: i64, fails: impl Fn(&str, usize) -> bool, deaths: &[usize]) -> Verdict {
+    /// Runs the workflow to completion. `fails` receives an operation's name and its number of earlier runs. The
+    /// manager crashes after each step listed in `crashes`.
+    fn run(&mut self, lifecycle_retries: i64, fails: impl Fn(&str, usize) -> bool, crashes: &[usize]) -> GraphOutcome {
         let mut engine = self.engine(lifecycle_retries);
         let (mut now, mut count) = (0, 0);
         loop {
             let step = engine.advance(now, &mut self.ids);
             if step.is_empty() {
-                if let Some(verdict) = engine.verdict(now) {
-                    return verdict;
+                if let Some(outcome) = engine.outcome(now) {
+                    return outcome;
                 }
-                now = engine.next_wake_ms().expect("something must happen");
+                now = engine
+                    .next_wake_ms()
+                    .expect("an unfinished graph must have a delayed task");
                 continue;
             }
             self.tasks.extend(step.retries);
@@ -85,9 +88,9 @@ impl Record {
             for change in step.instances {
                 row_of(&mut self.instances, &change.instance)["state"] = json!(change.state);
             }
-            self.notes.extend(step.notes.into_iter().map(|note| note.message));
+            self.events.extend(step.events.into_iter().map(|event| event.message));
             count += 1;
-            if deaths.contains(&count) {
+            if crashes.contains(&count) {
                 engine = self.engine(lifecycle_retries);
                 continue;
             }
@@ -112,7 +115,7 @@ impl Record {
         }
     }
 
-    /// As the record does it: what has failed gets all of its attempts back.
+    /// Resumes the workflow as the database does, by resetting failed tasks and their retry counts.
     fn resume(&mut self) {
         for task in self
             .tasks
@@ -129,15 +132,15 @@ impl Record {
 
 const ALL: [&str; 4] = ["create", "start", "stop", "delete"];
 
-fn garden() -> (Vec<Value>, Vec<Value>) {
+fn two_node_deployment() -> (Vec<Value>, Vec<Value>) {
     rows(&[("bed", &ALL), ("plant", &ALL)], &[("plant", "bed")])
 }
 
 #[test]
-fn an_instance_that_cannot_be_installed_goes_and_comes_again() {
-    let mut record = Record::new("install", "uninitialized", garden());
+fn failed_install_lifecycle_is_retried_by_reinstalling() {
+    let mut database = FakeDatabase::new("install", "uninitialized", two_node_deployment());
     let once = |name: &str, before: usize| name == "bed_1:start" && before == 0;
-    assert_eq!(record.run(1, once, &[]), Verdict::Succeeded);
+    assert_eq!(database.run(1, once, &[]), GraphOutcome::Succeeded);
     let ran = [
         "bed_1:create",
         "bed_1:start",
@@ -149,28 +152,31 @@ fn an_instance_that_cannot_be_installed_goes_and_comes_again() {
         "plant_1:start",
         "plant_1:establish",
     ];
-    assert_eq!(record.attempts, ran);
+    assert_eq!(database.attempts, ran);
     assert!(
-        record
-            .notes
+        database
+            .events
             .contains(&"Node lifecycle failed. Attempting to re-run node lifecycle".to_owned())
     );
 
-    let mut record = Record::new("install", "uninitialized", garden());
+    let mut database = FakeDatabase::new("install", "uninitialized", two_node_deployment());
     let always = |name: &str, _: usize| name == "bed_1:start";
-    let Verdict::Failed(why) = record.run(2, always, &[]) else {
-        panic!("it must fail")
+    let GraphOutcome::Failed(reason) = database.run(2, always, &[]) else {
+        panic!("the workflow must fail")
     };
-    assert!(why.contains("bed_1:cloudify.interfaces.lifecycle.start"), "{why}");
-    assert_eq!(record.attempts.iter().filter(|name| *name == "bed_1:start").count(), 3);
-    assert!(!record.attempts.iter().any(|name| name.starts_with("plant")));
+    assert!(reason.contains("bed_1:cloudify.interfaces.lifecycle.start"), "{reason}");
+    assert_eq!(
+        database.attempts.iter().filter(|name| *name == "bed_1:start").count(),
+        3
+    );
+    assert!(!database.attempts.iter().any(|name| name.starts_with("plant")));
 }
 
 #[test]
-fn an_instance_that_cannot_be_removed_is_removed_again_from_where_it_is() {
-    let mut record = Record::new("uninstall", "started", garden());
+fn failed_uninstall_lifecycle_is_retried_from_the_current_state() {
+    let mut database = FakeDatabase::new("uninstall", "started", two_node_deployment());
     let once = |name: &str, before: usize| name == "plant_1:delete" && before == 0;
-    assert_eq!(record.run(1, once, &[]), Verdict::Succeeded);
+    assert_eq!(database.run(1, once, &[]), GraphOutcome::Succeeded);
     let ran = [
         "plant_1:stop",
         "plant_1:unlink",
@@ -180,69 +186,70 @@ fn an_instance_that_cannot_be_removed_is_removed_again_from_where_it_is() {
         "bed_1:stop",
         "bed_1:delete",
     ];
-    assert_eq!(record.attempts, ran);
+    assert_eq!(database.attempts, ran);
 }
 
 #[test]
-fn a_resumed_installation_first_takes_back_what_it_had_half_done() {
-    for (failing, taken_back) in [("create", "delete"), ("start", "stop")] {
-        let mut record = Record::new("install", "uninitialized", garden());
+fn resumed_install_cleans_up_the_incomplete_operation_first() {
+    for (failing, cleanup) in [("create", "delete"), ("start", "stop")] {
+        let mut database = FakeDatabase::new("install", "uninitialized", two_node_deployment());
         let failing = format!("bed_1:{failing}");
         let fails = |name: &str, before: usize| name == failing && before == 0;
-        assert!(matches!(record.run(0, fails, &[]), Verdict::Failed(_)));
-        record.resume();
-        record.attempts.clear();
-        // The way back may fail as well, and its manager may die.
-        let verdict = record.run(0, |name, _| name == format!("bed_1:{taken_back}"), &[1]);
-        assert_eq!(verdict, Verdict::Succeeded);
-        assert_eq!(record.attempts[..2], [format!("bed_1:{taken_back}"), failing.clone()]);
-        let said = record
-            .notes
+        assert!(matches!(database.run(0, fails, &[]), GraphOutcome::Failed(_)));
+        database.resume();
+        database.attempts.clear();
+        // The cleanup may fail too, and its manager may crash.
+        let outcome = database.run(0, |name, _| name == format!("bed_1:{cleanup}"), &[1]);
+        assert_eq!(outcome, GraphOutcome::Succeeded);
+        assert_eq!(database.attempts[..2], [format!("bed_1:{cleanup}"), failing.clone()]);
+        let rollback_events = database
+            .events
             .iter()
-            .filter(|note| *note == "Rolling back prior to resuming install");
-        assert_eq!(said.count(), 1);
+            .filter(|event| *event == "Rolling back prior to resuming install");
+        assert_eq!(rollback_events.count(), 1);
         assert!(
-            record
-                .notes
+            database
+                .events
                 .contains(&"Finished rolling back, now resuming install".to_owned())
         );
-        assert!(record.instances.iter().all(|instance| instance["state"] == "started"));
+        assert!(database.instances.iter().all(|instance| instance["state"] == "started"));
     }
-    let mut record = Record::new("install", "uninitialized", rows(&[("bed", &["create"])], &[]));
+    let mut database = FakeDatabase::new("install", "uninitialized", rows(&[("bed", &["create"])], &[]));
     assert!(matches!(
-        record.run(0, |_, before| before == 0, &[]),
-        Verdict::Failed(_)
+        database.run(0, |_, before| before == 0, &[]),
+        GraphOutcome::Failed(_)
     ));
-    record.resume();
-    assert_eq!(record.run(0, |_, _| false, &[]), Verdict::Succeeded);
+    database.resume();
+    assert_eq!(database.run(0, |_, _| false, &[]), GraphOutcome::Succeeded);
     assert_eq!(
-        record.attempts, ["bed_1:create"; 2],
-        "there is nothing that could take it back"
+        database.attempts, ["bed_1:create"; 2],
+        "the node has no cleanup operation"
     );
 }
 
 proptest! {
-    /// However often lifecycles fail and managers die, the end is the same, and all is there when it is good.
+    /// Manager crashes do not change the outcome, however often lifecycles fail. After a success, all instances are
+    /// started.
     #[test]
-    fn deaths_change_nothing(
+    fn manager_crashes_do_not_change_the_outcome(
         failures in prop::collection::vec(0usize..3, 8), retries in 0i64..4, deaths in prop::collection::vec(1usize..40, 0..6),
     ) {
         let place = |name: &str| {
             let operation = ALL.iter().position(|operation| name.ends_with(operation));
             operation.map(|at| at + if name.starts_with("bed") { 0 } else { 4 })
         };
-        // What takes away always succeeds: its failures would use up runs as well.
+        // Stop and delete operations always succeed, because their failures would use up lifecycle retries too.
         let is_wanted = |name: &str| name.ends_with("create") || name.ends_with("start");
         let fails = |name: &str, before: usize| is_wanted(name) && place(name).is_some_and(|at| before < failures[at]);
         let run = |deaths: &[usize]| {
-            let mut record = Record::new("install", "uninitialized", garden());
-            (record.run(retries, fails, deaths), record)
+            let mut database = FakeDatabase::new("install", "uninitialized", two_node_deployment());
+            (database.run(retries, fails, deaths), database)
         };
-        let ((calm, before), (verdict, after)) = (run(&[]), run(&deaths));
-        prop_assert_eq!(&calm, &verdict);
+        let ((calm, before), (outcome, after)) = (run(&[]), run(&deaths));
+        prop_assert_eq!(&calm, &outcome);
         prop_assert_eq!(&before.instances, &after.instances);
-        prop_assert_eq!(&before.attempts, &after.attempts, "an operation that died with its manager had no end");
-        if verdict == Verdict::Succeeded {
+        prop_assert_eq!(&before.attempts, &after.attempts, "an operation interrupted by a crash has no result");
+        if outcome == GraphOutcome::Succeeded {
             prop_assert!(after.instances.iter().all(|instance| instance["state"] == "started"));
         }
     }
