@@ -1,4 +1,5 @@
-//! `conclave agent` as a program of its own: small, and linked statically for hosts (`build_programs` of deploy/environment.sh).
+//! `conclave agent` as a small standalone binary. `build_programs` in deploy/environment.sh links it statically for
+//! agent hosts.
 
 fn main() -> std::process::ExitCode {
     conclave_agent::main()

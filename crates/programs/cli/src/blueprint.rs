@@ -1,18 +1,18 @@
-//! `conclave blueprint`: the language without a manager.
+//! `conclave blueprint`: validates, plans and draws blueprints without a manager.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use conclave_blueprint::deployment::{DeploymentRequest, Surroundings, deployment_plan};
+use conclave_blueprint::deployment::{DeploymentRequest, ManagerLookup, deployment_plan};
 use conclave_blueprint::topology::IdSource;
-use conclave_blueprint::{Diagnostic, Diagnostics, Fault, FolderResolver, Plan, parse, validate};
+use conclave_blueprint::{BlueprintError, Diagnostic, Diagnostics, DirectoryResolver, Plan, parse, validate};
 use rand::Rng;
 use serde_json::json;
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use crate::inputs;
-use crate::out::say;
+use crate::out::print_line;
 
 #[derive(Subcommand)]
 pub(crate) enum BlueprintCommand {
@@ -64,21 +64,21 @@ pub(crate) fn run(command: &BlueprintCommand) -> ExitCode {
             resolve,
             deployment,
         } => plan(file, inputs, resolve, *deployment),
-        BlueprintCommand::Show { file, output, resolve } => match read(file, resolve) {
+        BlueprintCommand::Show { file, output, resolve } => match parse_blueprint(file, resolve) {
             Ok(plan) => draw(&plan, output.as_deref()),
-            Err(diagnostics) => show_all(file, diagnostics),
+            Err(diagnostics) => print_errors(file, diagnostics),
         },
         BlueprintCommand::Validate { files, resolve } => {
             let mut code = ExitCode::SUCCESS;
             for file in files {
                 let (name, resolver) = resolver(file, resolve);
-                let found = validate(&name, &resolver);
-                for warning in &found.warnings {
-                    eprintln!("{}", rendered(file, "warning", warning));
+                let validation = validate(&name, &resolver);
+                for warning in &validation.warnings {
+                    eprintln!("{}", render_diagnostic(file, "warning", warning));
                 }
-                match found.plan {
-                    Ok(_) => say(format_args!("{}: valid", file.display())),
-                    Err(diagnostics) => code = show_all(file, diagnostics),
+                match validation.plan {
+                    Ok(_) => print_line(format_args!("{}: valid", file.display())),
+                    Err(diagnostics) => code = print_errors(file, diagnostics),
                 }
             }
             code
@@ -86,29 +86,29 @@ pub(crate) fn run(command: &BlueprintCommand) -> ExitCode {
     }
 }
 
-fn plan(file: &Path, given: &[String], resolve: &[PathBuf], deployment: bool) -> ExitCode {
-    let plan = match read(file, resolve) {
+fn plan(file: &Path, input_args: &[String], resolve: &[PathBuf], deployment: bool) -> ExitCode {
+    let plan = match parse_blueprint(file, resolve) {
         Ok(plan) => plan,
         Err(diagnostics) => {
-            let fault = diagnostics.first();
+            let diagnostic = diagnostics.first();
             let error = json!({
-                "error_code": fault.code, "error_class": fault.class.name(), "message": fault.message,
-                "file": shown_file(file, fault), "line": fault.line, "column": fault.column, "path": fault.path,
+                "error_code": diagnostic.code, "error_class": diagnostic.class.name(), "message": diagnostic.message,
+                "file": display_path(file, diagnostic), "line": diagnostic.line, "column": diagnostic.column, "path": diagnostic.path,
             });
             eprintln!("{error}");
             return ExitCode::FAILURE;
         }
     };
-    if !deployment && given.is_empty() {
-        say(plan.to_json());
+    if !deployment && input_args.is_empty() {
+        print_line(plan.to_json());
         return ExitCode::SUCCESS;
     }
-    let inputs = match inputs::read(given) {
+    let inputs = match inputs::read(input_args) {
         Ok(inputs) => inputs,
-        Err(wrong) => {
+        Err(input_error) => {
             let line = json!({
-                "error_code": null, "error_class": "InputsError", "message": wrong.message, "file": given.join(" "),
-                "line": wrong.line, "column": wrong.column, "path": "",
+                "error_code": null, "error_class": "InputsError", "message": input_error.message, "file": input_args.join(" "),
+                "line": input_error.line, "column": input_error.column, "path": "",
             });
             eprintln!("{line}");
             return ExitCode::FAILURE;
@@ -116,18 +116,18 @@ fn plan(file: &Path, given: &[String], resolve: &[PathBuf], deployment: bool) ->
     };
     let request = DeploymentRequest {
         inputs: inputs.values,
-        auto_correct: inputs.are_texts,
+        auto_correct: inputs.has_untyped_strings,
         ..DeploymentRequest::default()
     };
     match deployment_plan(&plan, &request, &NoManager, &mut RandomSuffix) {
-        Ok(made) => {
-            say(if deployment { made.to_json() } else { plan.to_json() });
+        Ok(planned) => {
+            print_line(if deployment { planned.to_json() } else { plan.to_json() });
             ExitCode::SUCCESS
         }
-        Err(fault) => {
+        Err(diagnostic) => {
             let error = json!({
-                "error_code": fault.code, "error_class": fault.class.name(), "message": fault.message,
-                "file": file, "line": 0, "column": 0, "path": fault.path,
+                "error_code": diagnostic.code, "error_class": diagnostic.class.name(), "message": diagnostic.message,
+                "file": file, "line": 0, "column": 0, "path": diagnostic.path,
             });
             eprintln!("{error}");
             ExitCode::FAILURE
@@ -135,11 +135,11 @@ fn plan(file: &Path, given: &[String], resolve: &[PathBuf], deployment: bool) ->
     }
 }
 
-/// Without a manager every secret is taken to be there.
+/// Stub for planning without a manager. It reports that every secret exists.
 struct NoManager;
 
-impl Surroundings for NoManager {
-    fn has_secret(&self, _: &str) -> Result<Option<bool>, Fault> {
+impl ManagerLookup for NoManager {
+    fn has_secret(&self, _: &str) -> Result<Option<bool>, BlueprintError> {
         Ok(Some(true))
     }
 }
@@ -159,7 +159,7 @@ impl IdSource for RandomSuffix {
 fn draw(plan: &Plan, output: Option<&Path>) -> ExitCode {
     let drawing = conclave_drawing::svg(plan);
     let Some(output) = output else {
-        say(drawing.trim_end());
+        print_line(drawing.trim_end());
         return ExitCode::SUCCESS;
     };
     match std::fs::write(output, drawing) {
@@ -171,50 +171,50 @@ fn draw(plan: &Plan, output: Option<&Path>) -> ExitCode {
     }
 }
 
-fn read(file: &Path, resolve: &[PathBuf]) -> Result<Plan, Diagnostics> {
+fn parse_blueprint(file: &Path, resolve: &[PathBuf]) -> Result<Plan, Diagnostics> {
     let (name, resolver) = resolver(file, resolve);
     parse(&name, &resolver)
 }
 
-/// The name of the main file, and what finds the others.
-fn resolver(file: &Path, resolve: &[PathBuf]) -> (String, FolderResolver) {
-    let folder = file
+/// Returns the name of the main file and a resolver for its imports.
+fn resolver(file: &Path, resolve: &[PathBuf]) -> (String, DirectoryResolver) {
+    let dir = file
         .parent()
-        .filter(|folder| !folder.as_os_str().is_empty())
+        .filter(|dir| !dir.as_os_str().is_empty())
         .unwrap_or(Path::new("."));
     let name = file
         .file_name()
         .map(|name| name.to_string_lossy().into_owned())
         .unwrap_or_default();
-    let resolver = resolve.iter().fold(FolderResolver::new(folder), |resolver, folder| {
-        resolver.with_resources(folder)
+    let resolver = resolve.iter().fold(DirectoryResolver::new(dir), |resolver, dir| {
+        resolver.with_resources(dir)
     });
     (name, resolver)
 }
 
-/// The file of a fault as it can be opened from here.
-fn shown_file(main: &Path, fault: &Diagnostic) -> String {
-    let beside = main.parent().unwrap_or(Path::new("")).join(&fault.file);
-    if fault.file.is_empty() {
+/// Returns the path of a diagnostic's file in a form that can be opened from the working directory.
+fn display_path(main: &Path, diagnostic: &Diagnostic) -> String {
+    let beside = main.parent().unwrap_or(Path::new("")).join(&diagnostic.file);
+    if diagnostic.file.is_empty() {
         main.display().to_string()
     } else if beside.exists() {
         beside.display().to_string()
     } else {
-        fault.file.clone()
+        diagnostic.file.clone()
     }
 }
 
-/// All faults, in the order of the text.
-fn show_all(main: &Path, diagnostics: Diagnostics) -> ExitCode {
-    let mut faults = diagnostics.0;
-    faults.sort_by(|a, b| (&a.file, a.line, a.column).cmp(&(&b.file, b.line, b.column)));
-    for fault in &faults {
-        let code = fault
+/// Prints all errors in source order.
+fn print_errors(main: &Path, diagnostics: Diagnostics) -> ExitCode {
+    let mut errors = diagnostics.0;
+    errors.sort_by(|a, b| (&a.file, a.line, a.column).cmp(&(&b.file, b.line, b.column)));
+    for diagnostic in &errors {
+        let code = diagnostic
             .code
-            .map_or_else(|| fault.class.name().to_owned(), |code| code.to_string());
-        eprintln!("{}", rendered(main, &format!("error[{code}]"), fault));
+            .map_or_else(|| diagnostic.class.name().to_owned(), |code| code.to_string());
+        eprintln!("{}", render_diagnostic(main, &format!("error[{code}]"), diagnostic));
     }
-    let count = faults.len();
+    let count = errors.len();
     eprintln!(
         "{}: {count} {}",
         main.display(),
@@ -223,29 +223,33 @@ fn show_all(main: &Path, diagnostics: Diagnostics) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// The fault with its line, in the manner of compilers.
-fn rendered(main: &Path, kind: &str, fault: &Diagnostic) -> String {
-    let mut text = format!("{kind}: {}\n", fault.message);
-    let margin = fault.line.to_string().len();
-    let file = shown_file(main, fault);
-    if fault.line == 0 {
+/// Formats a diagnostic with its source line, as a compiler does.
+fn render_diagnostic(main: &Path, kind: &str, diagnostic: &Diagnostic) -> String {
+    let mut text = format!("{kind}: {}\n", diagnostic.message);
+    let margin = diagnostic.line.to_string().len();
+    let file = display_path(main, diagnostic);
+    if diagnostic.line == 0 {
         text += &format!("{:margin$}--> {file}\n", "");
     } else {
-        text += &format!("{:margin$}--> {file}:{}:{}\n", "", fault.line, fault.column);
-        text += &format!("{:margin$} |\n{} | {}\n", "", fault.line, fault.source_line);
-        text += &format!("{:margin$} | {}\n", "", mark(&fault.source_line, fault.column as usize));
+        text += &format!("{:margin$}--> {file}:{}:{}\n", "", diagnostic.line, diagnostic.column);
+        text += &format!("{:margin$} |\n{} | {}\n", "", diagnostic.line, diagnostic.source_line);
+        text += &format!(
+            "{:margin$} | {}\n",
+            "",
+            underline(&diagnostic.source_line, diagnostic.column as usize)
+        );
     }
-    if !fault.path.is_empty() {
-        text += &format!("{:margin$} = path: {}\n", "", fault.path);
+    if !diagnostic.path.is_empty() {
+        text += &format!("{:margin$} = path: {}\n", "", diagnostic.path);
     }
-    if let Some(name) = &fault.suggestion {
+    if let Some(name) = &diagnostic.suggestion {
         text += &format!("{:margin$} = help: did you mean '{name}'?\n", "");
     }
     text
 }
 
-/// What stands below a line to mark the word that begins at a column.
-fn mark(line: &str, column: usize) -> String {
+/// Returns a line of carets that underlines the word starting at `column`.
+fn underline(line: &str, column: usize) -> String {
     let start = line
         .char_indices()
         .nth(column.saturating_sub(1))
@@ -276,37 +280,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_stand_under_what_is_seen() {
-        assert_eq!(mark("  a: {type: x, b: y}", 6), "     ^^^^^");
-        assert_eq!(mark("  a: {type: x, b: y}", 7), "      ^^^^");
-        assert_eq!(mark("\tähre: 'a b' # c", 8), "\t      ^^^^^");
-        assert_eq!(mark("土: {土: x}", 5), "     ^^");
-        assert_eq!(mark("", 1), "^");
+    fn underline_aligns_with_tabs_and_wide_characters() {
+        assert_eq!(underline("  a: {type: x, b: y}", 6), "     ^^^^^");
+        assert_eq!(underline("  a: {type: x, b: y}", 7), "      ^^^^");
+        assert_eq!(underline("\tähre: 'a b' # c", 8), "\t      ^^^^^");
+        assert_eq!(underline("土: {土: x}", 5), "     ^^");
+        assert_eq!(underline("", 1), "^");
     }
 
     #[test]
-    fn faults_are_shown_like_a_compiler_does() {
-        let folder = std::env::temp_dir().join(format!("conclave-validate-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).unwrap();
-        let file = folder.join("blueprint.yaml");
+    fn diagnostics_show_source_line_and_suggestion() {
+        let dir = std::env::temp_dir().join(format!("conclave-validate-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        let file = dir.join("blueprint.yaml");
         let text = "tosca_definitions_version: cloudify_dsl_1_3\n\
                     imports: [cloudify/types/types.yaml]\n\
                     node_templates:\n  a: {type: cloudify.nodes.Rooot}\n  b:\n    type: cloudify.nodes.Root\n    \
                     propertys: {x: {get_inptu: y}}\n";
         std::fs::write(&file, text).unwrap();
-        let diagnostics = read(&file, &[]).unwrap_err();
-        std::fs::remove_dir_all(&folder).unwrap();
+        let diagnostics = parse_blueprint(&file, &[]).unwrap_err();
+        std::fs::remove_dir_all(&dir).unwrap();
         assert_eq!(diagnostics.0.len(), 2, "{diagnostics}");
-        let shown: String = diagnostics
+        let output: String = diagnostics
             .0
             .iter()
-            .map(|fault| rendered(&file, "error", fault))
+            .map(|diagnostic| render_diagnostic(&file, "error", diagnostic))
             .collect();
         assert!(
-            shown.contains("4 |   a: {type: cloudify.nodes.Rooot}\n  |             ^^^^^^^^^^^^^^^^^^^^\n"),
-            "{shown}"
+            output.contains("4 |   a: {type: cloudify.nodes.Rooot}\n  |             ^^^^^^^^^^^^^^^^^^^^\n"),
+            "{output}"
         );
-        assert!(shown.contains("help: did you mean 'cloudify.nodes.Root'?"), "{shown}");
-        assert!(shown.contains("help: did you mean 'properties'?"), "{shown}");
+        assert!(output.contains("help: did you mean 'cloudify.nodes.Root'?"), "{output}");
+        assert!(output.contains("help: did you mean 'properties'?"), "{output}");
     }
 }

@@ -4,19 +4,19 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Subcommand, ValueEnum};
-use conclave_catalog::Command;
+use conclave_cluster_state::Command;
 use serde_json::json;
 
-use crate::cluster::{Node, identity};
+use crate::cluster::{NodeArgs, identity};
 
 #[derive(Subcommand)]
 pub(crate) enum ConsulCommand {
     /// Print the API token, for `CONSUL_HTTP_TOKEN` or Patroni's `consul.token`.
-    Token(Node),
+    Token(NodeArgs),
     /// Enable or disable token authentication.
     Acl {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// Whether requests need the token.
         mode: AclMode,
     },
@@ -34,14 +34,14 @@ pub(crate) async fn run(command: ConsulCommand) -> Result<ExitCode> {
     match command {
         ConsulCommand::Token(node) => {
             let token = conclave_consul_api::token(&identity(&node.load()?)?);
-            node.answer(&json!({"token": token}), &token);
+            node.print_result(&json!({"token": token}), &token);
         }
         ConsulCommand::Acl { node, mode } => set_acl(&node, mode).await?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn set_acl(node: &Node, mode: AclMode) -> Result<()> {
+async fn set_acl(node: &NodeArgs, mode: AclMode) -> Result<()> {
     let (_, admin) = node.connect()?;
     let value = match mode {
         AclMode::Enabled => "enabled",
@@ -52,7 +52,7 @@ async fn set_acl(node: &Node, mode: AclMode) -> Result<()> {
         value: value.into(),
     };
     admin.propose(setting).await?;
-    node.answer(
+    node.print_result(
         &json!({"acl": value}),
         &format!("Consul API token authentication: {value}"),
     );

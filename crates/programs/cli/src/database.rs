@@ -1,4 +1,4 @@
-//! `conclave database`: logins for people, and upgrades of PostgreSQL.
+//! `conclave database`: manages database users and upgrades PostgreSQL.
 
 mod upgrade;
 
@@ -10,7 +10,7 @@ use conclave_auth::new_secret;
 use conclave_postgres::{DATABASE, Login, Logins};
 use serde_json::json;
 
-use crate::cluster::{Node, identity};
+use crate::cluster::{NodeArgs, identity};
 
 const PASSWORD_LENGTH: usize = 24;
 
@@ -24,7 +24,7 @@ pub(crate) enum DatabaseCommand {
     /// Upgrade to the newest PostgreSQL major version that all nodes have installed.
     ///
     /// Clients wait while the data is copied. In a single-node cluster, stop the node first.
-    Upgrade(Node),
+    Upgrade(NodeArgs),
 }
 
 #[derive(Subcommand)]
@@ -33,7 +33,7 @@ pub(crate) enum LoginCommand {
     #[command(after_help = "Example:\n  conclave database login create ada")]
     Create {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// Name of the new user.
         name: String,
         /// Also allow writes.
@@ -41,18 +41,18 @@ pub(crate) enum LoginCommand {
         writes: bool,
     },
     /// List the database users.
-    List(Node),
+    List(NodeArgs),
     /// Remove a database user, and close its connections.
     Remove {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// Name of the user to remove.
         name: String,
     },
 }
 
-/// The logins, and where clients find the database.
-async fn open(node: &Node) -> Result<(Logins, String, u16)> {
+/// Connects to the database to manage logins. Also returns the host and port that clients should use.
+async fn open_logins(node: &NodeArgs) -> Result<(Logins, String, u16)> {
     let config = node.load()?;
     if config.external_database.is_some() {
         bail!("this cluster uses an external database: create logins with its own tools");
@@ -72,7 +72,7 @@ pub(crate) async fn run(command: DatabaseCommand) -> Result<ExitCode> {
 async fn login(command: LoginCommand) -> Result<()> {
     match command {
         LoginCommand::Create { node, name, writes } => {
-            let (logins, host, port) = open(&node).await?;
+            let (logins, host, port) = open_logins(&node).await?;
             let (password, login) = (new_secret(PASSWORD_LENGTH), Login { name, writes });
             logins.create(&login, &password).await?;
             let value = json!({"name": login.name, "writes": writes, "password": password, "host": host, "port": port});
@@ -80,10 +80,10 @@ async fn login(command: LoginCommand) -> Result<()> {
                 "password: {password}\npsql 'host={host} port={port} dbname={DATABASE} user={}'",
                 login.name
             );
-            node.answer(&value, &text);
+            node.print_result(&value, &text);
         }
         LoginCommand::List(node) => {
-            let all = open(&node).await?.0.list().await?;
+            let all = open_logins(&node).await?.0.list().await?;
             let lines: Vec<String> = all
                 .iter()
                 .map(|login| {
@@ -94,11 +94,11 @@ async fn login(command: LoginCommand) -> Result<()> {
                     )
                 })
                 .collect();
-            node.answer(&json!(all), &lines.join("\n"));
+            node.print_result(&json!(all), &lines.join("\n"));
         }
         LoginCommand::Remove { node, name } => {
-            open(&node).await?.0.remove(&name).await?;
-            node.answer(&json!({"removed": name}), &format!("removed login {name}"));
+            open_logins(&node).await?.0.remove(&name).await?;
+            node.print_result(&json!({"removed": name}), &format!("removed login {name}"));
         }
     }
     Ok(())

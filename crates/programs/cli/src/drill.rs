@@ -1,19 +1,19 @@
-//! `conclave drill`: what users would see of faults.
+//! `conclave drill`: injects faults into a local cluster and measures their effect on clients.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Result, bail};
-use conclave_localcluster::{Finding, LocalCluster, Progress, Step, default_dir};
+use conclave_localcluster::{DrillResult, DrillStep, LocalCluster, Progress, default_dir};
 use serde_json::json;
 
-use crate::out::say;
+use crate::out::print_line;
 
 #[derive(clap::Args)]
 pub(crate) struct DrillCommand {
     /// Steps of the form FAULT:NODE. FAULT is kill, kill-database, freeze or cut (requires root). NODE is primary,
     /// standby, leader or a node name [default: each fault on the primary, then kill:standby].
-    plan: Vec<Step>,
+    plan: Vec<DrillStep>,
     /// The cluster's directory, as given to `conclave local up`.
     #[arg(long)]
     dir: Option<PathBuf>,
@@ -30,41 +30,39 @@ impl Progress for DrillCommand {
     }
 }
 
-/// Fails when an acknowledged write is lost.
+/// Runs the drill. The exit code is 1 if an acknowledged write was lost.
 pub(crate) async fn run(mut command: DrillCommand) -> Result<ExitCode> {
     if command.plan.is_empty() {
-        command.plan = Step::usual();
+        command.plan = DrillStep::default_plan();
     }
     let cluster = LocalCluster::load(&command.dir.clone().unwrap_or_else(default_dir))?;
-    let findings = tokio::select! {
-        findings = cluster.drill(&command.plan, &command) => findings?,
+    let results = tokio::select! {
+        results = cluster.drill(&command.plan, &command) => results?,
         _ = tokio::signal::ctrl_c() => bail!("interrupted: run `conclave local up` to restart any node that was killed"),
     };
     if command.json {
-        say(json!({"steps": findings}));
+        print_line(json!({"steps": results}));
     } else {
-        say(report(&findings));
+        print_line(format_report(&results));
     }
-    Ok(ExitCode::from(u8::from(
-        findings.iter().any(|finding| finding.lost > 0),
-    )))
+    Ok(ExitCode::from(u8::from(results.iter().any(|result| result.lost > 0))))
 }
 
-fn report(findings: &[Finding]) -> String {
+fn format_report(results: &[DrillResult]) -> String {
     let mut text = format!(
         "{:<23}NODE   WRITES PAUSED  HEALED AFTER  ACKNOWLEDGED  FAILED  LOST",
         "STEP"
     );
-    for found in findings {
+    for result in results {
         text += &format!(
             "\n{:<23}{:<7}{:>11.2} s{:>12.1} s{:>14}{:>8}{:>6}",
-            found.step,
-            found.node,
-            found.pause_seconds,
-            found.healing_seconds,
-            found.acknowledged,
-            found.failed,
-            found.lost
+            result.step,
+            result.node,
+            result.pause_seconds,
+            result.healing_seconds,
+            result.acknowledged,
+            result.failed,
+            result.lost
         );
     }
     text

@@ -1,7 +1,8 @@
-//! `conclave files`: the resource files, through the node on this machine.
+//! `conclave files`: accesses the replicated resource files through the local node.
 //!
-//! Paths are relative to the resource tree; bytes that are no text are written `\xNN`, a backslash `\\`. Exit codes are those of
-//! `conclave cluster`; `status` also exits with 1 when the node's files are not whole, `scrub` when something could not be healed yet.
+//! Paths are relative to the resource directory. Non-text bytes in a path are written as `\xNN`, and a backslash as
+//! `\\`. Exit codes are the same as for `conclave cluster`. In addition, `status` exits with 1 if the node's files are
+//! not in sync, and `scrub` exits with 1 if some damage is not repaired yet.
 
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
@@ -10,31 +11,31 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
-use conclave_filesync::{Expected, FilePath, FilesClient, Modified, Shown};
+use conclave_filesync::{EntryInfo, Expected, FilePath, FilesClient, Modified};
 use conclave_runtime::clock;
 use serde_json::json;
 
-use crate::cluster::{Node, identity};
+use crate::cluster::{NodeArgs, identity};
 
-/// Of files that come from a pipe.
-const MODE: u32 = 0o644;
+/// File mode for content that is read from standard input.
+const STDIN_FILE_MODE: u32 = 0o644;
 
 #[derive(Subcommand)]
 pub(crate) enum FilesCommand {
     /// Show this node's replication progress and errors. Exits with 1 if files are missing.
-    Status(Node),
+    Status(NodeArgs),
     /// List a directory or a file.
     #[command(after_help = "Example:\n  conclave files ls tenant-resources/default_tenant")]
     Ls {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// Path in the resource directory [default: its root].
         path: Option<String>,
     },
     /// Print a file's content.
     Cat {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// Path in the resource directory.
         path: String,
         /// A version that `versions` lists [default: the current one].
@@ -45,7 +46,7 @@ pub(crate) enum FilesCommand {
     #[command(after_help = "Example:\n  conclave files put config.json tenant-resources/default_tenant/config.json")]
     Put {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// The local file to read, or `-` for standard input.
         file: PathBuf,
         /// Destination path in the resource directory.
@@ -57,7 +58,7 @@ pub(crate) enum FilesCommand {
     /// Delete a file or a whole directory on all nodes.
     Rm {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// Path in the resource directory.
         path: String,
         /// Fail unless the path has this version.
@@ -67,14 +68,14 @@ pub(crate) enum FilesCommand {
     /// List the versions of a file, with the current one last.
     Versions {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// Path in the resource directory.
         path: String,
     },
     /// Restore a previous version of a file.
     Restore {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// Path in the resource directory.
         path: String,
         /// A version that `versions` lists [default: the previous one].
@@ -82,10 +83,10 @@ pub(crate) enum FilesCommand {
         version: Option<u64>,
     },
     /// Verify all chunks and files on this node, and repair any damage.
-    Scrub(Node),
+    Scrub(NodeArgs),
 }
 
-fn connect(node: &Node) -> Result<FilesClient> {
+fn connect(node: &NodeArgs) -> Result<FilesClient> {
     let config = node.load()?;
     let address = config.node.address.to_string();
     Ok(FilesClient::new(&identity(&config)?, &address, config.ports.files)?)
@@ -110,7 +111,7 @@ pub(crate) async fn run(command: FilesCommand) -> Result<ExitCode> {
             let path = path.map(|path| parse(&path)).transpose()?;
             let path = path.as_ref().map_or(b"".as_slice(), |path| path.as_bytes());
             let listed = connect(&node)?.list(path).await?;
-            node.answer(&json!({ "entries": listed }), &table(&listed, false));
+            node.print_result(&json!({ "entries": listed }), &format_table(&listed, false));
         }
         FilesCommand::Cat { node, path, version } => {
             if node.is_json() {
@@ -128,30 +129,30 @@ pub(crate) async fn run(command: FilesCommand) -> Result<ExitCode> {
         } => put(&node, file, &path, expected(expect)).await?,
         FilesCommand::Rm { node, path, expect } => {
             let version = connect(&node)?.remove(&parse(&path)?, expected(expect)).await?;
-            changed(&node, &path, "removed", version);
+            print_change(&node, &path, "removed", version);
         }
         FilesCommand::Versions { node, path } => {
             let versions = connect(&node)?.versions(&parse(&path)?).await?;
-            node.answer(&json!({ "versions": versions }), &table(&versions, true));
+            node.print_result(&json!({ "versions": versions }), &format_table(&versions, true));
         }
         FilesCommand::Restore { node, path, version } => {
             let version = connect(&node)?.restore(&parse(&path)?, version).await?;
-            changed(&node, &path, "restored", version);
+            print_change(&node, &path, "restored", version);
         }
         FilesCommand::Scrub(node) => return scrub(&node).await,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn changed(node: &Node, path: &str, what: &str, version: u64) {
-    node.answer(
+fn print_change(node: &NodeArgs, path: &str, action: &str, version: u64) {
+    node.print_result(
         &json!({ "path": path, "version": version }),
-        &format!("{path}: {what}, version {version}"),
+        &format!("{path}: {action}, version {version}"),
     );
 }
 
-async fn put(node: &Node, file: PathBuf, path: &str, expected: Expected) -> Result<()> {
-    let (client, at) = (connect(node)?, parse(path)?);
+async fn put(node: &NodeArgs, file: PathBuf, path: &str, expected: Expected) -> Result<()> {
+    let (client, destination) = (connect(node)?, parse(path)?);
     let version = if file.as_os_str() == "-" {
         let now = clock::now();
         let modified = Modified {
@@ -159,7 +160,14 @@ async fn put(node: &Node, file: PathBuf, path: &str, expected: Expected) -> Resu
             nanoseconds: u32::try_from(now.subsec_nanosecond()).unwrap_or_default(),
         };
         client
-            .put(&at, std::io::stdin(), None, MODE, modified, expected)
+            .put(
+                &destination,
+                std::io::stdin(),
+                None,
+                STDIN_FILE_MODE,
+                modified,
+                expected,
+            )
             .await?
     } else {
         let source = std::fs::File::open(&file).with_context(|| format!("open {}", file.display()))?;
@@ -178,7 +186,7 @@ async fn put(node: &Node, file: PathBuf, path: &str, expected: Expected) -> Resu
         };
         client
             .put(
-                &at,
+                &destination,
                 source,
                 Some(metadata.len()),
                 metadata.mode() & 0o777,
@@ -187,11 +195,11 @@ async fn put(node: &Node, file: PathBuf, path: &str, expected: Expected) -> Resu
             )
             .await?
     };
-    changed(node, path, "put", version);
+    print_change(node, path, "put", version);
     Ok(())
 }
 
-async fn status(node: &Node) -> Result<ExitCode> {
+async fn status(node: &NodeArgs) -> Result<ExitCode> {
     let status = connect(node)?.status().await?;
     let mut lines = vec![
         format!(
@@ -219,12 +227,16 @@ async fn status(node: &Node) -> Result<ExitCode> {
     }
     let causes = [&status.error, &status.watch_failure];
     lines.extend(causes.into_iter().flatten().map(|cause| format!("! {cause}")));
-    node.answer(&serde_json::to_value(&status)?, &lines.join("\n"));
-    let is_whole = status.error.is_none() && status.missing == 0 && status.missing_chunks == 0;
-    Ok(if is_whole { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    node.print_result(&serde_json::to_value(&status)?, &lines.join("\n"));
+    let is_in_sync = status.error.is_none() && status.missing == 0 && status.missing_chunks == 0;
+    Ok(if is_in_sync {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
-async fn scrub(node: &Node) -> Result<ExitCode> {
+async fn scrub(node: &NodeArgs) -> Result<ExitCode> {
     let report = connect(node)?.scrub().await?;
     let mut lines = vec![
         format!(
@@ -243,7 +255,7 @@ async fn scrub(node: &Node) -> Result<ExitCode> {
     } else {
         "! some files are not repaired yet: see `conclave files status`".to_owned()
     });
-    node.answer(&serde_json::to_value(&report)?, &lines.join("\n"));
+    node.print_result(&serde_json::to_value(&report)?, &lines.join("\n"));
     Ok(if report.healed {
         ExitCode::SUCCESS
     } else {
@@ -251,7 +263,7 @@ async fn scrub(node: &Node) -> Result<ExitCode> {
     })
 }
 
-fn table(shown: &[Shown], versions: bool) -> String {
+fn format_table(entries: &[EntryInfo], versions: bool) -> String {
     let mut lines = vec![format!(
         "{:<10} {:>10} {:<5} {:>12} {:<16} {}",
         "KIND",
@@ -261,20 +273,20 @@ fn table(shown: &[Shown], versions: bool) -> String {
         "CONTENT",
         if versions { "REPLACED BY" } else { "PATH" }
     )];
-    lines.extend(shown.iter().map(|one| {
-        let size = one.size.map_or_else(|| "-".to_owned(), |size| size.to_string());
-        let content = one.content.map(|content| content.to_string());
+    lines.extend(entries.iter().map(|entry| {
+        let size = entry.size.map_or_else(|| "-".to_owned(), |size| size.to_string());
+        let content = entry.content.map(|content| content.to_string());
         let content = content.map_or_else(|| "-".to_owned(), |content| content[..16].to_owned());
-        let last = match (versions, one.until, &one.target) {
+        let last = match (versions, entry.until, &entry.target) {
             (true, Some(until), _) => until.to_string(),
             (true, None, _) => "(current)".to_owned(),
-            (false, _, Some(target)) => format!("{} -> {target}", one.path),
-            (false, _, None) => one.path.to_string(),
+            (false, _, Some(target)) => format!("{} -> {target}", entry.path),
+            (false, _, None) => entry.path.to_string(),
         };
-        let mode = one.mode.as_deref().unwrap_or("-");
+        let mode = entry.mode.as_deref().unwrap_or("-");
         format!(
             "{:<10} {:>10} {mode:<5} {size:>12} {content:<16} {last}",
-            one.kind, one.version
+            entry.kind, entry.version
         )
     }));
     lines.join("\n")

@@ -1,28 +1,29 @@
-//! Values of inputs as people give them, in all forms that `cfy` takes: files of YAML or JSON, folders of them, such a text itself, and
-//! `key=value;key=value`.
+//! Parses `--inputs` in all forms that `cfy` accepts: YAML or JSON files, directories of such files, inline YAML or
+//! JSON, and `key=value;key=value`.
 
 use std::path::Path;
 
 use conclave_blueprint::{Map, Value};
 use serde_json::Value as Json;
 
-/// All that was given.
+/// The merged values of all `--inputs` arguments.
 #[derive(Debug, Default)]
 pub(crate) struct Inputs {
     pub(crate) values: Map,
-    /// Whether some came as mere texts, which stand for the numbers and truth values that are declared.
-    pub(crate) are_texts: bool,
+    /// Whether some values were given as `key=value` strings, which must be converted to the declared number or boolean
+    /// types.
+    pub(crate) has_untyped_strings: bool,
 }
 
-/// What can't be read, and where.
+/// An error in the inputs, with its position.
 #[derive(Debug)]
-pub(crate) struct Wrong {
+pub(crate) struct InputsError {
     pub(crate) message: String,
     pub(crate) line: usize,
     pub(crate) column: usize,
 }
 
-impl Wrong {
+impl InputsError {
     fn new(message: String) -> Self {
         Self {
             message,
@@ -32,13 +33,13 @@ impl Wrong {
     }
 }
 
-/// Reads all of them. Of values of one name the last one counts.
-pub(crate) fn read(given: &[String]) -> Result<Inputs, Wrong> {
+/// Reads and merges all arguments. If a name occurs more than once, the last value wins.
+pub(crate) fn read(arguments: &[String]) -> Result<Inputs, InputsError> {
     let mut inputs = Inputs::default();
-    for one in given {
-        let path = Path::new(one);
+    for argument in arguments {
+        let path = Path::new(argument);
         if path.is_dir() {
-            let failed = |error| Wrong::new(format!("{one} cannot be read: {error}"));
+            let failed = |error| InputsError::new(format!("{argument} cannot be read: {error}"));
             let entries = std::fs::read_dir(path).map_err(failed)?;
             let mut files = entries
                 .map(|entry| entry.map(|entry| entry.path()))
@@ -47,54 +48,54 @@ pub(crate) fn read(given: &[String]) -> Result<Inputs, Wrong> {
             files.retain(|file| file.is_file());
             files.sort();
             for file in files {
-                add(&mut inputs.values, from_file(&file)?);
+                merge(&mut inputs.values, from_file(&file)?);
             }
         } else if path.is_file() {
-            add(&mut inputs.values, from_file(path)?);
-        } else if let Some(pairs) = pairs(one) {
-            inputs.are_texts = true;
+            merge(&mut inputs.values, from_file(path)?);
+        } else if let Some(pairs) = pairs(argument) {
+            inputs.has_untyped_strings = true;
             inputs.values.extend(pairs);
-        } else if one.contains([':', '{']) && !one.ends_with(".yaml") && !one.ends_with(".json") {
-            add(&mut inputs.values, from_text(one, "--inputs")?);
+        } else if argument.contains([':', '{']) && !argument.ends_with(".yaml") && !argument.ends_with(".json") {
+            merge(&mut inputs.values, from_text(argument, "--inputs")?);
         } else {
-            return Err(Wrong::new(format!(
-                "{one} is not a file, a key=value list, or inline YAML or JSON"
+            return Err(InputsError::new(format!(
+                "{argument} is not a file, a key=value list, or inline YAML or JSON"
             )));
         }
     }
     Ok(inputs)
 }
 
-fn add(values: &mut Map, more: Map) {
+fn merge(values: &mut Map, more: Map) {
     for (name, value) in more.iter() {
         values.insert(name.clone(), value.clone());
     }
 }
 
-fn from_file(file: &Path) -> Result<Map, Wrong> {
+fn from_file(file: &Path) -> Result<Map, InputsError> {
     let text = std::fs::read(file).and_then(conclave_yaml::decode);
-    let text = text.map_err(|error| Wrong::new(format!("{} cannot be read: {error}", file.display())))?;
+    let text = text.map_err(|error| InputsError::new(format!("{} cannot be read: {error}", file.display())))?;
     from_text(&text, &file.display().to_string())
 }
 
-fn from_text(text: &str, name: &str) -> Result<Map, Wrong> {
-    // JSON may be indented with tabs, which YAML does not take.
+fn from_text(text: &str, name: &str) -> Result<Map, InputsError> {
+    // JSON is tried first, because it may be indented with tabs, which YAML does not allow.
     let value = match serde_json::from_str::<Json>(text) {
         Ok(json) => Value::from(json),
-        Err(in_json) => match conclave_yaml::parse(text, &conclave_yaml::Limits::default()) {
+        Err(json_error) => match conclave_yaml::parse(text, &conclave_yaml::Limits::default()) {
             Ok(node) => Value::from(&node),
             Err(_) if text.trim_start().starts_with(['{', '[']) => {
-                return Err(Wrong {
-                    message: format!("{name} is not valid JSON: {in_json}"),
-                    line: in_json.line(),
-                    column: in_json.column(),
+                return Err(InputsError {
+                    message: format!("{name} is not valid JSON: {json_error}"),
+                    line: json_error.line(),
+                    column: json_error.column(),
                 });
             }
             Err(error) => {
-                return Err(Wrong {
+                return Err(InputsError {
                     message: format!("{name} is not valid YAML: {}", error.message),
-                    line: error.place.line as usize,
-                    column: error.place.column.into(),
+                    line: error.position.line as usize,
+                    column: error.position.column.into(),
                 });
             }
         },
@@ -102,11 +103,13 @@ fn from_text(text: &str, name: &str) -> Result<Map, Wrong> {
     match value {
         Value::Map(values) => Ok(values),
         Value::Null => Ok(Map::new()),
-        _ => Err(Wrong::new(format!("{name} must be a mapping of input names to values"))),
+        _ => Err(InputsError::new(format!(
+            "{name} must be a mapping of input names to values"
+        ))),
     }
 }
 
-/// `key=value;key=value`; none for what is no such text.
+/// Parses `key=value;key=value`. Returns `None` if the text has another form.
 fn pairs(text: &str) -> Option<Vec<(String, String)>> {
     let parts = text.split(';').map(str::trim).filter(|part| !part.is_empty());
     let pair = |part: &str| {
@@ -127,17 +130,17 @@ mod tests {
 
     use super::*;
 
-    fn values(given: &[&str]) -> Result<Json, String> {
-        let given: Vec<String> = given.iter().map(|one| (*one).to_owned()).collect();
-        let inputs = read(&given).map_err(|wrong| wrong.message)?;
+    fn values(arguments: &[&str]) -> Result<Json, String> {
+        let arguments: Vec<String> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
+        let inputs = read(&arguments).map_err(|error| error.message)?;
         Ok(Value::from(inputs.values).to_json())
     }
 
     #[test]
     fn inputs_are_read_in_every_form() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &[u8]| {
-            let file = folder.path().join(name);
+            let file = dir.path().join(name);
             std::fs::write(&file, text).unwrap();
             file.display().to_string()
         };
@@ -151,18 +154,18 @@ mod tests {
             values(&[&yaml, &tabs, "depth=4; place=a=b", "{wet: no}"]).unwrap(),
             json!({"soil": "lehm für Rosen", "depth": "4", "place": "a=b", "wet": false})
         );
-        let all = folder.path().display().to_string();
+        let all = dir.path().display().to_string();
         assert_eq!(values(&[&all]).unwrap(), json!({"soil": "lehm für Rosen", "depth": 3}));
         assert_eq!(values(&[r#"{"depth": 5}"#]).unwrap(), json!({"depth": 5}));
         let list = write("c.yaml", b"- 1\n");
-        for (wrong, said) in [
+        for (invalid, expected) in [
             ("nothing.yaml", "is not a file"),
             ("[1]", "is not a file"),
             (&list, "must be a mapping"),
             ("{a: ", "is not valid JSON"),
         ] {
-            let text = values(&[wrong]).unwrap_err();
-            assert!(text.contains(said), "{wrong}: {text}");
+            let text = values(&[invalid]).unwrap_err();
+            assert!(text.contains(expected), "{invalid}: {text}");
         }
     }
 }

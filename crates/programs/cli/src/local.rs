@@ -1,4 +1,4 @@
-//! `conclave local`: a whole cluster on this machine, each node on a loopback address of its own, to try things out.
+//! `conclave local`: runs a trial cluster on this machine, with a separate loopback address for each node.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -7,11 +7,11 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use conclave_localcluster::{
-    FIRST_ADDRESS, LocalCluster, Progress, Spec, UpError, default_dir, run_demo, write_example,
+    ClusterSpec, FIRST_ADDRESS, LocalCluster, Progress, UpError, default_dir, run_demo, write_example,
 };
 use serde_json::{Map, Value, json};
 
-use crate::out::say;
+use crate::out::print_line;
 
 #[derive(Subcommand)]
 pub(crate) enum LocalCommand {
@@ -54,10 +54,10 @@ pub(crate) enum LocalCommand {
     },
 }
 
-/// Steps go to standard error with the time since the start.
-struct Printer(Instant);
+/// Prints progress to standard error, with the elapsed time.
+struct ProgressPrinter(Instant);
 
-impl Progress for Printer {
+impl Progress for ProgressPrinter {
     fn step(&self, text: &str) {
         eprintln!("[{:6.2} s] {text}", self.0.elapsed().as_secs_f64());
     }
@@ -65,26 +65,26 @@ impl Progress for Printer {
 
 /// A blueprint to install, and its inputs.
 struct Example {
-    folder: PathBuf,
+    blueprint_dir: PathBuf,
     inputs: Value,
 }
 
 impl Example {
-    fn choose(given: Option<PathBuf>, dir: &Path) -> Result<Self> {
-        if let Some(folder) = given {
+    fn choose(custom_path: Option<PathBuf>, dir: &Path) -> Result<Self> {
+        if let Some(blueprint_dir) = custom_path {
             let inputs = json!({});
-            return Ok(Self { folder, inputs });
+            return Ok(Self { blueprint_dir, inputs });
         }
-        let folder = write_example(dir).with_context(|| format!("write the example below {}", dir.display()))?;
-        // Clusters of other people on this machine have a page of their own.
+        let blueprint_dir = write_example(dir).with_context(|| format!("write the example below {}", dir.display()))?;
+        // The path includes the user ID, so that the clusters of different users on this machine do not share the page.
         let page = format!("/tmp/conclave-hello-world-{}", nix::unistd::Uid::effective());
         let inputs = json!({ "work_dir": page });
-        Ok(Self { folder, inputs })
+        Ok(Self { blueprint_dir, inputs })
     }
 }
 
 pub(crate) async fn run(command: LocalCommand) -> Result<()> {
-    let printer = Printer(Instant::now());
+    let printer = ProgressPrinter(Instant::now());
     match command {
         LocalCommand::Up {
             nodes,
@@ -99,23 +99,23 @@ pub(crate) async fn run(command: LocalCommand) -> Result<()> {
             if nodes % 2 == 0 {
                 bail!("--nodes must be 1, 3 or 5; an even number of nodes adds no fault tolerance");
             }
-            let spec = Spec {
+            let spec = ClusterSpec {
                 nodes,
                 dir: dir.unwrap_or_else(default_dir),
                 program: program_path(program)?,
-                config: configuration(config.as_deref())?,
+                config: load_extra_config(config.as_deref())?,
             };
             let cluster = LocalCluster::up_at(&spec, first_address, &printer).await?;
             cluster.wait_ready(&printer).await?;
             let mut outputs = None;
             if !no_demo {
                 let example = Example::choose(example, &spec.dir)?;
-                outputs = Some(run_demo(&cluster.client(1)?, &example.folder, example.inputs, &printer).await?);
+                outputs = Some(run_demo(&cluster.client(1)?, &example.blueprint_dir, example.inputs, &printer).await?);
             }
             eprintln!("\n{}", summary(&cluster, &spec, outputs.as_ref()));
             if json {
                 let (nodes, admin, ca) = (cluster.nodes(), cluster.admin(), cluster.ca_file());
-                say(json!({"nodes": nodes, "admin": admin, "ca_cert": ca}));
+                print_line(json!({"nodes": nodes, "admin": admin, "ca_cert": ca}));
             }
             Ok(())
         }
@@ -133,7 +133,7 @@ pub(crate) async fn run(command: LocalCommand) -> Result<()> {
     }
 }
 
-fn configuration(file: Option<&Path>) -> Result<Map<String, Value>> {
+fn load_extra_config(file: Option<&Path>) -> Result<Map<String, Value>> {
     let Some(file) = file else { return Ok(Map::new()) };
     let text = std::fs::read(file)
         .and_then(conclave_yaml::decode)
@@ -146,18 +146,18 @@ fn configuration(file: Option<&Path>) -> Result<Map<String, Value>> {
     }
 }
 
-fn program_path(given: Option<PathBuf>) -> Result<PathBuf> {
-    let path = given.map_or_else(std::env::current_exe, Ok)?;
+fn program_path(custom_path: Option<PathBuf>) -> Result<PathBuf> {
+    let path = custom_path.map_or_else(std::env::current_exe, Ok)?;
     path.canonicalize()
         .with_context(|| format!("{}: the conclave program was not found", path.display()))
 }
 
 /// Describes how to reach the cluster and which commands to try next.
-fn summary(cluster: &LocalCluster, spec: &Spec, example_outputs: Option<&Value>) -> String {
+fn summary(cluster: &LocalCluster, spec: &ClusterSpec, example_outputs: Option<&Value>) -> String {
     let (first, admin) = (cluster.node(1), cluster.admin());
     let addresses: Vec<String> = cluster.nodes().into_iter().map(|node| node.address).collect();
     let example = example_outputs.map(|outputs| format!("  Example  hello-world, outputs {outputs}\n"));
-    let dir_option = (spec.dir != default_dir()).then(|| format!(" --dir {}", shell_word(&spec.dir)));
+    let dir_option = (spec.dir != default_dir()).then(|| format!(" --dir {}", shell_quote(&spec.dir)));
     format!(
         "Conclave is running on {addresses}.\n\
          \n  Console  {console}\
@@ -177,19 +177,19 @@ fn summary(cluster: &LocalCluster, spec: &Spec, example_outputs: Option<&Value>)
         ca = cluster.ca_file().display(),
         status = first.status,
         example = example.unwrap_or_default(),
-        program_dir = shell_word(spec.program.parent().unwrap_or(Path::new("/"))),
-        config = shell_word(&cluster.layout().node(1).config_file()),
+        program_dir = shell_quote(spec.program.parent().unwrap_or(Path::new("/"))),
+        config = shell_quote(&cluster.layout().node(1).config_file()),
         padding = " ".repeat(dir_option.as_ref().map_or(0, String::len)),
         dir_option = dir_option.unwrap_or_default(),
     )
 }
 
 /// Quotes a path for the shell, unless it needs no quotes.
-fn shell_word(path: &Path) -> String {
+fn shell_quote(path: &Path) -> String {
     let text = path.to_string_lossy();
     if text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c)) {
         text.into_owned()
     } else {
-        conclave_agent_protocol::quoted(&text)
+        conclave_agent_protocol::shell_quote(&text)
     }
 }

@@ -1,6 +1,6 @@
-//! The `conclave` program: it runs a node, and it is the operator's command line.
+//! The `conclave` program, which runs a node and is also the operator's command line.
 //!
-//! Started under other names, the same program is the `ctx` command for scripts and the script supervisor.
+//! When started under other names, the same program acts as the `ctx` command for scripts and as the script supervisor.
 
 mod backup;
 mod blueprint;
@@ -48,15 +48,18 @@ enum Command {
         #[arg(long, env = "CONCLAVE_CONFIG", default_value = conclave_config::DEFAULT_FILE)]
         config: PathBuf,
     },
+    /// Run a management worker. The manager starts it.
+    #[command(hide = true)]
+    Worker,
     /// Set up and control the agent that runs operations on a host.
     Agent(conclave_agent::AgentCommand),
     /// Show the cluster's health. This is short for `conclave cluster status`.
     #[command(after_help = "Examples:\n  conclave status\n  conclave status --json")]
-    Status(cluster::Node),
+    Status(cluster::NodeArgs),
     /// Manage the cluster.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Back up the database, and restore it to a point in time.
+    /// Back up the database, files and keys, and restore them to a point in time.
     #[command(subcommand)]
     Backup(backup::BackupCommand),
     /// Inspect and change the replicated resource files.
@@ -92,7 +95,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    if std::env::current_exe().is_ok_and(|own| own.ends_with(conclave_agent_protocol::PROGRAM)) {
+    if std::env::current_exe().is_ok_and(|exe| exe.ends_with(conclave_agent_protocol::PROGRAM)) {
         return conclave_agent::main();
     }
     if let Some(code) = conclave_operations::run_as_command() {
@@ -114,7 +117,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Arguments::command(), "conclave", &mut script);
-            out::say(String::from_utf8_lossy(&script).trim_end());
+            out::print_line(String::from_utf8_lossy(&script).trim_end());
             Ok(ExitCode::SUCCESS)
         }
         Command::Local(command) => {
@@ -123,22 +126,28 @@ fn run(command: Command) -> Result<ExitCode> {
         }
         Command::Drill(command) => runtime()?.block_on(drill::run(command)),
         Command::Manager { config } => {
-            conclave_runtime::process::keep_files();
-            conclave_runtime::process::raise_files_max()?;
+            conclave_runtime::process::set_inherited_fds_cloexec();
+            conclave_runtime::process::raise_open_file_limit()?;
             let config = conclave_config::load(&config)?;
-            // What these say, our own lines say better.
+            // These libraries log events that Conclave's own messages describe better.
             let filter = format!("{},openraft=error,lapin=off,deadpool.postgres=error", config.log);
             conclave_telemetry::init(&filter, conclave_telemetry::Format::Text)?;
             let program = std::env::current_exe()?;
-            let ended = conclave_node::run(config, &program)?;
-            if ended == conclave_node::Ended::Restart {
-                // The process stays what it is to whoever supervises it; the program may be a newer one by now.
+            let exit_reason = conclave_node::run(config, &program)?;
+            if exit_reason == conclave_node::ExitReason::Restart {
+                // `exec` keeps the process ID, so a supervisor sees no exit. It also loads the new binary if that was
+                // upgraded.
                 use std::os::unix::process::CommandExt;
                 let error = std::process::Command::new(&program)
                     .args(std::env::args_os().skip(1))
                     .exec();
                 return Err(anyhow::Error::new(error).context(format!("restart {}", program.display())));
             }
+            Ok(ExitCode::SUCCESS)
+        }
+        Command::Worker => {
+            conclave_runtime::process::set_inherited_fds_cloexec();
+            conclave_node::run_worker()?;
             Ok(ExitCode::SUCCESS)
         }
         Command::Status(node) => runtime()?.block_on(cluster::run(cluster::ClusterCommand::Status(node))),

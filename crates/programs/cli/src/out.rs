@@ -1,10 +1,10 @@
-//! Standard output, which may be closed at any time: `conclave … | head`.
+//! Writes to standard output, which may be closed at any time, as in `conclave … | head`.
 
 use std::fmt::Display;
 use std::io::{ErrorKind, Write};
 
-/// Prints a line. Whoever has closed the output has seen enough: then this program ends, as others do.
-pub(crate) fn say(text: impl Display) {
+/// Prints a line. If the reader has closed the pipe, the program exits quietly, like other Unix tools.
+pub(crate) fn print_line(text: impl Display) {
     let mut out = std::io::stdout().lock();
     match writeln!(out, "{text}").and_then(|()| out.flush()) {
         Ok(()) => {}

@@ -1,25 +1,25 @@
-//! `conclave secrets`: the key that secrets are sealed with.
+//! `conclave secrets`: manages the secrets encryption key.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use clap::Subcommand;
-use conclave_catalog::Command;
+use conclave_cluster_state::Command;
 use conclave_secrets::ROTATION_SETTING;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::cluster::{Node, fetch_status};
+use crate::cluster::{NodeArgs, fetch_status};
 
-/// Ten thousand secrets take a minute.
-const DEADLINE: Duration = Duration::from_secs(600);
-const POLL: Duration = Duration::from_millis(100);
+/// Timeout for a key rotation. Re-encrypting ten thousand secrets takes a minute.
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Subcommand)]
 pub(crate) enum SecretsCommand {
     /// Create a new encryption key, and re-encrypt all secrets. Secrets stay available meanwhile.
-    RotateKey(Node),
+    RotateKey(NodeArgs),
 }
 
 pub(crate) async fn run(command: SecretsCommand) -> Result<ExitCode> {
@@ -29,25 +29,26 @@ pub(crate) async fn run(command: SecretsCommand) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The leader does it: whatever becomes of this command, the order is carried out.
-async fn rotate(node: &Node) -> Result<()> {
+/// Requests a key rotation and waits for it. The leader performs the rotation, so it completes even if this command is
+/// interrupted.
+async fn rotate(node: &NodeArgs) -> Result<()> {
     let (config, admin) = node.connect()?;
-    let order = Uuid::new_v4().to_string();
+    let request_id = Uuid::new_v4().to_string();
     let setting = Command::PutSetting {
         key: ROTATION_SETTING.into(),
-        value: order.as_str().into(),
+        value: request_id.as_str().into(),
     };
     admin.propose(setting).await?;
-    let end = Instant::now() + DEADLINE;
+    let deadline = Instant::now() + ROTATION_TIMEOUT;
     loop {
-        // The node that is asked may be about to lose its leader, or be restarted.
+        // Errors are ignored, because the local node may be losing its leader or restarting.
         let status = fetch_status(&config).await.unwrap_or_default();
-        if let Some(done) = carried_out(&status, &order) {
+        if let Some(done) = rotation_result(&status, &request_id) {
             let text = format!(
                 "key {} now encrypts all secrets: {} values were re-encrypted",
                 done["generation"], done["sealed_anew"]
             );
-            node.answer(&done, &text);
+            node.print_result(&done, &text);
             if done["unreadable"] != 0 {
                 bail!(
                     "{} values cannot be decrypted with any key of this cluster and were left unchanged; the \
@@ -57,22 +58,22 @@ async fn rotate(node: &Node) -> Result<()> {
             }
             return Ok(());
         }
-        if Instant::now() >= end {
+        if Instant::now() >= deadline {
             bail!(
                 "timed out after {} s; the leader continues the rotation, and `conclave cluster status --json` \
                  shows its progress",
-                DEADLINE.as_secs()
+                ROTATION_TIMEOUT.as_secs()
             );
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// What the leader says of the order once it is done.
-fn carried_out(status: &Value, order: &str) -> Option<Value> {
+/// Returns the leader's result for a rotation request, once the rotation has finished.
+fn rotation_result(status: &Value, request_id: &str) -> Option<Value> {
     let nodes = status["nodes"].as_array()?.iter();
     let mut rotations = nodes.map(|node| &node["report"]["parts"]["secrets"]["details"]);
-    let done = rotations.find(|rotation| rotation["order"] == order)?;
+    let done = rotations.find(|rotation| rotation["order"] == request_id)?;
     Some(json!({
         "generation": done["generation"], "sealed_anew": done["sealed_anew"], "unreadable": done["unreadable"],
     }))

@@ -1,15 +1,16 @@
-//! `conclave cluster`: the life of a cluster and of its nodes.
+//! `conclave cluster`: manages the lifecycle of a cluster and its nodes.
 //!
-//! Every command takes the configuration of a node on this machine, proves to be that node, and answers for people or, with
-//! `--json`, with one JSON object. Exit codes: 0 done, 1 not done (standard error says why and what to do), 2 wrong usage;
-//! `status` also exits with 1 when the cluster does not serve.
+//! Every command reads the configuration of a local node and authenticates as that node. It prints human-readable text,
+//! or one JSON object with `--json`. Exit codes are 0 for success, 1 for failure (standard error gives the cause and
+//! the remedy), and 2 for incorrect usage. `status` also exits with 1 if the cluster is unavailable.
 
-mod active;
-mod life;
-mod rescue;
+mod drain;
+mod lifecycle;
+mod recovery;
 mod restart;
 mod settings;
-mod show;
+mod status;
+mod switchover;
 mod tokens;
 mod watch;
 
@@ -23,10 +24,10 @@ use conclave_consensus::{AdminClient, identity_dir};
 use conclave_net::NodeIdentity;
 use serde_json::Value;
 
-use crate::out::say;
+use crate::out::print_line;
 
-pub(crate) use rescue::take_stopped;
-pub(crate) use show::fetch_status;
+pub(crate) use recovery::{lock_new_data_dir, lock_stopped_data_dir};
+pub(crate) use status::fetch_status;
 
 #[derive(Subcommand)]
 pub(crate) enum ClusterCommand {
@@ -34,12 +35,12 @@ pub(crate) enum ClusterCommand {
     ///
     /// Prints the password of the user `admin` once. Start the manager afterwards.
     #[command(after_help = "Example:\n  conclave cluster init")]
-    Init(Node),
+    Init(NodeArgs),
     /// Join a cluster with a one-time token.
     #[command(after_help = "Example:\n  CONCLAVE_JOIN_TOKEN=... conclave cluster join --peer 192.0.2.11")]
     Join {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// A token from `conclave cluster join-token create`. Prefer the environment variable, which other accounts
         /// cannot see.
         #[arg(long, env = "CONCLAVE_JOIN_TOKEN", hide_env_values = true)]
@@ -51,12 +52,12 @@ pub(crate) enum ClusterCommand {
     /// Remove this node from its cluster.
     ///
     /// If it is the leader or the primary, another node takes over first.
-    Leave(Node),
+    Leave(NodeArgs),
     /// Remove another node from the cluster, and stop accepting its certificate.
     #[command(after_help = "Example:\n  conclave cluster remove node3")]
     Remove {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// Name of the node to remove.
         name: String,
     },
@@ -64,7 +65,7 @@ pub(crate) enum ClusterCommand {
     #[command(after_help = "Example:\n  conclave cluster set-active node2")]
     SetActive {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// Name of the node that takes over.
         name: String,
     },
@@ -72,13 +73,35 @@ pub(crate) enum ClusterCommand {
     #[command(after_help = "Example:\n  conclave cluster restart --rolling")]
     Restart {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// Restart one node at a time (required).
         #[arg(long, required = true)]
         rolling: bool,
         /// Restart only PostgreSQL, not the managers.
         #[arg(long)]
         postgres_only: bool,
+    },
+    /// Move all work away from a node, for example before a reboot.
+    ///
+    /// The node hands over its executions, the leadership and the primary, and takes no new work. The command waits
+    /// until the node's running operations have finished. The node stays drained until `undrain`, also after a reboot.
+    #[command(after_help = "Example:\n  conclave cluster drain node2 --timeout 3600")]
+    Drain {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Name of the node.
+        name: String,
+        /// Stop waiting after this many seconds, and exit with 1. The node stays drained [default: no limit].
+        #[arg(long)]
+        timeout: Option<u64>,
+    },
+    /// Let a drained node take work again.
+    #[command(after_help = "Example:\n  conclave cluster undrain node2")]
+    Undrain {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Name of the node.
+        name: String,
     },
     /// Manage the PostgreSQL parameters of all nodes.
     #[command(subcommand)]
@@ -90,18 +113,19 @@ pub(crate) enum ClusterCommand {
     #[command(subcommand)]
     Certificates(CertificateCommand),
     /// List the nodes and their roles.
-    Nodes(Node),
+    Nodes(NodeArgs),
     /// Show the cluster's health as this node sees it.
     ///
     /// Exits with 1 if the cluster is unavailable, and with 0 if it is healthy or degraded.
-    Status(Node),
+    Status(NodeArgs),
     /// Back up the cluster state: members, settings, encryption keys and the file manifest.
     ///
-    /// The backup contains neither the database nor the contents of files. Protect it like a password.
+    /// The backup contains neither the database nor the contents of files. Protect it like a password. It is
+    /// not needed if `backup.passphrase_file` is set, because `conclave backup create` then includes the same.
     #[command(after_help = "Example:\n  conclave cluster backup /root/cluster-state.backup")]
     Backup {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// Path of the backup file to write.
         file: PathBuf,
     },
@@ -109,32 +133,32 @@ pub(crate) enum ClusterCommand {
     #[command(after_help = "Example:\n  conclave cluster restore /root/cluster-state.backup")]
     Restore {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// A file written by `conclave cluster backup`.
         file: PathBuf,
     },
     /// Turn this stopped node into a single-node cluster, after a majority was permanently lost.
     Recover {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// Confirm that the other nodes are lost and will never start again.
         #[arg(long)]
         i_have_lost_the_majority: bool,
     },
     /// Print cluster events as they happen, until interrupted.
-    Watch(Node),
+    Watch(NodeArgs),
 }
 
 #[derive(Subcommand)]
 pub(crate) enum TokenCommand {
     /// Create a join token that is valid for 24 hours.
-    Create(Node),
+    Create(NodeArgs),
     /// List the unused join tokens.
-    List(Node),
+    List(NodeArgs),
     /// Revoke a join token.
     Revoke {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// The token's ID, as `list` shows it.
         id: String,
     },
@@ -143,12 +167,12 @@ pub(crate) enum TokenCommand {
 #[derive(Subcommand)]
 pub(crate) enum CertificateCommand {
     /// Give every node a new key and certificate, and prepare the next CA.
-    Rotate(Node),
+    Rotate(NodeArgs),
     /// Set additional names for the nodes' certificates, such as a load balancer's.
     #[command(after_help = "Example:\n  conclave cluster certificates set-names manager.example.org 192.0.2.10")]
     SetNames {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// Host names and IP addresses. They replace the previous list; give none to clear it.
         names: Vec<String>,
     },
@@ -157,7 +181,7 @@ pub(crate) enum CertificateCommand {
     /// Clients whose `ca.pem` predates the last `rotate` or node removal can no longer connect.
     ReplaceAuthority {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// Confirm that all clients trust the new CA.
         #[arg(long, required = true)]
         clients_know_it: bool,
@@ -166,7 +190,7 @@ pub(crate) enum CertificateCommand {
 
 /// Options shared by all commands that act on a node.
 #[derive(clap::Args)]
-pub(crate) struct Node {
+pub(crate) struct NodeArgs {
     /// Path of the node's configuration file.
     #[arg(long, env = "CONCLAVE_CONFIG", default_value = conclave_config::DEFAULT_FILE)]
     config: PathBuf,
@@ -175,67 +199,69 @@ pub(crate) struct Node {
     json: bool,
 }
 
-impl Node {
+impl NodeArgs {
     pub(crate) fn load(&self) -> Result<NodeConfig> {
         Ok(conclave_config::load(&self.config)?)
     }
 
-    /// The configuration, and a client of the running node.
+    /// Loads the configuration and creates an admin client for the running node.
     pub(crate) fn connect(&self) -> Result<(NodeConfig, AdminClient)> {
         let config = self.load()?;
         let admin = AdminClient::new(identity(&config)?, &config.node.address.to_string(), config.ports.peer)?;
         Ok((config, admin))
     }
 
-    /// Whether the answer is for a program.
+    /// Returns whether `--json` was given.
     pub(crate) fn is_json(&self) -> bool {
         self.json
     }
 
-    /// The configuration's path, as it was given.
+    /// Returns the path of the configuration file, as it was given.
     pub(crate) fn config_file(&self) -> &std::path::Path {
         &self.config
     }
 
-    pub(crate) fn answer(&self, value: &Value, text: &str) {
+    pub(crate) fn print_result(&self, value: &Value, text: &str) {
         if self.json {
-            say(value);
+            print_line(value);
         } else {
-            say(text);
+            print_line(text);
         }
     }
 }
 
 pub(crate) async fn run(command: ClusterCommand) -> Result<ExitCode> {
     match command {
-        ClusterCommand::Init(node) => life::init(&node)?,
-        ClusterCommand::Join { node, token, peer } => life::join_cluster(&node, token, peer).await?,
-        ClusterCommand::Leave(node) => life::leave(&node).await?,
-        ClusterCommand::Remove { node, name } => life::remove(&node, &name).await?,
-        ClusterCommand::SetActive { node, name } => active::set_active(&node, &name).await?,
+        ClusterCommand::Init(node) => lifecycle::init(&node)?,
+        ClusterCommand::Join { node, token, peer } => lifecycle::join_cluster(&node, token, peer).await?,
+        ClusterCommand::Leave(node) => lifecycle::leave(&node).await?,
+        ClusterCommand::Remove { node, name } => lifecycle::remove(&node, &name).await?,
+        ClusterCommand::SetActive { node, name } => switchover::set_active(&node, &name).await?,
         ClusterCommand::Restart {
             node, postgres_only, ..
         } => restart::rolling(&node, postgres_only).await?,
+        ClusterCommand::Drain { node, name, timeout } => drain::drain(&node, &name, timeout).await?,
+        ClusterCommand::Undrain { node, name } => drain::undrain(&node, &name).await?,
         ClusterCommand::Settings(command) => settings::run(command).await?,
         ClusterCommand::JoinToken(TokenCommand::Create(node)) => tokens::create(&node).await?,
         ClusterCommand::JoinToken(TokenCommand::List(node)) => tokens::list(&node).await?,
         ClusterCommand::JoinToken(TokenCommand::Revoke { node, id }) => tokens::revoke(&node, id).await?,
-        ClusterCommand::Certificates(CertificateCommand::Rotate(node)) => life::rotate(&node).await?,
+        ClusterCommand::Certificates(CertificateCommand::Rotate(node)) => lifecycle::rotate(&node).await?,
         ClusterCommand::Certificates(CertificateCommand::ReplaceAuthority { node, .. }) => {
-            life::replace_authority(&node).await?;
+            lifecycle::replace_ca(&node).await?;
         }
         ClusterCommand::Certificates(CertificateCommand::SetNames { node, names }) => {
-            life::set_names(&node, &names).await?
+            lifecycle::set_names(&node, &names).await?
         }
-        ClusterCommand::Nodes(node) => show::nodes(&node).await?,
-        ClusterCommand::Backup { node, file } => rescue::backup(&node, &file).await?,
-        ClusterCommand::Restore { node, file } => rescue::restore(&node, &file).await?,
+        ClusterCommand::Nodes(node) => status::nodes(&node).await?,
+        ClusterCommand::Backup { node, file } => recovery::backup(&node, &file).await?,
+        ClusterCommand::Restore { node, file } => recovery::restore(&node, &file).await?,
         ClusterCommand::Recover {
             node,
             i_have_lost_the_majority,
-        } => rescue::recover(&node, i_have_lost_the_majority).await?,
+        } => recovery::recover(&node, i_have_lost_the_majority).await?,
         ClusterCommand::Watch(node) => watch::watch(&node).await?,
-        ClusterCommand::Status(node) => return show::status(&node).await,
+        ClusterCommand::Status(node) => return status::status(&node).await,
     }
     Ok(ExitCode::SUCCESS)
 }

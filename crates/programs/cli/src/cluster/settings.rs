@@ -1,28 +1,28 @@
-//! PostgreSQL's parameters for the whole cluster.
+//! `conclave cluster settings`: manages PostgreSQL parameters for the whole cluster.
 
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
-use conclave_catalog::Command as Proposal;
+use conclave_cluster_state::Command as Proposal;
 use conclave_config::NodeConfig;
 use conclave_postgres::parameters::{PARAMETER_SETTING, check};
 use serde_json::{Value, json};
 
-use super::Node;
-use super::show::fetch_status;
+use super::NodeArgs;
+use super::status::fetch_status;
 
 #[derive(Subcommand)]
 pub(crate) enum SettingsCommand {
     /// List the parameters that are set, and those that need a restart.
-    List(Node),
+    List(NodeArgs),
     /// Set a parameter on all nodes.
     ///
     /// If it needs a restart, run `conclave cluster restart --rolling --postgres-only`.
     #[command(after_help = "Example:\n  conclave cluster settings set max_connections 300")]
     Set {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// The parameter's name, such as `max_connections`.
         name: String,
         /// The new value, such as `300` or `64MB`.
@@ -31,7 +31,7 @@ pub(crate) enum SettingsCommand {
     /// Reset a parameter to its default.
     Unset {
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
         /// The parameter's name.
         name: String,
     },
@@ -42,25 +42,25 @@ pub(super) async fn run(command: SettingsCommand) -> Result<()> {
         SettingsCommand::List(node) => list(&node).await,
         SettingsCommand::Set { node, name, value } => {
             check(&name, &value)?;
-            ask_postgres(&node.load()?, &name, &value)?;
+            validate_with_postgres(&node.load()?, &name, &value)?;
             put(&node, &name, Value::String(value)).await
         }
         SettingsCommand::Unset { node, name } => put(&node, &name, Value::Null).await,
     }
 }
 
-async fn put(node: &Node, name: &str, value: Value) -> Result<()> {
+async fn put(node: &NodeArgs, name: &str, value: Value) -> Result<()> {
     if value.is_null() {
-        // Whatever it could be set to: only the name counts.
+        // The value is a placeholder, because only the name needs to be validated.
         check(name, "1000")?;
     }
     let (_, admin) = node.connect()?;
     let key = format!("{PARAMETER_SETTING}{name}");
-    let order = Proposal::PutSetting {
+    let proposal = Proposal::PutSetting {
         key,
         value: value.clone(),
     };
-    admin.propose(order).await?;
+    admin.propose(proposal).await?;
     let text = match value.as_str() {
         Some(value) => format!("{name} is {value}"),
         None => format!("{name} has its default value"),
@@ -69,46 +69,47 @@ async fn put(node: &Node, name: &str, value: Value) -> Result<()> {
         "{text}; `conclave cluster settings list` shows whether this needs a restart, and `conclave cluster \
          restart --rolling --postgres-only` performs one"
     );
-    node.answer(&json!({"name": name, "value": value}), &text);
+    node.print_result(&json!({"name": name, "value": value}), &text);
     Ok(())
 }
 
-/// A value that PostgreSQL does not take would keep every server from starting: it is asked before anybody is told.
-fn ask_postgres(config: &NodeConfig, name: &str, value: &str) -> Result<()> {
+/// Validates a value with the local `postgres` binary before it is committed. An invalid value would prevent every
+/// server from starting.
+fn validate_with_postgres(config: &NodeConfig, name: &str, value: &str) -> Result<()> {
     let bin = conclave_postgres::programs_dir(&config.data_dir, config.postgres_bin_dir.as_deref())?;
-    let folder = config.data_dir.join("settings-check");
-    std::fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
-    let file = folder.join("postgresql.conf");
+    let dir = config.data_dir.join("settings-check");
+    std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
+    let file = dir.join("postgresql.conf");
     std::fs::write(&file, "").with_context(|| format!("write {}", file.display()))?;
     let output = Command::new(bin.join("postgres"))
         .args(["-C", name, "-c", &format!("{name}={value}"), "-D"])
-        .arg(&folder)
+        .arg(&dir)
         .output()
         .with_context(|| format!("run {}", bin.join("postgres").display()))?;
-    std::fs::remove_dir_all(&folder).with_context(|| format!("remove {}", folder.display()))?;
+    std::fs::remove_dir_all(&dir).with_context(|| format!("remove {}", dir.display()))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        let why: Vec<&str> = said
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let reason: Vec<&str> = stderr
             .lines()
             .filter_map(|line| line.split_once("FATAL:").or_else(|| line.split_once("HINT:")))
-            .map(|(_, why)| why.trim())
+            .map(|(_, reason)| reason.trim())
             .collect();
-        bail!("PostgreSQL rejected {name} = {value}: {}", why.join(" "));
+        bail!("PostgreSQL rejected {name} = {value}: {}", reason.join(" "));
     }
     Ok(())
 }
 
-async fn list(node: &Node) -> Result<()> {
+async fn list(node: &NodeArgs) -> Result<()> {
     let status = fetch_status(&node.load()?).await?;
     let mut lines = Vec::new();
     let mut nodes = Vec::new();
-    let mut wanted = Value::Null;
-    for seen in status["nodes"].as_array().into_iter().flatten() {
-        let parameters = &seen["report"]["parts"]["postgres"]["details"]["parameters"];
+    let mut desired = Value::Null;
+    for member in status["nodes"].as_array().into_iter().flatten() {
+        let parameters = &member["report"]["parts"]["postgres"]["details"]["parameters"];
         if !parameters["wanted"].is_null() {
-            wanted = parameters["wanted"].clone();
+            desired = parameters["wanted"].clone();
         }
-        let name = seen["name"].as_str().unwrap_or("?");
+        let name = member["name"].as_str().unwrap_or("?");
         for pending in parameters["pending"].as_array().into_iter().flatten() {
             lines.push(format!(
                 "! {name}: {} is {}, {} after a restart",
@@ -121,10 +122,10 @@ async fn list(node: &Node) -> Result<()> {
             lines.push(format!("! {name}: {} needs a restart", pending.as_str().unwrap_or("?")));
         }
         nodes.push(json!({
-            "name": seen["name"], "pending": parameters["pending"], "pending_restart": parameters["pending_restart"],
+            "name": member["name"], "pending": parameters["pending"], "pending_restart": parameters["pending_restart"],
         }));
     }
-    let set = wanted.as_object().into_iter().flatten();
+    let set = desired.as_object().into_iter().flatten();
     let mut text: Vec<String> = set
         .map(|(name, value)| format!("{name:<28} {}", value.as_str().unwrap_or("?")))
         .collect();
@@ -132,6 +133,6 @@ async fn list(node: &Node) -> Result<()> {
         text.push("no parameters are set: all have their default values".to_owned());
     }
     text.extend(lines);
-    node.answer(&json!({"parameters": wanted, "nodes": nodes}), &text.join("\n"));
+    node.print_result(&json!({"parameters": desired, "nodes": nodes}), &text.join("\n"));
     Ok(())
 }

@@ -3,21 +3,21 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use conclave_catalog::{Command, TokenId};
+use conclave_cluster_state::{Command, TokenId};
 use serde_json::json;
 
-use super::Node;
+use super::NodeArgs;
 
 const TOKEN_HOURS: u64 = 24;
 
-pub(super) async fn create(node: &Node) -> Result<()> {
+pub(super) async fn create(node: &NodeArgs) -> Result<()> {
     let (_, admin) = node.connect()?;
     let token = admin.create_join_token(Duration::from_secs(TOKEN_HOURS * 3600)).await?;
-    node.answer(&json!({"token": token}), &token);
+    node.print_result(&json!({"token": token}), &token);
     Ok(())
 }
 
-pub(super) async fn list(node: &Node) -> Result<()> {
+pub(super) async fn list(node: &NodeArgs) -> Result<()> {
     let (_, admin) = node.connect()?;
     let tokens = admin.inspect().await?.tokens;
     let lines: Vec<String> = tokens
@@ -33,13 +33,13 @@ pub(super) async fn list(node: &Node) -> Result<()> {
         .iter()
         .map(|(id, until)| json!({"id": id, "expires_at": until}))
         .collect();
-    node.answer(&json!({"tokens": items}), &text);
+    node.print_result(&json!({"tokens": items}), &text);
     Ok(())
 }
 
-pub(super) async fn revoke(node: &Node, id: String) -> Result<()> {
+pub(super) async fn revoke(node: &NodeArgs, id: String) -> Result<()> {
     let (_, admin) = node.connect()?;
     admin.propose(Command::RevokeToken(TokenId(id.clone()))).await?;
-    node.answer(&json!({"revoked": id}), &format!("token {id} has been revoked"));
+    node.print_result(&json!({"revoked": id}), &format!("token {id} has been revoked"));
     Ok(())
 }

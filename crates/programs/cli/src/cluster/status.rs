@@ -1,4 +1,4 @@
-//! Looking at a cluster.
+//! `conclave cluster status` and `conclave cluster nodes`.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -10,28 +10,28 @@ use conclave_net::HttpsClient;
 use http_body_util::Full;
 use serde_json::{Value, json};
 
-use super::{Node, identity};
+use super::{NodeArgs, identity};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) async fn nodes(node: &Node) -> Result<()> {
+pub(super) async fn nodes(node: &NodeArgs) -> Result<()> {
     let (_, admin) = node.connect()?;
-    let seen = admin.inspect().await?;
-    let voters = seen.voters.as_deref().unwrap_or_default();
+    let inspection = admin.inspect().await?;
+    let voters = inspection.voters.as_deref().unwrap_or_default();
     let mut lines = vec![format!(
         "{:<4} {:<16} {:<16} {:<6} {:<10} {:<9} {}",
         "ID", "NAME", "ADDRESS", "ALIVE", "RAFT", "DATABASE", "JOINED"
     )];
     let mut items = Vec::new();
-    for record in &seen.nodes {
+    for record in &inspection.nodes {
         let raft = match record.id {
-            id if seen.leader == Some(id) => "leader",
+            id if inspection.leader == Some(id) => "leader",
             id if voters.contains(&id) => "follower",
             _ => "learner",
         };
-        let database = match &seen.database.rule {
-            Some(rule) if rule.primary == record.id => "primary",
-            Some(rule) if rule.cohort.contains(&record.id) => "standby",
+        let database = match &inspection.database.replication_config {
+            Some(replication) if replication.primary == record.id => "primary",
+            Some(replication) if replication.quorum_members.contains(&record.id) => "standby",
             _ => "-",
         };
         lines.push(format!(
@@ -47,31 +47,31 @@ pub(super) async fn nodes(node: &Node) -> Result<()> {
             "down_since": record.down_since, "joined_at": record.joined_at, "raft": raft, "database": database,
         }));
     }
-    node.answer(&json!({"nodes": items}), &lines.join("\n"));
+    node.print_result(&json!({"nodes": items}), &lines.join("\n"));
     Ok(())
 }
 
-/// The cluster's health as this node sees it.
+/// Fetches the cluster's health as this node sees it.
 pub(crate) async fn fetch_status(config: &NodeConfig) -> Result<Value> {
-    let client = HttpsClient::trusting(&identity(config)?.authorities)?;
+    let client = HttpsClient::trusting(&identity(config)?.ca_bundle)?;
     let url = format!(
         "https://{}:{}/v1/cluster/status",
         config.node.address, config.ports.status
     );
     let request = http::Request::get(&url).body(Full::new(Bytes::new()))?;
-    let answer = client
+    let response = client
         .send(request, STATUS_TIMEOUT)
         .await
         .context("this node is not responding; is it running?")?;
-    if answer.status != 200 {
-        bail!("{url} responded with {}", answer.status);
+    if response.status != 200 {
+        bail!("{url} responded with {}", response.status);
     }
-    Ok(serde_json::from_slice(&answer.body)?)
+    Ok(serde_json::from_slice(&response.body)?)
 }
 
-pub(super) async fn status(node: &Node) -> Result<ExitCode> {
+pub(super) async fn status(node: &NodeArgs) -> Result<ExitCode> {
     let status = fetch_status(&node.load()?).await?;
-    node.answer(&status, &table(&status));
+    node.print_result(&status, &format_status(&status));
     Ok(if status["status"] == "unavailable" {
         ExitCode::FAILURE
     } else {
@@ -89,16 +89,16 @@ fn backlog(files: &Value) -> String {
     }
 }
 
-/// A position as PostgreSQL spells it.
-fn position(lsn: &Value) -> String {
+/// Formats an LSN as PostgreSQL does.
+fn format_lsn(lsn: &Value) -> String {
     lsn.as_u64().map_or_else(
         || "?".to_owned(),
-        |lsn| conclave_catalog::database::Lsn(lsn).to_string(),
+        |lsn| conclave_cluster_state::database::Lsn(lsn).to_string(),
     )
 }
 
-/// Bytes for people.
-fn size(bytes: &Value) -> String {
+/// Formats a byte count in MB or GB.
+fn format_size(bytes: &Value) -> String {
     match bytes.as_u64() {
         Some(bytes) if bytes >= 10 << 30 => format!("{} GB", bytes >> 30),
         Some(bytes) => format!("{} MB", bytes >> 20),
@@ -106,8 +106,21 @@ fn size(bytes: &Value) -> String {
     }
 }
 
-/// One line a node, then what is wrong.
-fn table(status: &Value) -> String {
+/// Describes the newest backup. Only the primary's node reports it.
+fn newest_backup(backup: &Value) -> Option<String> {
+    if backup["count"] == 0 {
+        return Some("there is no backup yet: create one with `conclave backup create`".into());
+    }
+    let (id, minutes) = (backup["id"].as_str()?, backup["age_seconds"].as_u64()? / 60);
+    Some(format!(
+        "the newest backup is {id}, created {} h {} min ago",
+        minutes / 60,
+        minutes % 60
+    ))
+}
+
+/// Formats the status with one line per node, followed by the problems.
+fn format_status(status: &Value) -> String {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let mut lines = vec![format!(
         "cluster {}: {} (leader {}, as seen by {})",
@@ -121,39 +134,46 @@ fn table(status: &Value) -> String {
         "NODE", "ADDRESS", "STATUS", "RAFT", "POSTGRES", "FILES", "LSN", "FREE DISK", "CERTIFICATE UNTIL"
     ));
     for node in status["nodes"].as_array().into_iter().flatten() {
-        let parts = &node["report"]["parts"];
+        let components = &node["report"]["parts"];
         lines.push(format!(
             "{:<10} {:<16} {:<12} {:<10} {:<10} {:<14} {:<14} {:<10} {}",
             text(&node["name"]),
             text(&node["address"]),
             text(&node["status"]),
-            parts["raft"]["details"]["role"].as_str().unwrap_or("?"),
-            parts["postgres"]["details"]["role"].as_str().unwrap_or("?"),
-            backlog(&parts["files"]["details"]),
-            position(&parts["postgres"]["details"]["lsn"]),
-            size(&parts["disk"]["details"]["free_bytes"]),
-            parts["certificate"]["details"]["until"].as_str().unwrap_or("?"),
+            components["raft"]["details"]["role"].as_str().unwrap_or("?"),
+            components["postgres"]["details"]["role"].as_str().unwrap_or("?"),
+            backlog(&components["files"]["details"]),
+            format_lsn(&components["postgres"]["details"]["lsn"]),
+            format_size(&components["disk"]["details"]["free_bytes"]),
+            components["certificate"]["details"]["until"].as_str().unwrap_or("?"),
         ));
     }
     for node in status["nodes"].as_array().into_iter().flatten() {
-        let parts = &node["report"]["parts"];
+        let components = &node["report"]["parts"];
         let servers = [
             (
                 "PostgreSQL",
-                &parts["postgres"]["details"],
+                &components["postgres"]["details"],
                 "`conclave database upgrade`",
             ),
-            ("RabbitMQ", &parts["broker"]["details"]["broker"], "rabbitmq_dir"),
+            ("RabbitMQ", &components["broker"]["details"]["broker"], "rabbitmq_dir"),
         ];
-        for (server, details, how) in servers
+        for (server, details, remedy) in servers
             .into_iter()
             .filter(|(_, details, _)| !details["newer_version"].is_null())
         {
             let (name, version) = (text(&node["name"]), text(&details["newer_version"]));
             lines.push(format!(
-                "{name} has the newer {server} {version} installed: use {how} to switch to it"
+                "{name} has the newer {server} {version} installed: use {remedy} to switch to it"
             ));
         }
+    }
+    let nodes = status["nodes"].as_array().into_iter().flatten();
+    lines.extend(nodes.filter_map(|node| newest_backup(&node["report"]["parts"]["archive"]["details"]["backup"])));
+    for node in status["nodes"].as_array().into_iter().flatten() {
+        let missing = node["report"]["parts"]["executor"]["details"]["missing_protections"].as_object();
+        let reasons = missing.into_iter().flat_map(|missing| missing.values());
+        lines.extend(reasons.map(|reason| format!("note: on {}, {}", text(&node["name"]), text(reason))));
     }
     for cause in status["causes"].as_array().into_iter().flatten() {
         lines.push(format!("! {}: {}", text(&cause["what"]), text(&cause["why"])));

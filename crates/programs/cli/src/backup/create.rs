@@ -1,0 +1,126 @@
+//! `conclave backup create`.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+use conclave_backup::wal::Segment;
+use conclave_backup::{BackupRepository, Manifest, state};
+use conclave_config::NodeConfig;
+use serde_json::{Value, json};
+
+use super::{describe_pruned, manifest_json, open_repository};
+use crate::cluster::{NodeArgs, fetch_status, identity};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// How long an archive error is tolerated. The error may be stale, for example after a failover or a claim.
+const ERROR_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool, spool: Option<PathBuf>) -> Result<()> {
+    let config = node.load()?;
+    let repository = open_repository(&config)?;
+    let inspection = node.connect()?.1.inspect().await?;
+    if let Some(system_id) = &inspection.database.system_id {
+        // A repository that belongs to another cluster is rejected before anything is copied.
+        repository.claim(system_id, &inspection.incarnation).await?;
+    }
+    let mut options = conclave_node::backup_options(&config, &identity(&config)?, inspection.incarnation.clone())?;
+    options.verify = verify;
+    if let Some(spool) = spool {
+        // A subdirectory is used because it will be emptied, which must not happen to the operator's own directory.
+        options.spool = spool.join("conclave-backup");
+    }
+    let manifest = conclave_backup::create(&repository, &options).await?;
+    let has_files = wait_for_files(&config, &repository, &manifest).await?;
+    let has_keys = has_files && state::has_keys(&repository, &manifest.system_id).await?;
+    let pruned = match keep {
+        Some(keep) => Some(
+            conclave_backup::prune(
+                &repository,
+                &manifest.system_id,
+                &inspection.incarnation,
+                usize::try_from(keep)?,
+            )
+            .await?,
+        ),
+        None => None,
+    };
+    let mut value = manifest_json(&manifest);
+    value["verified"] = json!(verify);
+    value["pruned"] = json!(pruned);
+    value["has_files"] = json!(has_files);
+    value["has_keys"] = json!(has_keys);
+    let contents = match (has_files, has_keys) {
+        (true, true) => "it includes the database, the files, the cluster state and the keys",
+        (true, false) => {
+            "it includes the database and the files, but not the cluster's keys: set `backup.passphrase_file`, or also run `conclave cluster backup`"
+        }
+        (false, _) => {
+            "it includes only the database, because the primary's node does not archive files: configure `backup.target` on all nodes, and run `conclave cluster restart --rolling`"
+        }
+    };
+    let removed = pruned
+        .map(|pruned| format!("\n{}", describe_pruned(&pruned)))
+        .unwrap_or_default();
+    let text = format!(
+        "backup {} is complete{}: {} bytes, {} stored; WAL {} to {} on timeline {}\n{contents}{removed}",
+        manifest.id,
+        if verify { " and verified" } else { "" },
+        manifest.bytes,
+        manifest.stored_bytes(),
+        manifest.start_lsn,
+        manifest.end_lsn,
+        manifest.timeline,
+    );
+    node.print_result(&value, &text);
+    Ok(())
+}
+
+/// Waits until the files are archived up to the end of a backup. Returns false if the primary's node archives none.
+async fn wait_for_files(config: &NodeConfig, repository: &BackupRepository, manifest: &Manifest) -> Result<bool> {
+    let end = (
+        manifest.timeline,
+        Segment::containing(manifest.timeline, manifest.end_lsn).end(),
+    );
+    let mut last_healthy_at = Instant::now();
+    loop {
+        let is_archived = state::archived_until(repository, &manifest.system_id).await? >= Some(end);
+        let problem = match fetch_status(config)
+            .await
+            .map(|status| primary_archive(&status).cloned())
+        {
+            Ok(Some(archive)) if archive["files"].is_null() => return Ok(is_archived),
+            Ok(Some(archive)) => {
+                let messages = [
+                    &archive["files"]["error"],
+                    &archive["files"]["warning"],
+                    &archive["trouble"],
+                ];
+                messages.into_iter().find_map(Value::as_str).map(str::to_owned)
+            }
+            Ok(None) => Some("the primary's node is not responding".to_owned()),
+            Err(error) => Some(format!("{error:#}")),
+        };
+        match problem {
+            None if is_archived => return Ok(true),
+            None => last_healthy_at = Instant::now(),
+            Some(problem) if last_healthy_at.elapsed() >= ERROR_TIMEOUT => {
+                bail!(
+                    "backup {} has the database, but may lack files or keys: {problem}",
+                    manifest.id
+                );
+            }
+            Some(_) => {}
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the details of the `archive` component of the primary's node.
+fn primary_archive(status: &Value) -> Option<&Value> {
+    let primary = status["nodes"]
+        .as_array()?
+        .iter()
+        .find(|node| node["id"] == status["database"]["primary"])?;
+    Some(&primary["report"]["parts"].get("archive")?["details"])
+}

@@ -1,0 +1,99 @@
+//! `conclave backup list`.
+
+use anyhow::Result;
+use conclave_backup::{RepositoryContents, state};
+use serde_json::{Value, json};
+
+use super::{manifest_json, open_repository};
+use crate::cluster::NodeArgs;
+
+pub(super) async fn run(node: &NodeArgs) -> Result<()> {
+    let config = node.load()?;
+    let repository = open_repository(&config)?;
+    let mut databases = Vec::new();
+    let mut lines = Vec::new();
+    for system_id in repository.databases().await? {
+        let contents = repository.contents(&system_id).await?;
+        describe(&system_id, &contents, &mut lines);
+        let files = state::archived_until(&repository, &system_id).await?;
+        let has_keys = state::has_keys(&repository, &system_id).await?;
+        lines.push(match files {
+            Some((timeline, lsn)) => format!("files are archived up to {lsn} (timeline {timeline})"),
+            None => "no files are archived".to_owned(),
+        });
+        lines.push(format!(
+            "the cluster's keys are {}archived",
+            if has_keys { "" } else { "not " }
+        ));
+        let backups = contents.inventory.backups.values().map(|manifest| {
+            let mut value = manifest_json(manifest);
+            let verified = contents.verified.get(&manifest.id);
+            let (timeline, until) = contents.inventory.wal_coverage(manifest);
+            value["verified"] = json!(verified.is_some());
+            value["verified_at"] = json!(verified.map(|verified| verified.at));
+            value["restorable_until"] = json!({"timeline": timeline, "lsn": until.to_string()});
+            value
+        });
+        let unusable = contents.unusable.iter();
+        let unusable: Vec<Value> = unusable
+            .map(|(id, reason)| json!({"id": id, "why": reason.to_string()}))
+            .collect();
+        databases.push(json!({
+            "system_id": system_id,
+            "owner": repository.owner(&system_id).await?,
+            "files_until": files.map(|(timeline, lsn)| json!({"timeline": timeline, "lsn": lsn.to_string()})),
+            "has_keys": has_keys,
+            "unusable": unusable,
+            "backups": backups.collect::<Vec<_>>(),
+            "incomplete": contents.incomplete,
+            "archive": {
+                "segments": contents.inventory.segments.len(), "bytes": contents.archive_bytes,
+                "archived_at": contents.archived_at, "last_timeline": contents.inventory.last_timeline(),
+            },
+        }));
+    }
+    if databases.is_empty() {
+        lines.push("there are no backups yet: create one with `conclave backup create`".to_owned());
+    }
+    let target = config.backup.as_ref().map(|backup| backup.target.as_str());
+    node.print_result(&json!({"target": target, "databases": databases}), &lines.join("\n"));
+    Ok(())
+}
+
+fn describe(system_id: &str, contents: &RepositoryContents, lines: &mut Vec<String>) {
+    lines.push(format!(
+        "database {system_id}: {} WAL segments archived, {} bytes; last archived: {}",
+        contents.inventory.segments.len(),
+        contents.archive_bytes,
+        contents
+            .archived_at
+            .map_or_else(|| "never".to_owned(), |at| at.to_string())
+    ));
+    lines.push(format!(
+        "{:<20} {:<9} {:<14} {:<14} {:<20} {:>14} {:>14} {}",
+        "BACKUP", "TIMELINE", "START", "END", "RESTORABLE UNTIL", "BYTES", "STORED", "VERIFIED"
+    ));
+    for manifest in contents.inventory.backups.values() {
+        let (timeline, until) = contents.inventory.wal_coverage(manifest);
+        let verified = contents.verified.get(&manifest.id);
+        lines.push(format!(
+            "{:<20} {:<9} {:<14} {:<14} {:<20} {:>14} {:>14} {}",
+            manifest.id,
+            manifest.timeline,
+            manifest.start_lsn.to_string(),
+            manifest.end_lsn.to_string(),
+            format!("{until} (timeline {timeline})"),
+            manifest.bytes,
+            manifest.stored_bytes(),
+            verified.map_or_else(|| "no".to_owned(), |verified| verified.at.to_string())
+        ));
+    }
+    for (id, reason) in &contents.unusable {
+        lines.push(format!("{id:<20} cannot be used: {reason}"));
+    }
+    for id in &contents.incomplete {
+        lines.push(format!(
+            "{id:<20} is incomplete: it is still being created, or was abandoned"
+        ));
+    }
+}

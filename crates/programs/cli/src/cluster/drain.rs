@@ -1,0 +1,113 @@
+//! `conclave cluster drain` and `undrain`.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::NodeArgs;
+use super::status::fetch_status;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The details of a node's `executor` component.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+struct Workload {
+    running: u64,
+    operations: u64,
+    waiting: u64,
+    /// `None` on a node whose release does not support draining.
+    drained: Option<bool>,
+}
+
+impl Workload {
+    /// Returns the work of each node that is responding, by name.
+    fn of_nodes(status: &Value) -> impl Iterator<Item = (&str, Self)> {
+        status["nodes"].as_array().into_iter().flatten().filter_map(|node| {
+            let work = Self::deserialize(&node["report"]["parts"]["executor"]["details"]).ok()?;
+            Some((node["name"].as_str()?, work))
+        })
+    }
+
+    fn is_finished(self) -> bool {
+        self.drained == Some(true) && self.running + self.operations + self.waiting == 0
+    }
+}
+
+pub(super) async fn drain(node: &NodeArgs, name: &str, timeout: Option<u64>) -> Result<()> {
+    let (config, admin) = node.connect()?;
+    let started = Instant::now();
+    let inspection = admin.inspect().await?;
+    let id = inspection.node(name)?.id;
+    // Managers that disagree about the available nodes would leave some executions without an owner.
+    if let Some((old, _)) = Workload::of_nodes(&fetch_status(&config).await?).find(|(_, work)| work.drained.is_none()) {
+        bail!("cannot drain {name}: {old} runs an earlier release that does not support draining; upgrade it first");
+    }
+    let report = |text: &str| {
+        if !node.is_json() {
+            eprintln!("{text}");
+        }
+    };
+    admin.set_drained(id, true).await?;
+    if !inspection
+        .nodes
+        .iter()
+        .any(|other| other.id != id && other.alive && !inspection.drained.contains(&other.id))
+    {
+        report("no other node can take work, so executions wait until a node is undrained");
+    }
+    if inspection.leader == Some(id) || inspection.is_primary(id) {
+        match inspection.successor(id) {
+            Some(successor) => {
+                report(&format!("making {} the active node …", successor.name));
+                admin.make_active(&successor).await?;
+            }
+            None => report(&format!(
+                "no other node can become active, so the API is unavailable while {name} is down"
+            )),
+        }
+    }
+    let mut last = String::new();
+    loop {
+        let work = fetch_status(&config).await.map(|status| {
+            Workload::of_nodes(&status)
+                .find(|(node_name, _)| *node_name == name)
+                .map(|(_, work)| work)
+        });
+        let remaining = match work {
+            Ok(Some(work)) if work.is_finished() => break,
+            Ok(Some(work)) => format!(
+                "{} operations and {} executions on {name}",
+                work.operations + work.waiting,
+                work.running
+            ),
+            Ok(None) => format!("{name}, which is not responding"),
+            Err(error) => format!("the cluster's status: {error:#}"),
+        };
+        if timeout.is_some_and(|seconds| started.elapsed().as_secs() >= seconds) {
+            bail!(
+                "timed out waiting for {remaining}. The node stays drained: run this command again, or `conclave cluster undrain {name}`"
+            );
+        }
+        if remaining != last {
+            report(&format!("waiting for {remaining} …"));
+            last = remaining;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    let text = format!("{name} is drained and can be stopped; afterwards, run `conclave cluster undrain {name}`");
+    node.print_result(
+        &json!({"drained": name, "milliseconds": started.elapsed().as_millis() as u64}),
+        &text,
+    );
+    Ok(())
+}
+
+pub(super) async fn undrain(node: &NodeArgs, name: &str) -> Result<()> {
+    let (_, admin) = node.connect()?;
+    let id = admin.inspect().await?.node(name)?.id;
+    admin.set_drained(id, false).await?;
+    node.print_result(&json!({"undrained": name}), &format!("{name} takes work again"));
+    Ok(())
+}
