@@ -1,4 +1,4 @@
-//! Starting, finding and stopping the nodes.
+//! Creates, starts, locates and stops the nodes of a local cluster.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
@@ -6,69 +6,66 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use conclave_runtime::process::{NotEnded, Process, Signal, own_session};
+use conclave_runtime::process::{KillTimeoutError, Process, Signal, detached_command};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::process::Command;
 
 use crate::layout::{FIRST_ADDRESS, Layout, NodeLayout, operations_python};
-use crate::ports::{holder_of, try_bind};
+use crate::ports::{find_port_holder, try_bind};
 use crate::rest::{RestClient, RestError};
 
-/// gRPC between nodes.
+/// Port for gRPC between nodes.
 pub(crate) const PEER_PORT: u16 = 8300;
-/// How long a manager may take to stop its servers before it is ended.
-const STOP_GRACE: Duration = Duration::from_secs(30);
+/// Time that a manager gets to stop its servers before it is killed.
+const STOP_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
-/// What is wanted.
+/// The specification of a local cluster.
 #[derive(Debug, Clone)]
-pub struct Spec {
-    /// How many nodes: 1, 3 or 5.
+pub struct ClusterSpec {
+    /// Number of nodes: 1, 3 or 5.
     pub nodes: u8,
-    /// Everything lies below it.
+    /// The directory that holds all of the cluster's state.
     pub dir: PathBuf,
-    /// The `conclave` program.
+    /// The `conclave` executable.
     pub program: PathBuf,
-    /// Keys for the configuration of every node, before those that are there.
+    /// Configuration keys for every node. They override existing values.
     pub config: Map<String, Value>,
 }
 
-/// The administrator of a new cluster.
+/// The credentials of the cluster's initial administrator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admin {
-    /// `admin`.
+    /// Always `admin`.
     pub username: String,
-    /// Made at random when the cluster was founded.
+    /// Generated randomly when the cluster is bootstrapped.
     pub password: String,
 }
 
-/// A node as others need to know it.
+/// A node's name, endpoints, data directory and PID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeFacts {
-    /// Its name.
+pub struct NodeInfo {
     pub name: String,
-    /// Its address.
     pub address: String,
-    /// Where its REST API is.
+    /// Base URL of the REST API.
     pub rest: String,
-    /// Where its status API is.
+    /// Base URL of the status API.
     pub status: String,
-    /// What it keeps.
     pub data_dir: PathBuf,
-    /// The manager's process id; absent while it does not run.
+    /// The manager's PID, or `None` if it is not running.
     pub pid: Option<i32>,
 }
 
-/// What the cluster was made with.
+/// The settings with which the cluster was created, stored in `cluster.json`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Facts {
+struct ClusterMetadata {
     nodes: u8,
     program: PathBuf,
     rest_port: u16,
     admin: Admin,
     #[serde(default = "first_address")]
     first_address: Ipv4Addr,
-    /// One for each node, or none.
+    /// One network namespace file per node, or empty if the nodes use the current namespace.
     #[serde(default)]
     namespaces: Vec<PathBuf>,
 }
@@ -77,126 +74,124 @@ fn first_address() -> Ipv4Addr {
     FIRST_ADDRESS
 }
 
-/// Told about each step.
+/// Receives progress messages.
 pub trait Progress: Send + Sync {
-    /// A step begins or has ended; one line for a person.
+    /// Reports that a step has started or finished. `text` is one human-readable line.
     fn step(&self, text: &str);
 }
 
-/// Why the cluster did not come up.
+/// An error from starting or managing a local cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum UpError {
-    /// Somebody else listens there.
+    /// Another process is listening on a required port.
     #[error("port {port} on {address} is in use by {holder}: stop that process, or choose another port", port = address.port(), address = address.ip())]
     PortInUse {
-        /// Where we wanted to listen.
         address: SocketAddr,
-        /// Who does.
+        /// A description of the process that is using the port.
         holder: String,
     },
-    /// The folder holds a cluster that does not fit what was asked for.
-    #[error("{dir} contains a cluster of {found} nodes, but {wanted} were requested: run `conclave local down --dir \
+    /// The directory holds a cluster with a different number of nodes than requested.
+    #[error("{dir} contains a cluster of {found} nodes, but {requested} were requested: run `conclave local down --dir \
          {dir} --wipe` first, or use another --dir", dir = dir.display())]
     OtherCluster {
-        /// The folder.
         dir: PathBuf,
-        /// What is there.
+        /// Number of nodes in the existing cluster.
         found: u8,
-        /// What was asked for.
-        wanted: u8,
+        /// Number of nodes requested.
+        requested: u8,
     },
-    /// There is no cluster in the folder.
+    /// There is no cluster in the directory.
     #[error("there is no cluster in {0}: start one with `conclave local up`")]
     NoCluster(PathBuf),
     /// A file or process operation failed.
-    #[error("{what}: {source}")]
+    #[error("{action}: {source}")]
     System {
-        /// What was tried.
-        what: String,
-        /// The system's answer.
+        /// The action that failed.
+        action: String,
         source: std::io::Error,
     },
-    /// The `conclave` program refused.
+    /// A `conclave` command failed.
     #[error("`conclave {command}` failed: {output}")]
     Program {
-        /// Its arguments.
+        /// The command's arguments.
         command: String,
-        /// What it said.
+        /// The command's error output.
         output: String,
     },
     /// An operation of the example failed.
     #[error("failed to install the example: {0}. Delete its deployment to try again, or use --no-demo")]
     Example(String),
     /// A step made no progress for too long.
-    #[error("gave up waiting for {what} after {} s without progress; see {}", limit.as_secs(), log.display())]
+    #[error("gave up waiting for {step} after {} s without progress; see {}", timeout.as_secs(), log.display())]
     Stalled {
         /// The step, with its last known state.
-        what: String,
+        step: String,
         /// The time without progress.
-        limit: Duration,
-        /// Where to look.
+        timeout: Duration,
+        /// The log file to check.
         log: PathBuf,
     },
-    /// A process that does not end.
+    /// A process did not exit.
     #[error(transparent)]
-    NotEnded(#[from] NotEnded),
-    /// The API answered with an error.
+    NotEnded(#[from] KillTimeoutError),
+    /// A REST request failed.
     #[error(transparent)]
     Rest(#[from] RestError),
 }
 
-fn system(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> UpError {
-    let what = what.into();
-    move |source| UpError::System { what, source }
+fn system_error(action: impl Into<String>) -> impl FnOnce(std::io::Error) -> UpError {
+    let action = action.into();
+    move |source| UpError::System { action, source }
 }
 
-/// A cluster on this machine, running or not.
+/// A cluster on this machine, which may or may not be running.
 #[derive(Debug, Clone)]
 pub struct LocalCluster {
     layout: Layout,
-    facts: Facts,
+    metadata: ClusterMetadata,
 }
 
 impl LocalCluster {
-    /// The cluster of `spec`: made if it is not there yet, and every node of it started that does not run. It returns
-    /// as soon as the processes run; [`Self::wait_serving`] and [`Self::wait_healthy`] wait for more.
+    /// Creates the cluster if it does not exist, and starts every node that is not running. Returns as soon as the
+    /// processes have started. Use [`Self::wait_serving`] or [`Self::wait_healthy`] to wait until they are ready.
     ///
     /// # Errors
-    /// When a port is in use, another cluster is in the folder, or a node cannot be made or started.
-    pub async fn up(spec: &Spec, progress: &dyn Progress) -> Result<Self, UpError> {
+    /// If a port is in use, the directory holds a different cluster, or a node cannot be created or started.
+    pub async fn up(spec: &ClusterSpec, progress: &dyn Progress) -> Result<Self, UpError> {
         Self::up_at(spec, FIRST_ADDRESS, progress).await
     }
 
-    /// The same for a cluster that is made with another first address. One that is there keeps its addresses.
+    /// Like [`Self::up`], with a custom address for the first node. An existing cluster keeps its addresses.
     ///
     /// # Errors
-    /// As [`Self::up`].
-    pub async fn up_at(spec: &Spec, first_address: Ipv4Addr, progress: &dyn Progress) -> Result<Self, UpError> {
-        Self::up_in(spec, first_address, &[], progress).await
+    /// See [`Self::up`].
+    pub async fn up_at(spec: &ClusterSpec, first_address: Ipv4Addr, progress: &dyn Progress) -> Result<Self, UpError> {
+        Self::up_in_namespaces(spec, first_address, &[], progress).await
     }
 
-    /// The same with each node in a network of its own: `namespaces` are the files of network namespaces that have the nodes'
-    /// addresses, the first for `node1`. The caller must be able to reach these addresses.
+    /// Like [`Self::up_at`], with each node in its own network namespace. `namespaces` lists the namespace files,
+    /// starting with `node1`'s. The namespaces must have the nodes' addresses, and the caller must be able to reach
+    /// them.
     ///
     /// # Errors
-    /// As [`Self::up`].
-    pub async fn up_in(
-        spec: &Spec,
+    /// See [`Self::up`].
+    pub async fn up_in_namespaces(
+        spec: &ClusterSpec,
         first_address: Ipv4Addr,
         namespaces: &[PathBuf],
         progress: &dyn Progress,
     ) -> Result<Self, UpError> {
         let cluster = match Self::load(&spec.dir) {
-            Ok(found) if found.facts.nodes != spec.nodes => {
-                let (dir, found) = (spec.dir.clone(), found.facts.nodes);
+            Ok(found) if found.metadata.nodes != spec.nodes => {
+                let (dir, found) = (spec.dir.clone(), found.metadata.nodes);
                 return Err(UpError::OtherCluster {
                     dir,
                     found,
-                    wanted: spec.nodes,
+                    requested: spec.nodes,
                 });
             }
             Ok(mut found) => {
-                found.facts.program = spec.program.clone();
+                found.metadata.program = spec.program.clone();
                 found
             }
             Err(UpError::NoCluster(_)) => Self::init(spec, first_address, namespaces, progress).await?,
@@ -214,24 +209,24 @@ impl LocalCluster {
         Ok(cluster)
     }
 
-    /// The cluster in `dir`.
+    /// Loads the existing cluster in `dir`.
     ///
     /// # Errors
-    /// [`UpError::NoCluster`] when there is none.
+    /// [`UpError::NoCluster`] if there is none.
     pub fn load(dir: &Path) -> Result<Self, UpError> {
         let layout = Layout::new(dir);
-        let file = layout.facts_file();
+        let file = layout.metadata_file();
         let text = match std::fs::read(&file) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 return Err(UpError::NoCluster(dir.to_owned()));
             }
-            Err(error) => return Err(system(format!("read {}", file.display()))(error)),
+            Err(error) => return Err(system_error(format!("read {}", file.display()))(error)),
         };
-        let facts: Facts =
-            serde_json::from_slice(&text).map_err(|error| system(format!("read {}", file.display()))(error.into()))?;
-        let layout = Layout::at(dir, facts.first_address);
-        Ok(Self { layout, facts })
+        let metadata: ClusterMetadata = serde_json::from_slice(&text)
+            .map_err(|error| system_error(format!("read {}", file.display()))(error.into()))?;
+        let layout = Layout::at(dir, metadata.first_address);
+        Ok(Self { layout, metadata })
     }
 
     /// Bootstraps the cluster on `node1` without starting a manager.
@@ -239,14 +234,14 @@ impl LocalCluster {
     /// # Errors
     /// When a port is in use or `conclave cluster init` fails.
     pub async fn init(
-        spec: &Spec,
+        spec: &ClusterSpec,
         first_address: Ipv4Addr,
         namespaces: &[PathBuf],
         progress: &dyn Progress,
     ) -> Result<Self, UpError> {
         let layout = Layout::at(&spec.dir, first_address);
-        std::fs::create_dir_all(&spec.dir).map_err(system(format!("create {}", spec.dir.display())))?;
-        // Nobody else is in the nodes' own networks, and this program cannot listen there.
+        std::fs::create_dir_all(&spec.dir).map_err(system_error(format!("create {}", spec.dir.display())))?;
+        // Ports are not checked in network namespaces: no other process uses them, and this process cannot bind there.
         let rest_port = if namespaces.is_empty() {
             let rest_port = choose_rest_port(&layout, progress)?;
             for number in 1..=spec.nodes {
@@ -258,13 +253,13 @@ impl LocalCluster {
         };
         let node = layout.node(1);
         write_config(&node, rest_port, &spec.config)?;
-        let init = inside(namespaces, 1, &spec.program);
-        let said = run(init, &["cluster", "init", "--json", "--config"], &node.config_file()).await?;
-        let admin: Admin = serde_json::from_value(said["admin"].clone())
-            .map_err(|error| system("read the output of `conclave cluster init`")(error.into()))?;
-        let ca = said["ca_certificate"].as_str().unwrap_or_default();
-        std::fs::write(layout.ca_file(), ca).map_err(system(format!("write {}", layout.ca_file().display())))?;
-        let facts = Facts {
+        let init = command_in_namespace(namespaces, 1, &spec.program);
+        let output = run_json(init, &["cluster", "init", "--json", "--config"], &node.config_file()).await?;
+        let admin: Admin = serde_json::from_value(output["admin"].clone())
+            .map_err(|error| system_error("read the output of `conclave cluster init`")(error.into()))?;
+        let ca = output["ca_certificate"].as_str().unwrap_or_default();
+        std::fs::write(layout.ca_file(), ca).map_err(system_error(format!("write {}", layout.ca_file().display())))?;
+        let metadata = ClusterMetadata {
             nodes: spec.nodes,
             program: spec.program.clone(),
             rest_port,
@@ -272,11 +267,11 @@ impl LocalCluster {
             first_address: layout.first_address(),
             namespaces: namespaces.to_vec(),
         };
-        let text =
-            serde_json::to_vec_pretty(&facts).map_err(|error| system("write the cluster description")(error.into()))?;
-        write_private(&layout.facts_file(), &text)?;
+        let text = serde_json::to_vec_pretty(&metadata)
+            .map_err(|error| system_error("write the cluster description")(error.into()))?;
+        write_private(&layout.metadata_file(), &text)?;
         progress.step("created the cluster and its CA on node1");
-        Ok(Self { layout, facts })
+        Ok(Self { layout, metadata })
     }
 
     /// Adds a node to the cluster without starting its manager. `node1` must be running.
@@ -285,36 +280,36 @@ impl LocalCluster {
     /// When `conclave cluster join` fails.
     pub async fn join(&self, number: u8, config: &Map<String, Value>, progress: &dyn Progress) -> Result<(), UpError> {
         let (first, node) = (self.layout.node(1), self.layout.node(number));
-        write_config(&node, self.facts.rest_port, config)?;
+        write_config(&node, self.metadata.rest_port, config)?;
         let outcome = async {
             self.wait_listening(1).await?;
-            let said = run(
+            let output = run_json(
                 self.command(1),
                 &["cluster", "join-token", "create", "--json", "--config"],
                 &first.config_file(),
             )
             .await?;
-            let token = said["token"].as_str().unwrap_or_default().to_owned();
+            let token = output["token"].as_str().unwrap_or_default().to_owned();
             let peer = format!("{}:{PEER_PORT}", first.address);
             let mut program = self.command(number);
             program.env("CONCLAVE_JOIN_TOKEN", token);
             let arguments = ["cluster", "join", "--json", "--peer", &peer, "--config"];
-            run(program, &arguments, &node.config_file()).await
+            run_json(program, &arguments, &node.config_file()).await
         }
         .await;
         if let Err(error) = outcome {
-            // Without its configuration the next `up` tries the join again from the start.
-            std::fs::remove_file(node.config_file()).map_err(system("undo a failed join"))?;
+            // Removing the configuration makes the next `up` retry the join from the start.
+            std::fs::remove_file(node.config_file()).map_err(system_error("undo a failed join"))?;
             return Err(error);
         }
         progress.step(&format!("{} joined", node.name));
         Ok(())
     }
 
-    /// Starts the manager of a node; `false` when it runs already.
+    /// Starts a node's manager. Returns `false` if it is already running.
     ///
     /// # Errors
-    /// When the process cannot be started.
+    /// If the process cannot be started.
     pub async fn start(&self, number: u8) -> Result<bool, UpError> {
         let node = self.layout.node(number);
         if self.manager(number).is_some() {
@@ -324,10 +319,10 @@ impl LocalCluster {
             .create(true)
             .append(true)
             .open(node.log_file())
-            .map_err(system(format!("open {}", node.log_file().display())))?;
-        let errors = log.try_clone().map_err(system("share the log file"))?;
+            .map_err(system_error(format!("open {}", node.log_file().display())))?;
+        let errors = log.try_clone().map_err(system_error("share the log file"))?;
         let program = self.command(number);
-        let child = own_session(program.get_program())
+        let child = detached_command(program.get_program())
             .args(program.get_args())
             .arg("manager")
             .arg("--config")
@@ -337,24 +332,24 @@ impl LocalCluster {
             .stdout(log)
             .stderr(errors)
             .spawn()
-            .map_err(system(format!("start {}", self.facts.program.display())))?;
-        Process::of(&child)
-            .and_then(|process| process.remember(&node.process_file()))
-            .map_err(system(format!("write {}", node.process_file().display())))?;
+            .map_err(system_error(format!("start {}", self.metadata.program.display())))?;
+        Process::from_child(&child)
+            .and_then(|process| process.write_pid_file(&node.process_file()))
+            .map_err(system_error(format!("write {}", node.process_file().display())))?;
         Ok(true)
     }
 
-    /// The `conclave` program, to be given arguments and started where a node's address is.
+    /// Returns a `conclave` command, without arguments, that runs in a node's network namespace.
     pub fn command(&self, number: u8) -> std::process::Command {
-        inside(&self.facts.namespaces, number, &self.facts.program)
+        command_in_namespace(&self.metadata.namespaces, number, &self.metadata.program)
     }
 
-    /// The running manager of a node.
+    /// Returns a node's manager process, if it is running.
     pub fn manager(&self, number: u8) -> Option<Process> {
-        Process::recall(&self.layout.node(number).process_file())
+        Process::read_pid_file(&self.layout.node(number).process_file())
     }
 
-    /// The postmaster of a node, from its own pid file.
+    /// Returns a node's postmaster process according to `postmaster.pid`, if it is running.
     pub fn postmaster(&self, number: u8) -> Option<Process> {
         let file = self.layout.node(number).data_dir().join("postgres/data/postmaster.pid");
         let pid = std::fs::read_to_string(file)
@@ -367,114 +362,123 @@ impl LocalCluster {
         Process::running(pid)
     }
 
-    /// The broker of a node.
+    /// Returns a node's RabbitMQ process, if it is running.
     pub fn broker(&self, number: u8) -> Option<Process> {
-        Process::recall(&self.layout.node(number).broker_process_file())
+        Process::read_pid_file(&self.layout.node(number).broker_process_file())
     }
 
-    /// Kills a node as a power cut would: manager, PostgreSQL and RabbitMQ at once, without a word.
+    /// Returns the management workers of a node. There are several if some have outlived their managers.
+    pub fn workers(&self, number: u8) -> Vec<Process> {
+        conclave_worker::worker_processes(&self.layout.node(number).data_dir())
+    }
+
+    /// Simulates a power failure by killing a node's manager, workers, PostgreSQL and RabbitMQ simultaneously.
     pub fn kill(&self, number: u8) {
         let victims: Vec<_> = [self.manager(number), self.postmaster(number), self.broker(number)]
             .into_iter()
             .flatten()
+            .chain(self.workers(number))
             .collect();
         for victim in &victims {
             victim.signal(Signal::SIGKILL);
         }
     }
 
-    /// Stops every node and all that it supervises; with `wipe`, removes the folder as well.
+    /// Stops every node and the processes that it supervises. With `wipe`, also deletes the cluster's directory.
     ///
     /// # Errors
-    /// When a process does not end, or the folder cannot be removed.
+    /// If a process does not exit or the directory cannot be deleted.
     pub async fn down(&self, wipe: bool, progress: &dyn Progress) -> Result<(), UpError> {
-        let stops = (1..=self.facts.nodes).map(|number| async move {
+        let stops = (1..=self.metadata.nodes).map(|number| async move {
             if let Some(manager) = self.manager(number) {
-                manager.end(Signal::SIGTERM, STOP_GRACE).await?;
+                manager.terminate(Signal::SIGTERM, STOP_GRACE_PERIOD).await?;
                 progress.step(&format!("node{number} stopped"));
             }
-            self.end_orphans(number).await
+            self.stop_orphans(number).await
         });
         let stopped = futures::future::join_all(stops).await;
-        stopped.into_iter().collect::<Result<(), NotEnded>>()?;
+        stopped.into_iter().collect::<Result<(), KillTimeoutError>>()?;
         if wipe {
             let dir = self.layout.dir();
-            std::fs::remove_dir_all(dir).map_err(system(format!("remove {}", dir.display())))?;
+            std::fs::remove_dir_all(dir).map_err(system_error(format!("remove {}", dir.display())))?;
             progress.step(&format!("{} removed", dir.display()));
         }
         Ok(())
     }
 
-    /// Ends servers whose manager was killed before it could.
-    async fn end_orphans(&self, number: u8) -> Result<(), NotEnded> {
+    /// Stops the workers that still run operations, and the servers of a manager that was killed.
+    async fn stop_orphans(&self, number: u8) -> Result<(), KillTimeoutError> {
+        for worker in self.workers(number) {
+            worker.terminate(Signal::SIGTERM, STOP_GRACE_PERIOD).await?;
+        }
         if let Some(postmaster) = self.postmaster(number) {
-            postmaster.end(Signal::SIGINT, STOP_GRACE).await?;
+            postmaster.terminate(Signal::SIGINT, STOP_GRACE_PERIOD).await?;
         }
         if let Some(broker) = self.broker(number) {
-            broker.end(Signal::SIGTERM, STOP_GRACE).await?;
+            broker.terminate(Signal::SIGTERM, STOP_GRACE_PERIOD).await?;
         }
         Ok(())
     }
 
-    /// A client of a node's APIs, logged in as the administrator.
+    /// Returns a client for a node's APIs that authenticates as the administrator.
     ///
     /// # Errors
-    /// When the certificate of the cluster cannot be read.
+    /// If the cluster's CA certificate cannot be read.
     pub fn client(&self, number: u8) -> Result<RestClient, UpError> {
-        let facts = self.node(number);
+        let node = self.node(number);
         Ok(RestClient::new(
-            &facts.rest,
-            &facts.status,
+            &node.rest,
+            &node.status,
             &self.ca_file(),
-            &self.facts.admin,
+            &self.metadata.admin,
         )?)
     }
 
-    /// What others need to know of a node.
-    pub fn node(&self, number: u8) -> NodeFacts {
+    /// Returns a node's name, endpoints, data directory and PID.
+    pub fn node(&self, number: u8) -> NodeInfo {
         let node = self.layout.node(number);
-        NodeFacts {
+        NodeInfo {
             name: node.name.clone(),
             address: node.address.to_string(),
-            rest: format!("https://{}:{}", node.address, self.facts.rest_port),
+            rest: format!("https://{}:{}", node.address, self.metadata.rest_port),
             status: format!("https://{}:8500", node.address),
             data_dir: node.data_dir(),
             pid: self.manager(number).map(|process| process.pid),
         }
     }
 
-    /// The number of nodes.
+    /// Returns the number of nodes.
     pub fn size(&self) -> u8 {
-        self.facts.nodes
+        self.metadata.nodes
     }
 
-    /// Every node.
-    pub fn nodes(&self) -> Vec<NodeFacts> {
-        (1..=self.facts.nodes).map(|number| self.node(number)).collect()
+    /// Returns information about every node.
+    pub fn nodes(&self) -> Vec<NodeInfo> {
+        (1..=self.metadata.nodes).map(|number| self.node(number)).collect()
     }
 
-    /// The administrator.
+    /// Returns the administrator's credentials.
     pub fn admin(&self) -> &Admin {
-        &self.facts.admin
+        &self.metadata.admin
     }
 
-    /// The certificate that clients verify all nodes with.
+    /// Returns the path of the CA certificate with which clients verify the nodes.
     pub fn ca_file(&self) -> PathBuf {
         self.layout.ca_file()
     }
 
-    /// The folders.
+    /// Returns the cluster's directory layout.
     pub fn layout(&self) -> &Layout {
         &self.layout
     }
 
-    /// The port of the REST API on every node.
+    /// Returns the REST API port, which is the same on every node.
     pub fn rest_port(&self) -> u16 {
-        self.facts.rest_port
+        self.metadata.rest_port
     }
 }
 
-/// 443 if this process may bind it, else 8443.
+/// Returns 443 if this process is allowed to bind it, and 8443 otherwise.
 fn choose_rest_port(layout: &Layout, progress: &dyn Progress) -> Result<u16, UpError> {
     match try_bind(SocketAddr::new(layout.node(1).address, 443)) {
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
@@ -490,22 +494,24 @@ fn check_ports(node: &NodeLayout, rest_port: u16) -> Result<(), UpError> {
         let address = SocketAddr::new(node.address, port);
         if let Err(error) = try_bind(address) {
             if error.kind() != std::io::ErrorKind::AddrInUse {
-                return Err(system(format!("listen on {address}"))(error));
+                return Err(system_error(format!("listen on {address}"))(error));
             }
             let holder =
-                holder_of(address).map_or_else(|| "an unknown process".to_owned(), |holder| holder.to_string());
+                find_port_holder(address).map_or_else(|| "an unknown process".to_owned(), |holder| holder.to_string());
             return Err(UpError::PortInUse { address, holder });
         }
     }
     Ok(())
 }
 
-/// The configuration of a node: the standard ports on its own address, apart from the REST API's.
+/// Writes a node's configuration. The node uses its own address and the default ports, except for the REST port.
 fn write_config(node: &NodeLayout, rest_port: u16, config: &Map<String, Value>) -> Result<(), UpError> {
-    std::fs::create_dir_all(&node.dir).map_err(system(format!("create {}", node.dir.display())))?;
-    // PostgreSQL and RabbitMQ run under accounts of their own and must be able to pass through.
-    std::fs::set_permissions(&node.dir, std::fs::Permissions::from_mode(0o755))
-        .map_err(system(format!("open {} to the servers' accounts", node.dir.display())))?;
+    std::fs::create_dir_all(&node.dir).map_err(system_error(format!("create {}", node.dir.display())))?;
+    // PostgreSQL and RabbitMQ run as their own system users, which must be able to traverse the directory.
+    std::fs::set_permissions(&node.dir, std::fs::Permissions::from_mode(0o755)).map_err(system_error(format!(
+        "open {} to the servers' accounts",
+        node.dir.display()
+    )))?;
     let mut text = format!(
         "# Written by `conclave local up`. The keys are explained in docs/configuration.md.\n\
          node:\n  name: {name}\n  address: {address}\n\
@@ -516,33 +522,35 @@ fn write_config(node: &NodeLayout, rest_port: u16, config: &Map<String, Value>) 
         data_dir = node.data_dir().display(),
     );
     if !node.address.is_loopback() {
-        // Whoever starts the nodes is on another machine than they are.
+        // The process that starts the nodes is on a different host, so the proxy must listen on the node's address.
         text += &format!("database:\n  proxy_address: {}\n", node.address);
     }
     if let Some(python) = operations_python() {
         text += &format!("operations:\n  python: {}\n", python.display());
     }
-    std::fs::write(node.config_file(), text).map_err(system(format!("write {}", node.config_file().display())))?;
+    std::fs::write(node.config_file(), text)
+        .map_err(system_error(format!("write {}", node.config_file().display())))?;
     configure(node, config)
 }
 
-/// Puts keys into a node's configuration, which takes them at its next start.
+/// Merges keys into a node's configuration file. They take effect when the node next starts.
 fn configure(node: &NodeLayout, config: &Map<String, Value>) -> Result<(), UpError> {
     if config.is_empty() {
         return Ok(());
     }
     let file = node.config_file();
-    let text = std::fs::read_to_string(&file).map_err(system(format!("read {}", file.display())))?;
-    let invalid =
-        |error: conclave_yaml::YamlError| system(format!("read {}", file.display()))(std::io::Error::other(error));
+    let text = std::fs::read_to_string(&file).map_err(system_error(format!("read {}", file.display())))?;
+    let invalid = |error: conclave_yaml::YamlError| {
+        system_error(format!("read {}", file.display()))(std::io::Error::other(error))
+    };
     let mut merged = conclave_yaml::to_json(&text).map_err(invalid)?;
     merge(&mut merged, &Value::Object(config.clone()));
     let keys = merged.as_object().into_iter().flatten();
     let lines: String = keys.map(|(key, value)| format!("{key}: {value}\n")).collect();
-    std::fs::write(&file, lines).map_err(system(format!("write {}", file.display())))
+    std::fs::write(&file, lines).map_err(system_error(format!("write {}", file.display())))
 }
 
-/// Mappings are merged, everything else is replaced.
+/// Merges `from` into `into`. Objects are merged recursively, and all other values are replaced.
 fn merge(into: &mut Value, from: &Value) {
     match (into, from) {
         (Value::Object(into), Value::Object(from)) => {
@@ -556,19 +564,20 @@ fn merge(into: &mut Value, from: &Value) {
 
 fn write_private(file: &Path, text: &[u8]) -> Result<(), UpError> {
     use std::io::Write;
-    let what = || system(format!("write {}", file.display()));
+    let write_error = || system_error(format!("write {}", file.display()));
     let mut handle = std::fs::OpenOptions::new()
         .create(true)
         .write(true)
         .truncate(true)
         .mode(0o600)
         .open(file)
-        .map_err(what())?;
-    handle.write_all(text).map_err(what())
+        .map_err(write_error())?;
+    handle.write_all(text).map_err(write_error())
 }
 
-/// A program in a node's network. What enters the namespace becomes the program: the process stays the same.
-fn inside(namespaces: &[PathBuf], number: u8, program: &Path) -> std::process::Command {
+/// Builds a command that runs `program` in a node's network namespace. `nsenter` uses `exec`, so the PID stays the
+/// same.
+fn command_in_namespace(namespaces: &[PathBuf], number: u8, program: &Path) -> std::process::Command {
     let Some(namespace) = namespaces.get(usize::from(number) - 1) else {
         return std::process::Command::new(program);
     };
@@ -577,8 +586,12 @@ fn inside(namespaces: &[PathBuf], number: u8, program: &Path) -> std::process::C
     command
 }
 
-/// Runs `conclave` with `arguments` and a configuration file, and reads the JSON that it prints.
-async fn run(program: std::process::Command, arguments: &[&str], config: &Path) -> Result<serde_json::Value, UpError> {
+/// Runs `conclave` with `arguments` and a configuration file, and parses its JSON output.
+async fn run_json(
+    program: std::process::Command,
+    arguments: &[&str],
+    config: &Path,
+) -> Result<serde_json::Value, UpError> {
     let command = || arguments.join(" ");
     let output = Command::from(program)
         .args(arguments)
@@ -586,12 +599,12 @@ async fn run(program: std::process::Command, arguments: &[&str], config: &Path) 
         .stdin(Stdio::null())
         .output()
         .await
-        .map_err(system(format!("run conclave {}", command())))?;
+        .map_err(system_error(format!("run conclave {}", command())))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
         return Err(UpError::Program {
             command: command(),
-            output: said,
+            output: stderr,
         });
     }
     serde_json::from_slice(&output.stdout).map_err(|error| UpError::Program {

@@ -10,10 +10,10 @@ use tokio::time::Instant;
 
 use crate::cluster::{Progress, UpError};
 use crate::rest::{RestClient, RestError};
-use crate::wait::STALL_LIMIT;
+use crate::wait::STALL_TIMEOUT;
 
 const NAME: &str = "hello-world";
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Installs the blueprint in `dir` as the deployment `hello-world` and returns its outputs. An existing blueprint or
 /// deployment of that name is left unchanged.
@@ -27,7 +27,7 @@ pub async fn run_demo(
     progress: &dyn Progress,
 ) -> Result<Value, UpError> {
     let archive = pack_tar_gz(dir, NAME).map_err(|source| UpError::System {
-        what: format!("pack {}", dir.display()),
+        action: format!("pack {}", dir.display()),
         source,
     })?;
     create(client, "blueprints", archive.into()).await?;
@@ -50,7 +50,7 @@ async fn create(client: &RestClient, collection: &str, body: Bytes) -> Result<bo
         .await
     {
         Ok(_) => Ok(true),
-        Err(RestError::Refused { status: 409, .. }) => Ok(false),
+        Err(RestError::Rejected { status: 409, .. }) => Ok(false),
         Err(error) => Err(error),
     }
 }
@@ -95,14 +95,14 @@ async fn install(client: &RestClient) -> Result<(), UpError> {
         }
         if !events.is_empty() {
             (events_seen, last_event) = (events_seen + events.len(), Instant::now());
-        } else if last_event.elapsed() >= STALL_LIMIT {
+        } else if last_event.elapsed() >= STALL_TIMEOUT {
             return Err(UpError::Stalled {
-                what: format!("execution {id} (status: {status})"),
-                limit: STALL_LIMIT,
+                step: format!("execution {id} (status: {status})"),
+                timeout: STALL_TIMEOUT,
                 log: "manager.log".into(),
             });
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

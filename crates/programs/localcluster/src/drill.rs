@@ -1,4 +1,4 @@
-//! A drill: faults are brought over a running cluster while a user writes, and what he has seen is reported.
+//! Failure drills: injects faults into a running cluster while a client writes, and reports what the client observed.
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -10,28 +10,29 @@ use bytes::Bytes;
 use conclave_runtime::process::{Process, Signal};
 use serde::Serialize;
 
-use crate::cut::Cut;
+use crate::partition::Partition;
 use crate::{LocalCluster, Progress, RestClient, RestError, UpError};
 
-/// The user writes so often, and asks the next node when one does not answer within his patience, as a load balancer would.
-const PACE: Duration = Duration::from_millis(50);
-const PATIENCE: Duration = Duration::from_secs(1);
-/// How long a fault lasts: beyond any failover.
-const LASTS: Duration = Duration::from_secs(4);
-const DEADLINE: Duration = Duration::from_secs(120);
-/// What the user makes: the lightest thing that the API stores.
+/// Interval between the client's writes. If a node does not respond within `WRITE_TIMEOUT`, the client switches to the
+/// next node, as a load balancer would.
+const WRITE_INTERVAL: Duration = Duration::from_millis(50);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Duration of a fault. It is longer than any failover.
+const FAULT_DURATION: Duration = Duration::from_secs(4);
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(120);
+/// The collection that the client writes to. Sites are the cheapest resource that the API stores.
 const SITES: &str = "/api/v3.1/sites";
 
-/// What happens to a node.
+/// A fault to inject into a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
-    /// Its manager, PostgreSQL and RabbitMQ are killed.
+    /// Kills the node's manager, workers, PostgreSQL and RabbitMQ.
     Kill,
-    /// Its PostgreSQL alone is.
+    /// Kills only the node's PostgreSQL.
     KillDatabase,
-    /// Its manager, which has the network of cluster and database, stands still.
+    /// Suspends the node's manager, which handles the network traffic of both the cluster and the database.
     Freeze,
-    /// It runs on, and no packet passes between it and the others.
+    /// Drops all packets between the node and the others, while the node keeps running.
     Cut,
 }
 
@@ -42,248 +43,249 @@ const FAULTS: [(&str, Fault); 4] = [
     ("cut", Fault::Cut),
 ];
 
-/// To which one.
+/// The node that a fault targets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Victim {
+enum Target {
     Primary,
     Standby,
     Leader,
     Node(u8),
 }
 
-/// A step of a plan, written `FAULT:NODE`.
+/// One step of a drill plan, in the form `FAULT:NODE`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Step {
+pub struct DrillStep {
     fault: Fault,
-    victim: Victim,
-    written: String,
+    target: Target,
+    text: String,
 }
 
-/// Why a drill has not come to its end.
+/// An error that aborts a drill.
 #[derive(Debug, thiserror::Error)]
 pub enum DrillError {
-    /// A step can't be read.
+    /// A step cannot be parsed.
     #[error(
         "{0:?} is not a valid step: write kill, kill-database, freeze or cut, then a colon, then primary, standby, \
          leader or a node name such as node2"
     )]
-    Step(String),
-    /// A step names nobody.
+    InvalidStep(String),
+    /// A step does not match any node.
     #[error("{0}: this cluster has no such node")]
-    Nobody(String),
-    /// The network can't be cut here.
+    NoSuchNode(String),
+    /// Network partitions cannot be created on this machine.
     #[error("cut requires root and the nftables package (nft: {0}); freeze requires neither")]
-    NoCut(String),
+    PartitionUnavailable(String),
     /// The cluster is not healthy before or after a step.
     #[error(transparent)]
     Cluster(#[from] UpError),
-    /// It does not answer, although it is healthy.
+    /// A request failed although the cluster is healthy.
     #[error(transparent)]
     Rest(#[from] RestError),
 }
 
-impl FromStr for Step {
+impl FromStr for DrillStep {
     type Err = DrillError;
 
     fn from_str(text: &str) -> Result<Self, DrillError> {
-        let read = || {
-            let (fault, victim) = text.split_once(':')?;
-            let victim = match victim {
-                "primary" => Victim::Primary,
-                "standby" => Victim::Standby,
-                "leader" => Victim::Leader,
-                name => Victim::Node(number(name)?),
+        let parse = || {
+            let (fault, target) = text.split_once(':')?;
+            let target = match target {
+                "primary" => Target::Primary,
+                "standby" => Target::Standby,
+                "leader" => Target::Leader,
+                name => Target::Node(parse_node_number(name)?),
             };
             let fault = FAULTS.iter().find(|(name, _)| *name == fault)?.1;
             Some(Self {
                 fault,
-                victim,
-                written: text.to_owned(),
+                target,
+                text: text.to_owned(),
             })
         };
-        read().ok_or_else(|| DrillError::Step(text.to_owned()))
+        parse().ok_or_else(|| DrillError::InvalidStep(text.to_owned()))
     }
 }
 
-impl Step {
-    /// Each fault that this account can bring about, once.
+impl DrillStep {
+    /// Returns the default plan, which covers every fault that the current user can inject.
     #[must_use]
-    pub fn usual() -> Vec<Self> {
-        let cut = Cut::check().is_ok().then_some("cut:primary");
+    pub fn default_plan() -> Vec<Self> {
+        let cut = Partition::check_supported().is_ok().then_some("cut:primary");
         let steps = ["kill:primary", "kill-database:primary", "freeze:primary"].into_iter();
         let steps = steps.chain(cut).chain(["kill:standby"]);
         steps.filter_map(|step| step.parse().ok()).collect()
     }
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for DrillStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.written)
+        f.write_str(&self.text)
     }
 }
 
-fn number(name: &str) -> Option<u8> {
+fn parse_node_number(name: &str) -> Option<u8> {
     name.strip_prefix("node")?.parse().ok()
 }
 
-/// What came of a step.
+/// The result of one drill step.
 #[derive(Debug, Clone, Serialize)]
-pub struct Finding {
-    /// As the plan has it.
+pub struct DrillResult {
+    /// The step as written in the plan.
     pub step: String,
-    /// Whom it has hit.
+    /// The name of the affected node.
     pub node: String,
-    /// The longest time between two acknowledged writes.
+    /// The longest interval between two acknowledged writes.
     pub pause_seconds: f64,
-    /// From the end of the fault until all nodes were healthy.
+    /// The time from the end of the fault until all nodes were healthy.
     pub healing_seconds: f64,
-    /// Writes that were acknowledged.
+    /// Number of acknowledged writes.
     pub acknowledged: usize,
-    /// Writes that were refused, or not answered in time.
+    /// Number of writes that were rejected or timed out.
     pub failed: usize,
-    /// Writes that were acknowledged and are not there.
+    /// Number of acknowledged writes that are missing.
     pub lost: usize,
 }
 
-/// What the user has seen.
+/// The client's observations during one step.
 #[derive(Default)]
-struct Seen {
+struct WriteStats {
     acknowledged: Vec<String>,
     failed: usize,
     pause: Duration,
 }
 
-/// A stopped process goes on when this is dropped, also when the drill is interrupted.
-struct Stopped(Process);
+/// A suspended process. Dropping this value resumes it, even if the drill is interrupted.
+struct SuspendedProcess(Process);
 
-impl Drop for Stopped {
+impl Drop for SuspendedProcess {
     fn drop(&mut self) {
         self.0.signal(Signal::SIGCONT);
     }
 }
 
 impl LocalCluster {
-    /// Goes through a plan. After each step the node is restored, and what the drill has written is removed.
+    /// Runs a drill plan. After each step, the node is restored and the drill's data is deleted.
     ///
     /// # Errors
-    /// When a step names a node that there is not or needs rights that we lack, before anything is done; when the cluster does not become healthy.
-    pub async fn drill(&self, plan: &[Step], progress: &dyn Progress) -> Result<Vec<Finding>, DrillError> {
-        self.wait_healthy(1, DEADLINE).await?;
+    /// If a step names an unknown node or needs privileges that the user lacks; both are checked before any fault is
+    /// injected. Also if the cluster does not become healthy.
+    pub async fn drill(&self, plan: &[DrillStep], progress: &dyn Progress) -> Result<Vec<DrillResult>, DrillError> {
+        self.wait_healthy(1, HEALTHY_TIMEOUT).await?;
         let clients = (1..).take(self.nodes().len()).map(|number| self.client(number));
         let clients = clients.collect::<Result<Vec<_>, _>>()?;
         for step in plan {
-            self.victim(step).await?;
+            self.resolve_target(step).await?;
             if step.fault == Fault::Cut {
-                Cut::check()?;
+                Partition::check_supported()?;
             }
         }
-        // The first login on a node takes its time, which is none of the fault's.
+        // The first login on a node is slow, and that time must not be attributed to a fault.
         for client in &clients {
             client.expect("GET", SITES, Bytes::new()).await?;
         }
-        let mut findings = Vec::new();
+        let mut results = Vec::new();
         for step in plan {
-            let victim = self.victim(step).await?;
-            progress.step(&format!("{step} (node{victim})"));
+            let target = self.resolve_target(step).await?;
+            progress.step(&format!("{step} (node{target})"));
             let prefix = format!("conclave-drill-{}-", std::process::id());
             let is_over = Cell::new(false);
-            let suffering = async {
-                let healing = self.suffer(step.fault, victim).await;
+            let injection = async {
+                let healing = self.inject_fault(step.fault, target).await;
                 is_over.set(true);
                 healing
             };
-            let (seen, healing) = tokio::join!(write(&clients, victim, &prefix, &is_over), suffering);
+            let (stats, healing) = tokio::join!(write_until_over(&clients, target, &prefix, &is_over), injection);
             let healing_seconds = healing?.as_secs_f64();
-            let there = clear_away(&self.client(1)?, &prefix).await?;
-            findings.push(Finding {
+            let stored = delete_test_sites(&self.client(1)?, &prefix).await?;
+            results.push(DrillResult {
                 step: step.to_string(),
-                node: format!("node{victim}"),
-                pause_seconds: seen.pause.as_secs_f64(),
+                node: format!("node{target}"),
+                pause_seconds: stats.pause.as_secs_f64(),
                 healing_seconds,
-                acknowledged: seen.acknowledged.len(),
-                failed: seen.failed,
-                lost: seen.acknowledged.iter().filter(|name| !there.contains(*name)).count(),
+                acknowledged: stats.acknowledged.len(),
+                failed: stats.failed,
+                lost: stats.acknowledged.iter().filter(|name| !stored.contains(*name)).count(),
             });
         }
-        Ok(findings)
+        Ok(results)
     }
 
-    async fn victim(&self, step: &Step) -> Result<u8, DrillError> {
+    async fn resolve_target(&self, step: &DrillStep) -> Result<u8, DrillError> {
         let status = self.client(1)?.get_status("/v1/cluster/status").await?;
         let found = status["nodes"].as_array().into_iter().flatten().find_map(|node| {
-            let own = number(node["name"].as_str()?)?;
+            let node_number = parse_node_number(node["name"].as_str()?)?;
             let role = &node["report"]["parts"]["postgres"]["details"]["wanted"];
-            let fits = match step.victim {
-                Victim::Primary => role == "primary",
-                Victim::Standby => role == "standby",
-                Victim::Leader => node["name"] == status["leader"]["name"],
-                Victim::Node(named) => named == own,
+            let is_match = match step.target {
+                Target::Primary => role == "primary",
+                Target::Standby => role == "standby",
+                Target::Leader => node["name"] == status["leader"]["name"],
+                Target::Node(named) => named == node_number,
             };
-            fits.then_some(own)
+            is_match.then_some(node_number)
         });
-        found.ok_or_else(|| DrillError::Nobody(step.to_string()))
+        found.ok_or_else(|| DrillError::NoSuchNode(step.to_string()))
     }
 
-    /// Brings the fault and ends it; how long the cluster took to heal.
-    async fn suffer(&self, fault: Fault, victim: u8) -> Result<Duration, DrillError> {
-        // Some writes are acknowledged just before it.
-        tokio::time::sleep(PACE * 10).await;
-        let (mut stopped, mut cut) = (None, None);
+    /// Injects a fault and then removes it. Returns the time that the cluster took to recover.
+    async fn inject_fault(&self, fault: Fault, target: u8) -> Result<Duration, DrillError> {
+        // The delay lets some writes be acknowledged just before the fault.
+        tokio::time::sleep(WRITE_INTERVAL * 10).await;
+        let (mut suspended, mut cut) = (None, None);
         match fault {
-            Fault::Kill => self.kill(victim),
+            Fault::Kill => self.kill(target),
             Fault::KillDatabase => self
-                .postmaster(victim)
+                .postmaster(target)
                 .iter()
                 .for_each(|server| server.signal(Signal::SIGKILL)),
             Fault::Cut => {
-                let node = self.node(victim).address;
+                let node = self.node(target).address;
                 let others = self.nodes().into_iter().map(|other| other.address);
                 let others: Vec<String> = others.filter(|other| *other != node).collect();
                 if !others.is_empty() {
-                    cut = Some(Cut::new(&node, &others, LASTS * 2)?);
+                    cut = Some(Partition::new(&node, &others, FAULT_DURATION * 2)?);
                 }
             }
             Fault::Freeze => {
-                stopped = self
-                    .manager(victim)
+                suspended = self
+                    .manager(target)
                     .inspect(|manager| manager.signal(Signal::SIGSTOP))
-                    .map(Stopped)
+                    .map(SuspendedProcess)
             }
         }
-        tokio::time::sleep(LASTS).await;
+        tokio::time::sleep(FAULT_DURATION).await;
         let restored = Instant::now();
-        drop((stopped, cut));
-        self.start(victim).await?;
+        drop((suspended, cut));
+        self.start(target).await?;
         for number in (1..).take(self.nodes().len()) {
-            self.wait_healthy(number, DEADLINE).await?;
+            self.wait_healthy(number, HEALTHY_TIMEOUT).await?;
         }
         Ok(restored.elapsed())
     }
 }
 
-/// Writes until it is over, at first through the node that will be hit.
-async fn write(clients: &[RestClient], victim: u8, prefix: &str, is_over: &Cell<bool>) -> Seen {
-    let (mut seen, mut last) = (Seen::default(), Instant::now());
+/// Writes until `is_over` is set, starting with the node that the fault targets.
+async fn write_until_over(clients: &[RestClient], target: u8, prefix: &str, is_over: &Cell<bool>) -> WriteStats {
+    let (mut stats, mut last) = (WriteStats::default(), Instant::now());
     while !is_over.get() {
-        let name = format!("{prefix}{}", seen.acknowledged.len() + seen.failed);
-        let client = &clients[(usize::from(victim) - 1 + seen.failed) % clients.len()];
-        let answer = client
-            .call("PUT", &format!("{SITES}/{name}"), "{}".into(), PATIENCE)
+        let name = format!("{prefix}{}", stats.acknowledged.len() + stats.failed);
+        let client = &clients[(usize::from(target) - 1 + stats.failed) % clients.len()];
+        let response = client
+            .call("PUT", &format!("{SITES}/{name}"), "{}".into(), WRITE_TIMEOUT)
             .await;
-        seen.pause = seen.pause.max(last.elapsed());
-        if answer.is_ok_and(|answer| answer.status < 300) {
-            seen.acknowledged.push(name);
+        stats.pause = stats.pause.max(last.elapsed());
+        if response.is_ok_and(|response| response.status < 300) {
+            stats.acknowledged.push(name);
             last = Instant::now();
         } else {
-            seen.failed += 1;
+            stats.failed += 1;
         }
-        tokio::time::sleep(PACE).await;
+        tokio::time::sleep(WRITE_INTERVAL).await;
     }
-    seen
+    stats
 }
 
-/// Removes what the user has written; what that was.
-async fn clear_away(client: &RestClient, prefix: &str) -> Result<HashSet<String>, RestError> {
+/// Deletes the sites that the client created, and returns their names.
+async fn delete_test_sites(client: &RestClient, prefix: &str) -> Result<HashSet<String>, RestError> {
     let path = format!("{SITES}?_search={prefix}&_include=name&_get_all_results=true");
     let listed = client.expect("GET", &path, Bytes::new()).await?;
     let names = listed["items"]

@@ -1,12 +1,12 @@
-//! The example blueprint as files.
+//! Writes the example blueprint to disk.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// Writes it below `dir`, where people can look at it and change it. What is there already stays.
+/// Writes the example blueprint to a subdirectory of `dir`, where users can read and edit it. Existing files are kept.
 ///
 /// # Errors
-/// When the folder cannot be written.
+/// If a file or directory cannot be written.
 pub fn write_example(dir: &Path) -> std::io::Result<PathBuf> {
     let root = dir.join("hello-world");
     for (name, text) in conclave_blueprint::EXAMPLE {
@@ -14,8 +14,8 @@ pub fn write_example(dir: &Path) -> std::io::Result<PathBuf> {
         if path.exists() {
             continue;
         }
-        if let Some(folder) = path.parent() {
-            std::fs::create_dir_all(folder)?;
+        if let Some(parent) = path.parent() {
+            std::fs::create_dir_all(parent)?;
         }
         std::fs::write(&path, text)?;
         if name.ends_with(".sh") {

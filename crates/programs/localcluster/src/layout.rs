@@ -1,36 +1,35 @@
-//! Where everything of a local cluster lies.
+//! The directory layout and node addresses of a local cluster.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
-/// The address of the first node, if nobody chose another.
+/// The default address of the first node.
 pub const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
-/// The folders of a local cluster.
+/// The paths and addresses of a local cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layout {
     dir: PathBuf,
     first_address: Ipv4Addr,
 }
 
-/// The folders and files of one node.
+/// The paths and address of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeLayout {
-    /// Its name: `node1`, `node2`, …
+    /// The node's name: `node1`, `node2`, …
     pub name: String,
-    /// Its loopback address: 127.0.0.11 for `node1` if nobody chose another, and so on.
+    /// The node's loopback address. By default, `node1` has 127.0.0.11 and the others follow.
     pub address: IpAddr,
-    /// Its folder.
     pub dir: PathBuf,
 }
 
 impl Layout {
-    /// A cluster below `dir`, which need not exist.
+    /// Returns the layout of a cluster in `dir`, which does not have to exist.
     pub fn new(dir: &Path) -> Self {
         Self::at(dir, FIRST_ADDRESS)
     }
 
-    /// A cluster below `dir` whose first node has this address; the others' follow it.
+    /// Like [`Self::new`], with a custom address for the first node. The other nodes use the following addresses.
     pub fn at(dir: &Path, first_address: Ipv4Addr) -> Self {
         Self {
             dir: dir.to_owned(),
@@ -38,27 +37,28 @@ impl Layout {
         }
     }
 
-    /// The folder that holds everything.
+    /// Returns the cluster's root directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The address of the first node.
+    /// Returns the address of the first node.
     pub fn first_address(&self) -> Ipv4Addr {
         self.first_address
     }
 
-    /// What the cluster was made with, including the administrator's password: readable by its owner alone.
-    pub fn facts_file(&self) -> PathBuf {
+    /// Returns the path of the file with the cluster's creation settings. Only its owner can read it, because it
+    /// includes the administrator's password.
+    pub fn metadata_file(&self) -> PathBuf {
         self.dir.join("cluster.json")
     }
 
-    /// The certificate that clients verify all nodes with.
+    /// Returns the path of the CA certificate with which clients verify the nodes.
     pub fn ca_file(&self) -> PathBuf {
         self.dir.join("ca.pem")
     }
 
-    /// The node with this number, from 1.
+    /// Returns the layout of a node. Nodes are numbered from 1.
     pub fn node(&self, number: u8) -> NodeLayout {
         let name = format!("node{number}");
         let dir = self.dir.join(&name);
@@ -73,34 +73,34 @@ impl Layout {
 }
 
 impl NodeLayout {
-    /// Its configuration.
+    /// Returns the path of the node's configuration file.
     pub fn config_file(&self) -> PathBuf {
         self.dir.join("node.yaml")
     }
 
-    /// What the manager keeps.
+    /// Returns the manager's data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.dir.join("data")
     }
 
-    /// What the manager says.
+    /// Returns the path of the manager log.
     pub fn log_file(&self) -> PathBuf {
         self.dir.join("manager.log")
     }
 
-    /// Which process the broker is, as its manager wrote it down.
+    /// Returns the path of the file in which the manager records the broker's process.
     pub fn broker_process_file(&self) -> PathBuf {
         self.data_dir().join("rabbitmq.json")
     }
 
-    /// Which process the manager is.
+    /// Returns the path of the file that identifies the manager's process.
     pub fn process_file(&self) -> PathBuf {
         self.dir.join("manager.json")
     }
 }
 
-/// The folder for a cluster whose user named none: `conclave/local` below the user's state directory. Root's lies below
-/// `/var/lib`, because PostgreSQL runs under another account, which may not enter root's home.
+/// Returns the default cluster directory: `conclave/local` in the user's state directory. For root it is under
+/// `/var/lib`, because PostgreSQL runs as another user, which cannot access root's home.
 pub fn default_dir() -> PathBuf {
     if nix::unistd::Uid::effective().is_root() {
         return PathBuf::from("/var/lib/conclave/local");
@@ -114,8 +114,8 @@ pub fn default_dir() -> PathBuf {
         .join("conclave/local")
 }
 
-/// The interpreter with Cloudify's library that `deploy/up` and `deploy/test` make, if they have. Root's lies outside of its home, which
-/// the account of operations may not enter.
+/// Returns the Python interpreter with Cloudify's library, if `deploy/up` or `deploy/test` has created it. For root it
+/// is outside the home directory, which the user that runs operations cannot access.
 pub(crate) fn operations_python() -> Option<PathBuf> {
     let cache = if nix::unistd::Uid::effective().is_root() {
         PathBuf::from("/var/cache")
@@ -123,8 +123,8 @@ pub(crate) fn operations_python() -> Option<PathBuf> {
         let home = || PathBuf::from(std::env::var_os("HOME").unwrap_or_default()).join(".cache");
         std::env::var_os("XDG_CACHE_HOME").map_or_else(home, PathBuf::from)
     };
-    let folder = cache.join("conclave/operations-7.0.5");
-    folder.join("complete").exists().then(|| folder.join("bin/python"))
+    let dir = cache.join("conclave/operations-7.0.5");
+    dir.join("complete").exists().then(|| dir.join("bin/python"))
 }
 
 #[cfg(test)]
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_have_names_addresses_and_folders_of_their_own() {
+    fn each_node_has_a_distinct_name_address_and_directory() {
         let layout = Layout::new(Path::new("/x"));
         let node = layout.node(3);
         assert_eq!(

@@ -1,17 +1,17 @@
-//! A whole cluster on one machine: several manager nodes, each on its own loopback address with the same ports.
+//! Runs a cluster on one machine. Each manager node has its own loopback address, and all use the same ports.
 //!
-//! `conclave local` is made of it; the cluster tests and the benchmarks start, kill and restart nodes through it. Everything goes through the real `conclave` program and its public interfaces:
-//! this crate knows no internals of the manager.
+//! This crate implements `conclave local`. The cluster tests and benchmarks also use it to start, kill and restart
+//! nodes. It uses only the real `conclave` executable and its public interfaces, not the manager's internals.
 //!
-//! All state lies below one folder, so that wiping it leaves nothing behind. Processes are identified by process id
-//! *and* start time: a number that the system has given to somebody else is never signalled.
+//! All state is stored in one directory, so deleting that directory leaves nothing behind. Processes are identified by
+//! PID *and* start time, so a process that has reused a PID is never signalled.
 
 mod cluster;
-mod cut;
 mod demo;
 mod drill;
 mod example;
 mod layout;
+mod partition;
 mod ports;
 mod rest;
 mod stall;
@@ -19,10 +19,10 @@ mod wait;
 
 pub use conclave_runtime::process::{Process, Signal};
 
-pub use cluster::{Admin, LocalCluster, NodeFacts, Progress, Spec, UpError};
+pub use cluster::{Admin, ClusterSpec, LocalCluster, NodeInfo, Progress, UpError};
 pub use demo::run_demo;
-pub use drill::{DrillError, Finding, Step};
+pub use drill::{DrillError, DrillResult, DrillStep};
 pub use example::write_example;
 pub use layout::{FIRST_ADDRESS, Layout, NodeLayout, default_dir};
-pub use ports::{PortHolder, holder_of};
+pub use ports::{PortHolder, find_port_holder};
 pub use rest::{RestClient, RestError};

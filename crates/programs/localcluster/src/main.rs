@@ -5,7 +5,7 @@ use std::process::{Command, ExitCode};
 
 fn main() -> ExitCode {
     let program = match std::env::current_exe() {
-        Ok(own) => own.with_file_name("conclave"),
+        Ok(own_path) => own_path.with_file_name("conclave"),
         Err(error) => {
             eprintln!("conclave-local: failed to find its own path: {error}");
             return ExitCode::FAILURE;

@@ -1,13 +1,13 @@
-//! Who holds a port that we want.
+//! Finds the process that is using a TCP port.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 
-/// The process behind a listening socket.
+/// The process that owns a listening socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PortHolder {
-    /// Its id; unknown when it belongs to another user.
+    /// The PID, or `None` if the process belongs to another user.
     pub pid: Option<i32>,
-    /// Its command line.
+    /// The process's command line.
     pub command: Option<String>,
 }
 
@@ -21,13 +21,13 @@ impl std::fmt::Display for PortHolder {
     }
 }
 
-/// Whether `address` can be listened on: `Ok(())`, or why not.
+/// Checks that `address` can be bound.
 pub(crate) fn try_bind(address: SocketAddr) -> Result<(), std::io::Error> {
     TcpListener::bind(address).map(drop)
 }
 
-/// Who listens on `address`, also by listening on all addresses; `None` when nobody does.
-pub fn holder_of(address: SocketAddr) -> Option<PortHolder> {
+/// Returns the process that listens on `address`, including through a wildcard address, or `None` if there is none.
+pub fn find_port_holder(address: SocketAddr) -> Option<PortHolder> {
     let inode = ["/proc/net/tcp", "/proc/net/tcp6"]
         .into_iter()
         .filter_map(|table| std::fs::read_to_string(table).ok())
@@ -37,18 +37,21 @@ pub fn holder_of(address: SocketAddr) -> Option<PortHolder> {
     Some(PortHolder { pid, command })
 }
 
-/// Finds the socket in the kernel's table: state 0A is "listening"; addresses are hexadecimal in host byte order.
+/// Finds the socket's inode in the kernel's TCP table. State `0A` means listening, and addresses are hexadecimal in
+/// host byte order.
 fn listening_inode(table: &str, address: SocketAddr) -> Option<u64> {
-    let IpAddr::V4(wanted) = address.ip() else { return None };
-    let wanted = format!("{:08X}", u32::from_ne_bytes(wanted.octets()));
+    let IpAddr::V4(target_ip) = address.ip() else {
+        return None;
+    };
+    let target_ip = format!("{:08X}", u32::from_ne_bytes(target_ip.octets()));
     table.lines().skip(1).find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let (ip, port) = fields.get(1)?.split_once(':')?;
         let any = ip.chars().all(|digit| digit == '0');
-        let same = ip == wanted || any || ip.ends_with(&format!("FFFF0000{wanted}"));
+        let ip_matches = ip == target_ip || any || ip.ends_with(&format!("FFFF0000{target_ip}"));
         let listening = fields.get(3) == Some(&"0A");
         let port_matches = u16::from_str_radix(port, 16).ok()? == address.port();
-        (same && listening && port_matches)
+        (ip_matches && listening && port_matches)
             .then(|| fields.get(9)?.parse().ok())
             .flatten()
     })
@@ -83,26 +86,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn our_own_listener_is_found_with_its_process() {
+    fn port_holder_is_found_with_its_pid() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         assert!(try_bind(address).is_err());
-        let holder = holder_of(address).expect("somebody listens");
+        let holder = find_port_holder(address).expect("the listener was not found");
         assert_eq!(holder.pid, Some(std::process::id() as i32));
         assert!(holder.to_string().contains(&std::process::id().to_string()));
         drop(listener);
-        // A child that another test is starting has our socket as well, between its fork and its exec.
+        // A child process that another test is starting also holds the socket between its fork and its exec.
         let deadline = Instant::now() + Duration::from_secs(10);
-        while let Some(holder) = holder_of(address) {
+        while let Some(holder) = find_port_holder(address) {
             assert!(Instant::now() < deadline, "{holder} still listens on {address}");
             std::thread::yield_now();
         }
     }
 
     #[test]
-    fn a_listener_on_all_addresses_holds_the_port_too() {
+    fn wildcard_listener_counts_as_port_holder() {
         let listener = TcpListener::bind("0.0.0.0:0").unwrap();
         let address = SocketAddr::new(IpAddr::from([127, 0, 0, 1]), listener.local_addr().unwrap().port());
-        assert!(holder_of(address).is_some());
+        assert!(find_port_holder(address).is_some());
     }
 }

@@ -1,63 +1,62 @@
-//! A client of one node's APIs.
+//! A client for one node's REST and status APIs.
 
 use std::path::Path;
 use std::time::Duration;
 
 use base64::Engine;
 use bytes::Bytes;
-use conclave_net::{Answer, HttpsClient, NetError};
+use conclave_net::{BufferedResponse, HttpsClient, NetError};
 use http_body_util::Full;
 use serde_json::Value;
 
 use crate::cluster::Admin;
 
-/// Longer than a failover, and than the 60 s for which a manager may queue an expensive request.
+/// Default request timeout. It is longer than a failover, and than the 60 s for which a manager may queue an expensive
+/// request.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Why a call failed.
+/// An error from a REST request.
 #[derive(Debug, thiserror::Error)]
 pub enum RestError {
-    /// No answer.
+    /// No response was received.
     #[error(transparent)]
     Net(#[from] NetError),
-    /// An answer that is an error.
+    /// The API responded with an error status.
     #[error("{method} {path}: {status} {code}: {message}")]
-    Refused {
-        /// The method.
+    Rejected {
         method: String,
-        /// The path.
         path: String,
-        /// HTTP status.
+        /// The HTTP status code.
         status: u16,
         /// The API's `error_code`.
         code: String,
-        /// What the API says.
+        /// The API's error message.
         message: String,
     },
-    /// A request that cannot be made.
+    /// The request could not be built.
     #[error("malformed request: {0}")]
     Malformed(#[from] http::Error),
 }
 
-/// A status and a JSON body.
+/// An HTTP status and a JSON body.
 #[derive(Debug, Clone)]
 pub struct Response {
-    /// HTTP status.
+    /// The HTTP status code.
     pub status: u16,
-    /// The body; null when it is no JSON.
+    /// The parsed body, or null if it is not JSON.
     pub body: Value,
 }
 
-impl From<Answer> for Response {
-    fn from(answer: Answer) -> Self {
+impl From<BufferedResponse> for Response {
+    fn from(response: BufferedResponse) -> Self {
         Self {
-            status: answer.status,
-            body: serde_json::from_slice(&answer.body).unwrap_or(Value::Null),
+            status: response.status,
+            body: serde_json::from_slice(&response.body).unwrap_or(Value::Null),
         }
     }
 }
 
-/// A client that is logged in as the administrator, in the default tenant.
+/// A REST client. By default, it authenticates as the administrator and uses the default tenant.
 #[derive(Clone)]
 pub struct RestClient {
     client: HttpsClient,
@@ -68,10 +67,10 @@ pub struct RestClient {
 }
 
 impl RestClient {
-    /// A client of the APIs at these base addresses, trusting the CA in `ca_file`.
+    /// Creates a client for the APIs at these base URLs that trusts the CA in `ca_file`.
     ///
     /// # Errors
-    /// When the CA's certificate cannot be read.
+    /// If the CA certificate cannot be read.
     pub fn new(rest: &str, status: &str, ca_file: &Path, admin: &Admin) -> Result<Self, RestError> {
         let pair = format!("{}:{}", admin.username, admin.password);
         let encoded = base64::engine::general_purpose::STANDARD.encode(pair);
@@ -84,7 +83,15 @@ impl RestClient {
         })
     }
 
-    /// The same client in another tenant.
+    /// Returns the same client with another user's credentials.
+    #[must_use]
+    pub fn as_user(self, username: &str, password: &str) -> Self {
+        let encoded = base64::engine::general_purpose::STANDARD.encode(format!("{username}:{password}"));
+        let authorization = format!("Basic {encoded}");
+        Self { authorization, ..self }
+    }
+
+    /// Returns the same client for another tenant.
     #[must_use]
     pub fn in_tenant(self, tenant: &str) -> Self {
         Self {
@@ -93,29 +100,35 @@ impl RestClient {
         }
     }
 
-    /// Any call of the REST API; errors of the API are answers here.
+    /// Sends a request to the REST API. An error status is returned as a normal response.
     ///
     /// # Errors
-    /// When no answer comes within `timeout`.
+    /// If no response arrives within `timeout`.
     pub async fn call(&self, method: &str, path: &str, body: Bytes, timeout: Duration) -> Result<Response, RestError> {
         Ok(self.call_raw(method, path, body, timeout).await?.into())
     }
 
-    /// The same with the answer's bytes, for who need not read them.
+    /// Like [`Self::call`], but returns the raw body for callers that do not need it parsed.
     ///
     /// # Errors
-    /// When no answer comes within `timeout`.
+    /// If no response arrives within `timeout`.
     pub async fn call_raw(
         &self,
         method: &str,
         path: &str,
         body: Bytes,
         timeout: Duration,
-    ) -> Result<Answer, RestError> {
+    ) -> Result<BufferedResponse, RestError> {
         self.send(method, &format!("{}{path}", self.rest), body, timeout).await
     }
 
-    async fn send(&self, method: &str, url: &str, body: Bytes, timeout: Duration) -> Result<Answer, RestError> {
+    async fn send(
+        &self,
+        method: &str,
+        url: &str,
+        body: Bytes,
+        timeout: Duration,
+    ) -> Result<BufferedResponse, RestError> {
         let request = http::Request::builder()
             .method(method)
             .uri(url)
@@ -126,37 +139,37 @@ impl RestClient {
         Ok(self.client.send(request, timeout).await?)
     }
 
-    /// A GET on the REST API.
+    /// Sends a GET request to the REST API.
     ///
     /// # Errors
-    /// When no answer comes.
+    /// If no response arrives.
     pub async fn get(&self, path: &str) -> Result<Response, RestError> {
         self.call("GET", path, Bytes::new(), TIMEOUT).await
     }
 
-    /// A GET on the status API.
+    /// Sends a GET request to the status API and returns the body.
     ///
     /// # Errors
-    /// When no answer comes.
+    /// If no response arrives.
     pub async fn get_status(&self, path: &str) -> Result<Value, RestError> {
         let url = format!("{}{path}", self.status);
         Ok(Response::from(self.send("GET", &url, Bytes::new(), TIMEOUT).await?).body)
     }
 
-    /// A call that must succeed.
+    /// Sends a request that must succeed, and returns the response body.
     ///
     /// # Errors
-    /// [`RestError::Refused`] when the API answers with an error.
+    /// [`RestError::Rejected`] if the API responds with an error status.
     pub async fn expect(&self, method: &str, path: &str, body: Bytes) -> Result<Value, RestError> {
-        let answer = self.call(method, path, body, TIMEOUT).await?;
-        if answer.status < 300 {
-            return Ok(answer.body);
+        let response = self.call(method, path, body, TIMEOUT).await?;
+        if response.status < 300 {
+            return Ok(response.body);
         }
-        let text = |key: &str, without: &str| answer.body[key].as_str().unwrap_or(without).to_owned();
-        Err(RestError::Refused {
+        let text = |key: &str, fallback: &str| response.body[key].as_str().unwrap_or(fallback).to_owned();
+        Err(RestError::Rejected {
             method: method.into(),
             path: path.into(),
-            status: answer.status,
+            status: response.status,
             code: text("error_code", "no_code"),
             message: text("message", "no message"),
         })

@@ -15,7 +15,7 @@ pub(crate) struct StallDetector {
 
 impl StallDetector {
     /// Records a status text or a log line.
-    pub(crate) fn message(&mut self, text: &str, now: Duration) {
+    pub(crate) fn record_message(&mut self, text: &str, now: Duration) {
         let without_numbers = text
             .split_whitespace()
             .filter(|word| !word.contains(|c: char| c.is_ascii_digit()));
@@ -25,7 +25,7 @@ impl StallDetector {
     }
 
     /// Records the number of files that the nodes have. `initdb` and a base backup log nothing while they create theirs.
-    pub(crate) fn files(&mut self, count: usize, now: Duration) {
+    pub(crate) fn record_file_count(&mut self, count: usize, now: Duration) {
         if count > self.max_files {
             (self.max_files, self.last_progress) = (count, now);
         }
@@ -48,12 +48,12 @@ mod tests {
     #[test]
     fn new_messages_and_files_extend_the_wait() {
         let mut detector = StallDetector::default();
-        detector.message("connection refused", at(50));
+        detector.record_message("connection refused", at(50));
         assert_eq!(detector.stalled_for(at(100)), at(50));
-        detector.files(300, at(100));
-        detector.message("postgres: starting", at(150));
+        detector.record_file_count(300, at(100));
+        detector.record_message("postgres: starting", at(150));
         assert_eq!(detector.stalled_for(at(160)), at(10));
-        detector.files(900, at(200));
+        detector.record_file_count(900, at(200));
         assert_eq!(detector.stalled_for(at(200)), at(0));
     }
 
@@ -61,9 +61,9 @@ mod tests {
     fn a_retry_loop_is_not_progress() {
         let mut detector = StallDetector::default();
         for second in 0..100 {
-            detector.message(&format!("12:00:{second} WARN failed to start pid={second}"), at(second));
-            detector.message("broker: starting", at(second));
-            detector.files(if second % 2 == 0 { 20 } else { 10 }, at(second));
+            detector.record_message(&format!("12:00:{second} WARN failed to start pid={second}"), at(second));
+            detector.record_message("broker: starting", at(second));
+            detector.record_file_count(if second % 2 == 0 { 20 } else { 10 }, at(second));
         }
         assert_eq!(detector.stalled_for(at(100)), at(100));
     }

@@ -9,12 +9,13 @@ use tokio::time::Instant;
 use crate::cluster::{LocalCluster, PEER_PORT, Progress, UpError};
 use crate::stall::StallDetector;
 
-/// How long `conclave local up` waits without any progress.
-pub(crate) const STALL_LIMIT: Duration = Duration::from_secs(120);
-/// Probes become less frequent as a wait goes on, so that they do not take the CPU from the starting servers.
+/// Time without any progress after which `conclave local up` gives up.
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Bounds of the probe interval. It grows with the time waited, so that probes do not take CPU time from the starting
+/// servers.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(25);
 const MAX_PROBE_INTERVAL: Duration = Duration::from_millis(250);
-/// How often a slow wait inspects the nodes' logs and files, and reports its state.
+/// Interval at which a slow wait inspects the nodes' logs and files, and reports its state.
 const INSPECT_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of log lines that an error quotes.
 const TAIL_LINES: usize = 12;
@@ -31,30 +32,30 @@ impl LocalCluster {
     /// # Errors
     /// [`UpError::Stalled`] after two minutes without progress, or [`UpError::Program`] if the manager of `node1` exits.
     pub async fn wait_ready(&self, progress: &dyn Progress) -> Result<(), UpError> {
-        self.serving(1, STALL_LIMIT, progress).await?;
+        self.poll_serving(1, STALL_TIMEOUT, progress).await?;
         progress.step("the REST API is ready");
-        self.healthy(1, STALL_LIMIT, progress).await?;
+        self.poll_healthy(1, STALL_TIMEOUT, progress).await?;
         progress.step("all nodes are healthy");
         Ok(())
     }
 
-    /// Waits until a node's REST API reads and writes.
+    /// Waits until a node's REST API serves reads and writes.
     ///
     /// # Errors
-    /// [`UpError::Stalled`] after `limit` without progress.
-    pub async fn wait_serving(&self, number: u8, limit: Duration) -> Result<(), UpError> {
-        self.serving(number, limit, &Silent).await
+    /// [`UpError::Stalled`] after `stall_timeout` without progress.
+    pub async fn wait_serving(&self, number: u8, stall_timeout: Duration) -> Result<(), UpError> {
+        self.poll_serving(number, stall_timeout, &Silent).await
     }
 
     /// Waits until node `number` reports that all nodes are healthy.
     ///
     /// # Errors
-    /// [`UpError::Stalled`] after `limit` without progress.
-    pub async fn wait_healthy(&self, number: u8, limit: Duration) -> Result<(), UpError> {
-        self.healthy(number, limit, &Silent).await
+    /// [`UpError::Stalled`] after `stall_timeout` without progress.
+    pub async fn wait_healthy(&self, number: u8, stall_timeout: Duration) -> Result<(), UpError> {
+        self.poll_healthy(number, stall_timeout, &Silent).await
     }
 
-    async fn serving(&self, number: u8, limit: Duration, progress: &dyn Progress) -> Result<(), UpError> {
+    async fn poll_serving(&self, number: u8, stall_timeout: Duration, progress: &dyn Progress) -> Result<(), UpError> {
         let client = self.client(number)?;
         let probe = || async {
             match client.get("/api/v3.1/status").await {
@@ -63,22 +64,23 @@ impl LocalCluster {
                 Err(error) => Err(error.to_string()),
             }
         };
-        self.wait(number, "the REST API", limit, progress, probe).await
+        self.poll_until_ready(number, "the REST API", stall_timeout, progress, probe)
+            .await
     }
 
-    async fn healthy(&self, number: u8, limit: Duration, progress: &dyn Progress) -> Result<(), UpError> {
+    async fn poll_healthy(&self, number: u8, stall_timeout: Duration, progress: &dyn Progress) -> Result<(), UpError> {
         let client = self.client(number)?;
-        let wanted = usize::from(self.size());
+        let expected = usize::from(self.size());
         let probe = || async {
             let status = client.get_status("/v1/cluster/status").await;
             let status = status.map_err(|error| error.to_string())?;
             let nodes = status["nodes"].as_array().map_or(0, Vec::len);
-            if status["status"] == "healthy" && nodes == wanted {
+            if status["status"] == "healthy" && nodes == expected {
                 return Ok(());
             }
-            Err(format!("{nodes} of {wanted} nodes; {}", causes(&status)))
+            Err(format!("{nodes} of {expected} nodes; {}", format_causes(&status)))
         };
-        self.wait(number, "all nodes to be healthy", limit, progress, probe)
+        self.poll_until_ready(number, "all nodes to be healthy", stall_timeout, progress, probe)
             .await
     }
 
@@ -89,15 +91,16 @@ impl LocalCluster {
             let connected = tokio::net::TcpStream::connect(address).await;
             connected.map(drop).map_err(|error| format!("{address}: {error}"))
         };
-        let what = format!("node{number} to listen for its peers");
-        self.wait(number, &what, STALL_LIMIT, &Silent, probe).await
+        let step = format!("node{number} to listen for its peers");
+        self.poll_until_ready(number, &step, STALL_TIMEOUT, &Silent, probe)
+            .await
     }
 
-    async fn wait<F, Fut>(
+    async fn poll_until_ready<F, Fut>(
         &self,
         number: u8,
-        what: &str,
-        limit: Duration,
+        step: &str,
+        stall_timeout: Duration,
         progress: &dyn Progress,
         probe: F,
     ) -> Result<(), UpError>
@@ -120,15 +123,19 @@ impl LocalCluster {
                 return Err(UpError::Program { command, output });
             }
             let now = started.elapsed();
-            detector.message(&state, now);
+            detector.record_message(&state, now);
             if now >= next_inspection {
                 next_inspection = now + INSPECT_INTERVAL;
-                progress.step(&format!("still waiting for {what} ({state})"));
+                progress.step(&format!("still waiting for {step} ({state})"));
                 self.inspect_nodes(&mut detector, now);
             }
-            if detector.stalled_for(now) >= limit {
-                let what = format!("{what} ({state})");
-                return Err(UpError::Stalled { what, limit, log });
+            if detector.stalled_for(now) >= stall_timeout {
+                let step = format!("{step} ({state})");
+                return Err(UpError::Stalled {
+                    step,
+                    timeout: stall_timeout,
+                    log,
+                });
             }
             tokio::time::sleep((now / 20).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL)).await;
         }
@@ -140,19 +147,24 @@ impl LocalCluster {
             files += count_files(&node.data_dir());
             tail(&node.log_file())
                 .lines()
-                .for_each(|line| detector.message(line, now));
+                .for_each(|line| detector.record_message(line, now));
         }
-        detector.files(files, now);
+        detector.record_file_count(files, now);
     }
 }
 
-/// Counts the entries below a directory. Entries that disappear or cannot be read are left out.
+/// Counts the entries in a directory recursively. Entries that disappear or cannot be read are skipped.
 fn count_files(dir: &Path) -> usize {
-    let below = |entry: std::fs::DirEntry| match entry.file_type() {
+    let count_entry = |entry: std::fs::DirEntry| match entry.file_type() {
         Ok(kind) if kind.is_dir() => 1 + count_files(&entry.path()),
         _ => 1,
     };
-    std::fs::read_dir(dir).into_iter().flatten().flatten().map(below).sum()
+    std::fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(count_entry)
+        .sum()
 }
 
 /// Returns the last lines of a log.
@@ -162,7 +174,7 @@ fn tail(log: &Path) -> String {
     lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
 }
 
-fn causes(status: &serde_json::Value) -> String {
+fn format_causes(status: &serde_json::Value) -> String {
     let list = status["causes"].as_array().map(Vec::as_slice).unwrap_or_default();
     let text = |cause: &serde_json::Value| {
         format!(
