@@ -1,22 +1,24 @@
-//! Files that are on their way are work, not a fault: a dashboard must not flicker with each upload. Pure.
+//! Decides when file replication lag counts as unhealthy. A brief lag is normal, and dashboards must not flicker with
+//! each upload. This module does no I/O.
 
 use std::time::{Duration, Instant};
 
-/// A change that is not shown after so long is named.
-const LATE: Duration = Duration::from_secs(10);
+/// A change that is still not applied after this time is reported as a problem.
+const MAX_LAG: Duration = Duration::from_secs(10);
 
-/// How long this node's tree has been behind.
+/// Tracks how long this node's file tree has been behind.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     has_caught_up: bool,
-    /// The oldest version that was seen to be missing and still is, and since when.
+    /// The oldest version known to be still missing, and the time at which it was first missing.
     awaited: Option<(u64, Instant)>,
 }
 
 impl Backlog {
-    /// Whether a tree that shows the version `shown` is late. `wanted` is the latest, if anything is missing. One that has never been whole is.
-    pub(crate) fn is_late(&mut self, now: Instant, shown: u64, wanted: Option<u64>) -> bool {
-        let Some(wanted) = wanted else {
+    /// Returns whether a tree at version `applied` has lagged for too long. `latest` is the newest version, or `None`
+    /// if nothing is missing. A tree that has never caught up counts as late.
+    pub(crate) fn is_late(&mut self, now: Instant, applied: u64, latest: Option<u64>) -> bool {
+        let Some(latest) = latest else {
             *self = Self {
                 has_caught_up: true,
                 awaited: None,
@@ -25,9 +27,9 @@ impl Backlog {
         };
         let awaited = self
             .awaited
-            .filter(|(version, _)| *version > shown || *version == wanted);
-        let (_, since) = self.awaited.insert(awaited.unwrap_or((wanted, now)));
-        !self.has_caught_up || now.duration_since(*since) >= LATE
+            .filter(|(version, _)| *version > applied || *version == latest);
+        let (_, since) = self.awaited.insert(awaited.unwrap_or((latest, now)));
+        !self.has_caught_up || now.duration_since(*since) >= MAX_LAG
     }
 }
 
@@ -36,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_keeps_up_with_endless_changes_is_not_late() {
+    fn node_that_keeps_up_with_continuous_changes_is_not_late() {
         let (mut backlog, start) = (Backlog::default(), Instant::now());
         let at = |second| start + Duration::from_secs(second);
         assert!(backlog.is_late(at(0), 0, Some(1)));

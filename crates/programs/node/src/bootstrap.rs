@@ -1,4 +1,4 @@
-//! Brings the record into being: schema and first administrator.
+//! Initializes the database: migrates the schema and creates the first administrator.
 
 use std::time::Duration;
 
@@ -8,28 +8,36 @@ use conclave_runtime::{Backoff, Shutdown, Tasks};
 use conclave_store::{Store, StoreError};
 use tokio::sync::watch;
 
-/// The setting that holds the first administrator's password, hashed.
+/// The cluster setting that holds the first administrator's password hash.
 pub(crate) const ADMIN_SETTING: &str = "admin_password_hash";
 
-/// Starts the task; the value turns true once the record is as this program needs it.
-/// `own`: the cluster's own database. There is one only once the cluster has agreed on who is its primary.
-pub(crate) fn start(store: Store, consensus: Consensus, own: Option<Database>, tasks: &Tasks) -> watch::Receiver<bool> {
+/// Starts the bootstrap task. The returned value becomes `true` once the database is ready for this version.
+///
+/// `managed` is the cluster's own database, or `None` if the database is external. It only exists once the cluster has
+/// agreed on a primary.
+pub(crate) fn start(
+    store: Store,
+    consensus: Consensus,
+    managed: Option<Database>,
+    tasks: &Tasks,
+) -> watch::Receiver<bool> {
     let (done, ready) = watch::channel(false);
     let shutdown = tasks.shutdown();
     tasks.spawn("database bootstrap", async move {
-        if run(&store, &consensus, own.as_ref(), &shutdown).await {
+        if run(&store, &consensus, managed.as_ref(), &shutdown).await {
             done.send_replace(true);
         }
     });
     ready
 }
 
-async fn run(store: &Store, consensus: &Consensus, own: Option<&Database>, shutdown: &Shutdown) -> bool {
+async fn run(store: &Store, consensus: &Consensus, managed: Option<&Database>, shutdown: &Shutdown) -> bool {
     let mut state = consensus.state();
     let hash = {
-        let founded =
-            state.wait_for(|state| state.facts().is_some() && (own.is_none() || state.database().rule.is_some()));
-        let Some(Ok(state)) = shutdown.run_until(founded).await else {
+        let initialized = state.wait_for(|state| {
+            state.facts().is_some() && (managed.is_none() || state.database().replication_config.is_some())
+        });
+        let Some(Ok(state)) = shutdown.run_until(initialized).await else {
             return false;
         };
         state
@@ -39,9 +47,9 @@ async fn run(store: &Store, consensus: &Consensus, own: Option<&Database>, shutd
             .map(str::to_owned)
     };
     let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
-    if let Some(own) = own {
+    if let Some(managed) = managed {
         loop {
-            match shutdown.run_until(own.admit_manager()).await {
+            match shutdown.run_until(managed.set_up_manager_role()).await {
                 None => return false,
                 Some(Ok(())) => break,
                 Some(Err(error)) => tracing::debug!(%error, "the manager's database role is not set up yet"),
@@ -57,7 +65,7 @@ async fn run(store: &Store, consensus: &Consensus, own: Option<&Database>, shutd
         };
         match outcome {
             Ok(()) => return true,
-            Err(StoreError::Unavailable(why)) => tracing::debug!(why, "the database is not ready yet"),
+            Err(StoreError::Unavailable(reason)) => tracing::debug!(reason, "the database is not ready yet"),
             Err(error) => tracing::warn!(%error, "failed to prepare the database; retrying"),
         }
         if !shutdown.sleep(backoff.next_delay()).await {

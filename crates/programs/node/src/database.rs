@@ -1,4 +1,4 @@
-//! The database: the cluster's own, or one that somebody else looks after.
+//! The node's database, which is either managed by the cluster or external.
 
 use anyhow::{Context, Result};
 use conclave_config::NodeConfig;
@@ -14,30 +14,30 @@ use tokio::sync::watch;
 
 use crate::archive;
 
-/// Which of the two.
+/// A managed or an external database.
 #[derive(Clone)]
-pub(crate) enum Base {
-    Own(Box<Database>),
+pub(crate) enum DatabaseBackend {
+    Managed(Box<Database>),
     External(ExternalDatabase),
 }
 
-/// Who the store is to the database.
-pub(crate) struct Login {
+/// The credentials with which the store connects to the database.
+pub(crate) struct DatabaseLogin {
     pub(crate) user: String,
     pub(crate) password: String,
     pub(crate) database: String,
 }
 
-impl Base {
-    /// Starts it. The last value is to be served on port 8300.
+impl DatabaseBackend {
+    /// Starts the database. The returned router must be served on the peer port (8300 by default).
     pub(crate) fn start(
         config: &NodeConfig,
         identity: &NodeIdentity,
         proxy: TcpListener,
         relay: TcpListener,
         consensus: &Consensus,
-        substrate: &Tasks,
-    ) -> Result<(Self, Login, axum::Router)> {
+        control_plane: &Tasks,
+    ) -> Result<(Self, DatabaseLogin, axum::Router)> {
         if let Some(external) = &config.external_database {
             let file = &external.password_file;
             let password = std::fs::read_to_string(file).with_context(|| format!("read {}", file.display()))?;
@@ -49,12 +49,12 @@ impl Base {
                 database: external.name.clone(),
                 ca_file: external.ca_file.clone(),
             };
-            let login = Login {
+            let login = DatabaseLogin {
                 user: options.user.clone(),
                 password: options.password.clone(),
                 database: options.database.clone(),
             };
-            let database = ExternalDatabase::start(options, identity, proxy, substrate)?;
+            let database = ExternalDatabase::start(options, identity, proxy, control_plane)?;
             return Ok((Self::External(database), login, axum::Router::new()));
         }
         let options = DatabaseOptions {
@@ -62,44 +62,46 @@ impl Base {
             bin_dir: config.postgres_bin_dir.clone(),
             account: Account::for_children(&config.accounts.postgres)?,
             identity: identity.clone(),
-            segment_age: archive::segment_age(config),
+            archive_timeout: archive::max_segment_age(config),
             proxy,
             relay,
-            client_wait: config.database.client_wait(),
+            primary_wait_timeout: config.database.client_wait(),
         };
-        let (database, routes) = Database::start(options, consensus, substrate)?;
-        let login = Login {
+        let (database, routes) = Database::start(options, consensus, control_plane)?;
+        let login = DatabaseLogin {
             user: conclave_postgres::USER.into(),
             password: conclave_postgres::password(identity),
             database: conclave_postgres::DATABASE.into(),
         };
-        Ok((Self::Own(Box::new(database)), login, routes))
+        Ok((Self::Managed(Box::new(database)), login, routes))
     }
 
-    /// The cluster's own.
-    pub(crate) fn own(&self) -> Option<&Database> {
+    /// Returns the database if the cluster manages it.
+    pub(crate) fn managed(&self) -> Option<&Database> {
         match self {
-            Self::Own(database) => Some(database),
+            Self::Managed(database) => Some(database),
             Self::External(_) => None,
         }
     }
 
-    /// Lets no client in through this node any more, and everybody finish.
+    /// Stops accepting clients through this node and lets the existing ones finish.
     pub(crate) async fn drain(&self) {
         match self {
-            Self::Own(database) => database.drain().await,
+            Self::Managed(database) => database.drain().await,
             Self::External(database) => database.drain().await,
         }
     }
 
-    /// Whether what writes has to wait: see [`Database::holds`]. With another's database nothing is planned here.
+    /// Returns a flag that is set while writes must wait; see [`Database::holds`]. It is never set for an external
+    /// database, because Conclave performs no switchovers there.
     pub(crate) fn holds(&self, tasks: &Tasks) -> watch::Receiver<bool> {
-        if let Self::Own(database) = self {
-            return database.holds(tasks);
+        if let Self::Managed(database) = self {
+            return database.write_pause(tasks);
         }
         let (publish, holds) = watch::channel(false);
         let shutdown = tasks.shutdown();
-        // The value never changes; its sender lives as long as whoever waits for it.
+        // The value never changes. The task keeps the sender alive until shutdown, so that receivers do not see a
+        // closed channel.
         tasks.spawn("external database", async move {
             shutdown.requested().await;
             drop(publish);
@@ -107,13 +109,15 @@ impl Base {
         holds
     }
 
-    /// Why it is not well, and what it says of itself. `spare`: this node does not vote, as the last one of an even number. Then its
-    /// standby acknowledges nothing, by design, until it is needed.
-    pub(crate) fn health(&self, spare: bool) -> (Option<String>, Value) {
+    /// Returns the cause if the database is unhealthy, and its details.
+    ///
+    /// `is_non_voter` is set if this node does not vote, like the last node in a cluster of even size. Its standby then
+    /// deliberately acknowledges no commits until it is needed, and still counts as healthy.
+    pub(crate) fn health(&self, is_non_voter: bool) -> (Option<String>, Value) {
         match self {
-            Self::Own(database) => {
+            Self::Managed(database) => {
                 let mut status = database.status();
-                if spare && status.observation.role == Role::Standby && status.observation.streaming {
+                if is_non_voter && status.observation.role == Role::Standby && status.observation.streaming {
                     status.cause = None;
                     status.healthy = true;
                 }

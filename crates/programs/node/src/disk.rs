@@ -1,4 +1,4 @@
-//! How much room is left on the disk of the data folder.
+//! Monitors the free space on the disk that holds the data directory.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,40 +6,40 @@ use std::time::Duration;
 use conclave_runtime::Tasks;
 use tokio::sync::watch;
 
-const LOOK_PERIOD: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Of the disk, in bytes.
+/// Free and total disk space, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Room {
-    /// What accounts other than root's may still fill.
+pub(crate) struct DiskSpace {
+    /// Space available to accounts other than root.
     pub(crate) free: u64,
     pub(crate) total: u64,
 }
 
-/// Looks every ten seconds. A disk that does not answer keeps this task alone waiting.
-pub(crate) fn watch(folder: PathBuf, tasks: &Tasks) -> watch::Receiver<Option<Room>> {
-    let (publish, room) = watch::channel(None);
+/// Starts a task that measures the disk space every ten seconds. An unresponsive disk only blocks that task.
+pub(crate) fn watch(dir: PathBuf, tasks: &Tasks) -> watch::Receiver<Option<DiskSpace>> {
+    let (publish, space) = watch::channel(None);
     let shutdown = tasks.shutdown();
     tasks.spawn("disk space", async move {
         while !shutdown.is_requested() {
-            let folder = folder.clone();
-            let looking = tokio::task::spawn_blocking(move || look(&folder));
-            let Some(found) = shutdown.run_until(looking).await else {
+            let dir = dir.clone();
+            let measurement = tokio::task::spawn_blocking(move || measure(&dir));
+            let Some(found) = shutdown.run_until(measurement).await else {
                 return;
             };
             publish.send_replace(found.ok().flatten());
-            shutdown.sleep(LOOK_PERIOD).await;
+            shutdown.sleep(POLL_INTERVAL).await;
         }
     });
-    room
+    space
 }
 
-fn look(folder: &std::path::Path) -> Option<Room> {
-    let facts = nix::sys::statvfs::statvfs(folder).ok()?;
-    let bytes = |blocks: u64| blocks.saturating_mul(facts.fragment_size());
-    Some(Room {
-        free: bytes(facts.blocks_available()),
-        total: bytes(facts.blocks()),
+fn measure(dir: &std::path::Path) -> Option<DiskSpace> {
+    let stats = nix::sys::statvfs::statvfs(dir).ok()?;
+    let bytes = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
+    Some(DiskSpace {
+        free: bytes(stats.blocks_available()),
+        total: bytes(stats.blocks()),
     })
 }
 
@@ -48,9 +48,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_has_no_more_room_than_it_is_large() {
-        let room = look(std::path::Path::new("/")).unwrap();
-        assert!(room.total > 0 && room.free <= room.total, "{room:?}");
-        assert_eq!(look(std::path::Path::new("/there/is/none")), None);
+    fn free_space_does_not_exceed_total() {
+        let space = measure(std::path::Path::new("/")).unwrap();
+        assert!(space.total > 0 && space.free <= space.total, "{space:?}");
+        assert_eq!(measure(std::path::Path::new("/there/is/none")), None);
     }
 }

@@ -1,26 +1,26 @@
-//! One node: wires the parts together, and nothing more.
+//! Wires the components of one node together.
 //!
-//! The only crate that knows all parts. It binds every port before it starts anything, starts the parts from the substrate
-//! upwards, and stops them in the opposite order.
+//! This is the only crate that depends on all components. It binds every port before it starts anything, starts the
+//! components from the control plane upwards, and stops them in reverse order.
 
 mod archive;
 mod backlog;
 mod bootstrap;
+mod data_dir;
 mod database;
 mod disk;
-mod folder;
 mod links;
 mod listeners;
 mod log_bundles;
 mod loopback;
-mod messages;
+mod messaging;
 mod operations;
-mod plugin_supplies;
+mod plugin_source;
+mod primary_changes;
 mod report;
-mod requests;
+mod request_metrics;
 pub mod restart;
 mod secrets;
-mod switches;
 mod view;
 
 use std::path::Path;
@@ -28,8 +28,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use conclave_agent_manager::{AgentManager, AgentManagerOptions};
 use conclave_auth::{Authenticator, Ldap};
-use conclave_catalog::NodePorts;
+use conclave_cluster_state::NodePorts;
 use conclave_config::{Election, NodeConfig, StatusContract};
 use conclave_consensus::{AdminClient, Consensus, Profile, StartOptions, identity_dir};
 use conclave_console::ConsoleOptions;
@@ -37,41 +38,42 @@ use conclave_consul_api::{ConsulApi, ConsulApiOptions};
 use conclave_executor::{Executor, ExecutorOptions};
 use conclave_fileserver::FileServer;
 use conclave_filesync::{FileSync, FileSyncOptions};
-use conclave_fleet::{Fleet, FleetOptions};
-use conclave_gossip::detector::Facts;
+use conclave_gossip::detector::HealthSummary;
 use conclave_gossip::{Gossip, GossipOptions};
-use conclave_messaging::{Access, Broker};
+use conclave_messaging::{Broker, BrokerCredentials};
 use conclave_metrics::{Metrics, MetricsOptions};
 use conclave_net::{NodeIdentity, ServerTls, serve};
 use conclave_rest::RestParts;
-use conclave_runtime::{Lane, Shutdown, StopReport, Tasks};
+use conclave_runtime::{RuntimeKind, Shutdown, StopReport, Tasks};
 use conclave_secrets::Secrets;
 use conclave_snapshots::{SnapshotOptions, Snapshots};
 use conclave_store::{Store, StoreOptions};
-use conclave_workdirs::Workdirs;
 use conclave_workflow::Settings;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
 use archive::Archive;
-use database::Base;
-pub use folder::{DataFolder, check_name, check_way};
+pub use archive::{backup_options, postgres_programs};
+pub use data_dir::{DataDirectoryLock, check_data_dir_access, check_name};
+use database::DatabaseBackend;
 use listeners::Listeners;
-use messages::Messages;
-use report::Reporter;
+use messaging::Messaging;
+pub use operations::run_worker;
+use report::HealthReporter;
 use view::{FileResources, RaftView, live_managers};
 
-/// What has not stopped by then is left behind.
-const STOP_DEADLINE: Duration = Duration::from_secs(25);
+/// Shutdown timeout for each task group. Tasks that are still running afterwards are abandoned.
+const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 const STORE_CONNECTIONS: usize = 24;
-/// How often a store that holds back is looked at: requests end within milliseconds.
-const QUIET_LOOK: Duration = Duration::from_millis(3);
-/// How long a request waits through a failover.
-const STORE_PATIENCE: Duration = Duration::from_secs(10);
+/// Interval for checking whether a paused store has become idle. It is short because requests finish within
+/// milliseconds.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(3);
+/// Maximum time for which a database request waits for a failover.
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The ports that the cluster is told of.
-pub fn told_ports(config: &NodeConfig) -> NodePorts {
+/// Returns the ports that this node advertises to the cluster.
+pub fn advertised_ports(config: &NodeConfig) -> NodePorts {
     let ports = &config.ports;
     NodePorts {
         rest: ports.rest,
@@ -85,22 +87,25 @@ pub fn told_ports(config: &NodeConfig) -> NodePorts {
     }
 }
 
-/// Why a node has stopped.
+/// The reason why a node stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
-    /// It was told to, or is no member any more.
+pub enum ExitReason {
+    /// The node received a stop request or was removed from the cluster.
     Stopped,
-    /// It is to start again: an operator restarts the cluster node by node.
+    /// The node must start again, as part of a rolling restart.
     Restart,
 }
 
-/// Runs the node until it is told to stop by SIGTERM or SIGINT, or to restart; a second signal ends it at once.
+/// Runs the node until it receives SIGTERM, SIGINT or a restart request. A second signal stops it immediately.
 ///
 /// # Errors
-/// When the node has no identity, a port is in use, or a part cannot start.
-pub fn run(config: NodeConfig, program: &Path) -> Result<Ended> {
-    let (substrate, services) = (Lane::Substrate.runtime()?, Lane::Services.runtime()?);
-    substrate.block_on(async {
+/// Fails if the node has no identity, a port is in use, or a component cannot start.
+pub fn run(config: NodeConfig, program: &Path) -> Result<ExitReason> {
+    let (control_plane, services) = (
+        RuntimeKind::ControlPlane.build_runtime()?,
+        RuntimeKind::Services.build_runtime()?,
+    );
+    control_plane.block_on(async {
         // The handlers are installed first, so that a signal during startup does not leave PostgreSQL running.
         let mut signals = Signals::listen()?;
         let signalled = async || signals.next().await;
@@ -112,8 +117,11 @@ pub fn run(config: NodeConfig, program: &Path) -> Result<Ended> {
 ///
 /// # Errors
 /// The same as [`run`].
-pub fn run_embedded(config: NodeConfig, program: &Path, stop: &Shutdown) -> Result<Ended> {
-    let (substrate, services) = (Lane::Substrate.runtime()?, Lane::Services.runtime()?);
+pub fn run_embedded(config: NodeConfig, program: &Path, stop: &Shutdown) -> Result<ExitReason> {
+    let (control_plane, services) = (
+        RuntimeKind::ControlPlane.build_runtime()?,
+        RuntimeKind::Services.build_runtime()?,
+    );
     // Only the first call resolves, because a second stop request would abort the orderly shutdown.
     let mut stop = Some(stop);
     let requested = async || match stop {
@@ -123,16 +131,18 @@ pub fn run_embedded(config: NodeConfig, program: &Path, stop: &Shutdown) -> Resu
         }
         None => std::future::pending().await,
     };
-    substrate.block_on(run_until(config, program, services.handle(), requested))
+    control_plane.block_on(run_until(config, program, services.handle(), requested))
 }
 
 async fn run_until(
     config: NodeConfig,
     program: &Path,
-    lane: &Handle,
+    services_runtime: &Handle,
     mut stop_request: impl AsyncFnMut(),
-) -> Result<Ended> {
+) -> Result<ExitReason> {
     conclave_net::install_crypto_provider();
+    // An invalid schedule must be reported before PostgreSQL starts.
+    config.backup.as_ref().map(archive::schedule).transpose()?;
     let listeners = Listeners::bind(&config).await?;
     let identity = NodeIdentity::load(&identity_dir(&config.data_dir)).with_context(|| {
         format!(
@@ -140,70 +150,73 @@ async fn run_until(
             config.data_dir.display()
         )
     })?;
-    let _folder = DataFolder::take(&config.data_dir)?;
+    let _dir = DataDirectoryLock::acquire(&config.data_dir)?;
     check_name(&config, &identity)?;
-    check_way(&config)?;
+    check_data_dir_access(&config)?;
     tracing::info!(
         node = identity.name,
         id = identity.node_id,
         cluster = identity.cluster_id,
         "starting node"
     );
-    // They stop one after the other: nothing loses the database or the broker that it still writes to.
-    let owners = Owners {
-        substrate: Tasks::new("substrate"),
-        directory: Tasks::new("directory"),
-        stores: Tasks::on(lane, "stores"),
-        services: Tasks::on(lane, "services"),
+    // The groups stop in sequence, so that no task loses the database or the broker while it is still writing.
+    let task_groups = TaskGroups {
+        control_plane: Tasks::new("substrate"),
+        consul: Tasks::new("directory"),
+        stores: Tasks::on_runtime(services_runtime, "stores"),
+        services: Tasks::on_runtime(services_runtime, "services"),
     };
-    let mut node = start_node(&config, program, identity, listeners, lane, &owners).await?;
-    let mut ended = Ended::Stopped;
+    let mut node = start_node(&config, program, identity, listeners, services_runtime, &task_groups).await?;
+    let mut exit_reason = ExitReason::Stopped;
     tokio::select! {
         () = stop_request() => {}
-        Ok(_) = node.restart.wait_for(|restart| *restart) => ended = Ended::Restart,
-        () = removed(&node.consensus) => tracing::warn!(
+        Ok(_) = node.restart.wait_for(|restart| *restart) => exit_reason = ExitReason::Restart,
+        () = wait_until_removed(&node.consensus) => tracing::warn!(
             "this node has been removed from its cluster and is stopping; wipe its data directory before it joins \
              a cluster again"
         ),
     }
     tracing::info!("stopping");
-    if ended == Ended::Restart {
-        // Its start takes longer than all the rest of a restart.
+    if exit_reason == ExitReason::Restart {
+        // The broker keeps running, because starting it takes longer than the rest of the restart.
         node.broker.leave_running();
     }
-    let orderly = async {
+    let graceful_shutdown = async {
         tokio::join!(
-            owners.services.stop(STOP_DEADLINE),
-            owners.directory.stop(STOP_DEADLINE)
+            task_groups.services.stop(STOP_TIMEOUT),
+            task_groups.consul.stop(STOP_TIMEOUT)
         );
         node.database.drain().await;
-        let reports = tokio::join!(owners.stores.stop(STOP_DEADLINE), owners.substrate.stop(STOP_DEADLINE));
+        let reports = tokio::join!(
+            task_groups.stores.stop(STOP_TIMEOUT),
+            task_groups.control_plane.stop(STOP_TIMEOUT)
+        );
         node.consensus.stop().await;
         reports
     };
     tokio::select! {
-        reports = orderly => if reports != (StopReport::Clean, StopReport::Clean) {
+        reports = graceful_shutdown => if reports != (StopReport::Clean, StopReport::Clean) {
             tracing::warn!("some tasks did not stop in time");
         },
         () = stop_request() => {
             tracing::warn!("received a second signal; stopping immediately");
-            ended = Ended::Stopped;
+            exit_reason = ExitReason::Stopped;
         }
     }
-    Ok(ended)
+    Ok(exit_reason)
 }
 
-/// While the database is to change its primary as planned: tells it when everything has ended that was begun before.
-async fn tell_when_quiet(
+/// During a planned switchover, notifies the database once all requests that started earlier have finished.
+async fn notify_when_store_idle(
     store: Store,
     mut hold: watch::Receiver<bool>,
-    quiet: watch::Sender<bool>,
+    idle: watch::Sender<bool>,
     shutdown: Shutdown,
 ) {
     while !shutdown.is_requested() {
         let held = *hold.borrow_and_update();
-        quiet.send_replace(held && store.is_quiet());
-        let pause = if held { QUIET_LOOK } else { Duration::MAX };
+        idle.send_replace(held && store.is_idle());
+        let pause = if held { IDLE_POLL_INTERVAL } else { Duration::MAX };
         tokio::select! {
             () = shutdown.requested() => return,
             changed = hold.changed() => if changed.is_err() { return },
@@ -213,16 +226,16 @@ async fn tell_when_quiet(
 }
 
 /// Resolves when this node has been removed from the cluster.
-async fn removed(consensus: &Consensus) {
+async fn wait_until_removed(consensus: &Consensus) {
     let (mut state, me) = (consensus.state(), consensus.me());
-    let gone = state.wait_for(|state| state.has_left(me));
-    if gone.await.is_err() {
-        // The group has stopped, and this process is about to.
+    let removal = state.wait_for(|state| state.has_left(me));
+    if removal.await.is_err() {
+        // Raft has stopped, so the process is about to exit.
         std::future::pending::<()>().await;
     }
 }
 
-/// What tells a node to stop.
+/// The signals that stop a node.
 struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -236,7 +249,7 @@ impl Signals {
         })
     }
 
-    /// Waits for the next one. Those that came since the last time count.
+    /// Waits for the next signal. A signal that arrived since the previous call also counts.
     async fn next(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
@@ -245,22 +258,23 @@ impl Signals {
     }
 }
 
-/// The parts of a node that are asked for something when it ends.
-struct Node {
+/// The components that the shutdown sequence needs.
+struct RunningNode {
     consensus: Consensus,
-    database: Base,
+    database: DatabaseBackend,
     broker: Broker,
-    /// Turns true when an operator has ordered a restart.
+    /// Becomes `true` when an operator requests a restart.
     restart: watch::Receiver<bool>,
 }
 
-/// Who owns the node's tasks, in the order of their start.
-struct Owners {
-    /// Consensus, failure detection, the database, answers to peers: on threads that nothing else holds.
-    substrate: Tasks,
-    /// The Consul API and the cluster's status, on the same threads: others judge by them who is alive.
-    directory: Tasks,
-    /// Files and messages, on the threads of the services.
+/// The node's task groups, in startup order.
+struct TaskGroups {
+    /// Consensus, failure detection, the database and peer RPCs. They run on the dedicated control-plane runtime.
+    control_plane: Tasks,
+    /// The Consul API and the cluster status. They also run on the control-plane runtime, because clients use them to
+    /// decide which nodes are alive.
+    consul: Tasks,
+    /// File replication and messaging, which run on the services runtime.
     stores: Tasks,
     services: Tasks,
 }
@@ -270,16 +284,16 @@ async fn start_node(
     program: &Path,
     identity: NodeIdentity,
     listeners: Listeners,
-    lane: &Handle,
-    owners: &Owners,
-) -> Result<Node> {
-    let Owners {
-        substrate,
-        directory,
+    services_runtime: &Handle,
+    task_groups: &TaskGroups,
+) -> Result<RunningNode> {
+    let TaskGroups {
+        control_plane,
+        consul,
         stores,
         services,
-    } = owners;
-    let reporter = Arc::new(OnceLock::<Reporter>::new());
+    } = task_groups;
+    let reporter = Arc::new(OnceLock::<HealthReporter>::new());
     let source = Arc::clone(&reporter);
     let options = StartOptions {
         data_dir: config.data_dir.clone(),
@@ -289,51 +303,51 @@ async fn start_node(
             Election::Lan => Profile::Lan,
             Election::Cautious => Profile::Cautious,
         },
-        report: Arc::new(move || source.get().map_or(serde_json::Value::Null, Reporter::report)),
+        report: Arc::new(move || source.get().map_or(serde_json::Value::Null, HealthReporter::report)),
     };
-    let (consensus, routes) = conclave_consensus::start(options, substrate).await?;
-    folder::check_address(config, &identity, &consensus.state().borrow())?;
-    let (database, login, database_routes) = Base::start(
+    let (consensus, routes) = conclave_consensus::start(options, control_plane).await?;
+    data_dir::check_address(config, &identity, &consensus.state().borrow())?;
+    let (database, login, database_routes) = DatabaseBackend::start(
         config,
         &identity,
         listeners.proxy,
         listeners.relay,
         &consensus,
-        substrate,
+        control_plane,
     )?;
     let facts_source = Arc::clone(&reporter);
     let gossip_options = GossipOptions {
         identity: identity.clone(),
         socket: listeners.datagrams,
         listener: listeners.gossip,
-        facts: Arc::new(move || Facts {
-            load: links::load(),
-            faults: facts_source.get().map_or(0, Reporter::faults),
+        facts: Arc::new(move || HealthSummary {
+            load: links::load_average(),
+            faults: facts_source.get().map_or(0, HealthReporter::unhealthy_count),
         }),
     };
-    let gossip = Gossip::start(gossip_options, &consensus, substrate)?;
+    let gossip = Gossip::start(gossip_options, &consensus, control_plane)?;
     let consul_options = ConsulApiOptions {
         identity: identity.clone(),
         session_ttl_min: config.consul.session_ttl_min(),
     };
-    let (consul_api, directory_routes) = ConsulApi::start(consul_options, &consensus, directory)?;
+    let (consul_api, consul_routes) = ConsulApi::start(consul_options, &consensus, consul)?;
     let peer_tls = ServerTls::for_peers_and_joiners(&identity)?;
     serve(
-        substrate,
+        control_plane,
         "peers",
         listeners.peer,
         peer_tls,
-        routes.merge(database_routes).merge(directory_routes).into_router(),
+        routes.merge(database_routes).merge(consul_routes).into_router(),
     );
-    // What follows connects from the threads of the services.
-    let _lane = lane.enter();
-    let archive = Archive::start(config, database.own(), &consensus, services)?;
+    // The components below open their connections on the services runtime.
+    let _runtime_guard = services_runtime.enter();
     let file_options = FileSyncOptions {
         data_dir: config.data_dir.clone(),
         identity: identity.clone(),
         listener: listeners.files,
     };
     let files = FileSync::start(file_options, &consensus, stores)?;
+    let archive = Archive::start(config, &identity, database.managed(), &consensus, &files, services)?;
     let hold = database.holds(services);
     let store = Store::open(&StoreOptions {
         host: config.proxy_address().to_string(),
@@ -342,47 +356,68 @@ async fn start_node(
         password: login.password,
         database: login.database,
         connections: STORE_CONNECTIONS,
-        patience: STORE_PATIENCE,
-        hold: hold.clone(),
+        timeout: STORE_TIMEOUT,
+        pause: hold.clone(),
     })?;
-    if let Some(own) = database.own() {
+    if let Some(managed) = database.managed() {
         services.spawn(
             "quiet store",
-            tell_when_quiet(store.clone(), hold, own.quiet(), services.shutdown()),
+            notify_when_store_idle(store.clone(), hold, managed.quiesced(), services.shutdown()),
         );
     }
-    let schema = bootstrap::start(store.clone(), consensus.clone(), database.own().cloned(), services);
+    let schema = bootstrap::start(store.clone(), consensus.clone(), database.managed().cloned(), services);
     let settings = Arc::new(secrets::RaftSettings(consensus.clone()));
     let secrets = Secrets::new(store.clone(), settings, identity.cluster_key.clone());
     services.spawn(
         "secrets",
         secrets::rotate_while_leader(secrets.clone(), consensus.clone(), services.shutdown()),
     );
-    let standing = switches::follow(consensus.clone(), store.clone(), schema.clone(), services);
-    let messages = Messages::start(config, &identity, &store, &schema, stores, services);
+    let failover_state = primary_changes::track(consensus.clone(), store.clone(), schema.clone(), services);
+    let messages = Messaging::start(config, &identity, &store, &secrets, &schema, stores, services);
     let live = live_managers(&consensus, services);
     let brokers = view::brokers(&consensus, services);
-    // Without the static one, this program is the agent's too, for hosts with as new a C library.
+    // If the static agent binary is missing, this program is used as the agent. That only works on hosts whose C
+    // library is at least as new.
     let agent = Some(program.with_file_name(conclave_agent_protocol::PROGRAM)).filter(|agent| agent.exists());
-    let fleet = FleetOptions {
+    let agent_manager = AgentManagerOptions {
         store: store.clone(),
         secrets: secrets.clone(),
         broker: messages.broker.clone(),
         brokers: brokers.clone(),
-        access: Access::of_managers(&identity),
+        access: BrokerCredentials::for_managers(&identity),
         rest_port: config.ports.internal,
         program: agent.unwrap_or_else(|| program.to_owned()),
         require_host_keys: config.agents.require_host_keys,
     };
-    let fleet = Fleet::start(fleet, services);
-    let (executor, workdirs) = start_executor(
-        config, &identity, program, &store, &secrets, &files, &live, &messages, &fleet, services,
-    )?;
+    let agent_manager = AgentManager::start(agent_manager, services);
+    let sandboxes = operations::sandboxes(config, program)?;
+    for (protection, reason) in sandboxes.missing() {
+        tracing::warn!(protection, "{reason}");
+    }
+    let environments = operations::environments(config, &sandboxes, &store, &files, services)?;
+    let (worker, inherited) = operations::worker(config, &identity, program, &consensus, environments, stores).await?;
+    let workdirs = operations::workdirs(config, &sandboxes, &store, &files, services)?;
+    let options = ExecutorOptions {
+        manager_name: config.node.name.clone(),
+        settings: workflow_settings(config),
+        spread_operations: config.workflows.spread_operations,
+        agent_manager: Arc::clone(&agent_manager),
+        concurrent_operations: config.workflows.concurrent_operations,
+        store: store.clone(),
+        secrets: secrets.clone(),
+        worker,
+        workdirs: workdirs.clone(),
+        logs: messages.sink.clone(),
+        resources: Arc::new(FileResources(files.clone())),
+        live: live.clone(),
+        drained: view::drained_managers(&consensus, services),
+    };
+    let executor = Executor::start(options, inherited, services);
     let metrics = MetricsOptions {
         identity: identity.clone(),
-        folder: config.data_dir.join("influxdb"),
+        dir: config.data_dir.join("influxdb"),
         account: config.accounts.influxdb.clone(),
-        days: config.retention.metrics_days,
+        retention_days: config.retention.metrics_days,
         store: store.clone(),
         ready: schema.clone(),
         executor: executor.clone(),
@@ -396,16 +431,16 @@ async fn start_node(
     } else {
         Metrics::start(metrics, services)
     };
-    let reporting = Reporter::start(
+    let reporting = HealthReporter::start(
         config, &identity, &consensus, &database, archive, &files, &gossip, &messages, &secrets, &executor, &metrics,
-        schema, &store, services,
+        schema, &store, &sandboxes, services,
     );
     let requests = reporting.requests.clone();
-    // It is set once, here.
-    let _first = reporter.set(reporting);
+    // This is the only place that sets the value, so it cannot fail.
+    let _ignored = reporter.set(reporting);
     let user_tls = ServerTls::for_users(&identity)?;
     serve(
-        directory,
+        consul,
         "status",
         listeners.status,
         ServerTls::for_users_and_peers(&identity)?,
@@ -416,11 +451,11 @@ async fn start_node(
     }
     let work_dir = config.data_dir.join("uploads");
     std::fs::create_dir_all(&work_dir).with_context(|| format!("create {}", work_dir.display()))?;
-    folder::clear(&work_dir, services)?;
+    data_dir::remove_leftovers(&work_dir, services)?;
     let admin = AdminClient::new(identity.clone(), &config.node.address.to_string(), config.ports.peer)?;
     let snapshots = Snapshots::start(
         SnapshotOptions {
-            me: config.node.name.clone(),
+            node_name: config.node.name.clone(),
             store: store.clone(),
             files: files.clone(),
             secrets: secrets.clone(),
@@ -440,29 +475,35 @@ async fn start_node(
         work_dir: work_dir.clone(),
     });
     let state = Arc::new(RestParts {
-        intake: conclave_intake::Intake::new(store.clone(), files.clone(), secrets.clone(), work_dir.clone()),
+        resource_service: conclave_services::ResourceService::new(
+            store.clone(),
+            files.clone(),
+            secrets.clone(),
+            work_dir.clone(),
+        ),
         metrics,
-        fleet,
+        agent_manager,
         authenticator,
         ldap,
         admission: conclave_rest::Admission::default(),
-        pages: conclave_rest::RecentPages::default(),
+        bodies: conclave_rest::BodyBudget::default(),
+        list_cache: conclave_rest::ListCache::default(),
         store: store.clone(),
         secrets,
         executor,
-        logs: messages.outlet.clone(),
+        logs: messages.sink.clone(),
         files,
         snapshots,
         cluster: Arc::new(RaftView {
             consensus: consensus.clone(),
             admin: Arc::new(admin),
             events: consul_api.events(),
-            depot: config
+            repository: config
                 .backup
                 .as_ref()
-                .map(|backup| conclave_backup::Depot::open(&backup.target, &backup.s3))
+                .map(|backup| conclave_backup::BackupRepository::open(&backup.target, &backup.s3))
                 .transpose()?,
-            authorities: identity.authorities.clone(),
+            authorities: identity.ca_bundle.clone(),
             tasks: services.clone(),
         }),
         workflows: config.workflows.clone(),
@@ -473,19 +514,23 @@ async fn start_node(
     });
     let rest = conclave_rest::router(state.clone()).merge(file_server);
     let local = |port| std::net::SocketAddr::new(config.loopback(), port);
-    let influxdb = conclave_rest::as_influxdb(state.clone());
+    let influxdb = conclave_rest::influxdb_router(state.clone());
     services.spawn(
         "metrics queries",
         loopback::metrics(local(config.ports.metrics), influxdb, services.shutdown()),
     );
-    let gets_through = move || reporter.get().is_some_and(Reporter::lines_get_through);
+    let is_log_pipeline_healthy = move || reporter.get().is_some_and(HealthReporter::is_log_pipeline_healthy);
     services.spawn(
         "log probe",
-        loopback::logs_probe(local(config.ports.logs_probe), gets_through, services.shutdown()),
+        loopback::logs_probe(
+            local(config.ports.logs_probe),
+            is_log_pipeline_healthy,
+            services.shutdown(),
+        ),
     );
-    let rest = requests.count(rest);
+    let rest = requests.instrument(rest);
     let console = ConsoleOptions {
-        standing,
+        write_availability: failover_state,
         rest: rest.clone(),
         status: consul_api.router(),
         store: store.clone(),
@@ -504,7 +549,8 @@ async fn start_node(
         "internal rest",
         listeners.internal,
         user_tls,
-        rest.merge(conclave_rest::for_agents(state)),
+        rest.merge(conclave_rest::agent_router(state.clone()))
+            .merge(conclave_rest::worker_router(state)),
     );
     services.spawn(
         "log bundles",
@@ -515,18 +561,18 @@ async fn start_node(
             services.shutdown(),
         ),
     );
-    let (order, restart) = watch::channel(false);
+    let (restart_sender, restart) = watch::channel(false);
     services.spawn(
         "restart requests",
-        restart::obey(
+        restart::handle_requests(
             config.data_dir.clone(),
             consensus.clone(),
-            database.own().cloned(),
-            order,
+            database.managed().cloned(),
+            restart_sender,
             services.shutdown(),
         ),
     );
-    Ok(Node {
+    Ok(RunningNode {
         consensus,
         database,
         broker: messages.broker,
@@ -534,40 +580,12 @@ async fn start_node(
     })
 }
 
-#[expect(clippy::too_many_arguments, reason = "it only wires parts together")]
-fn start_executor(
-    config: &NodeConfig,
-    identity: &NodeIdentity,
-    program: &Path,
-    store: &Store,
-    secrets: &Secrets,
-    files: &FileSync,
-    live: &watch::Receiver<Vec<String>>,
-    messages: &Messages,
-    fleet: &Arc<Fleet>,
-    services: &Tasks,
-) -> Result<(Executor, Workdirs)> {
-    let runner = operations::dispatcher(config, identity, program, store, files, services)?;
-    let workdirs = operations::workdirs(config, &runner, store, files, services)?;
-    let options = ExecutorOptions {
-        me: config.node.name.clone(),
-        settings: Settings {
-            max_retries: config.workflows.task_retries,
-            retry_interval: config.workflows.task_retry_interval,
-            lifecycle_retries: config.workflows.subgraph_retries,
-            wait_after_fail: 600.0,
-            is_dry_run: false,
-        },
-        spread_operations: config.workflows.spread_operations,
-        fleet: Arc::clone(fleet),
-        concurrent_operations: config.workflows.concurrent_operations,
-        store: store.clone(),
-        secrets: secrets.clone(),
-        runner,
-        workdirs: workdirs.clone(),
-        logs: messages.outlet.clone(),
-        resources: Arc::new(FileResources(files.clone())),
-        live: live.clone(),
-    };
-    Ok((Executor::start(options, services), workdirs))
+fn workflow_settings(config: &NodeConfig) -> Settings {
+    Settings {
+        max_retries: config.workflows.task_retries,
+        retry_interval: config.workflows.task_retry_interval,
+        lifecycle_retries: config.workflows.subgraph_retries,
+        wait_after_fail: 600.0,
+        is_dry_run: false,
+    }
 }

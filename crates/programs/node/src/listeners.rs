@@ -1,4 +1,4 @@
-//! The ports of a node, all bound before anything starts.
+//! The node's listening sockets, which are all bound before any component starts.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
@@ -9,7 +9,6 @@ use conclave_gossip::Gossip;
 use conclave_net::{NetError, bind};
 use tokio::net::{TcpListener, UdpSocket};
 
-/// The listeners.
 pub(crate) struct Listeners {
     pub(crate) peer: TcpListener,
     pub(crate) files: TcpListener,
@@ -24,24 +23,24 @@ pub(crate) struct Listeners {
 
 impl Listeners {
     pub(crate) async fn bind(config: &NodeConfig) -> Result<Self> {
-        let (ports, own) = (&config.ports, config.node.address);
-        let datagrams = Gossip::bind(SocketAddr::new(own, ports.gossip)).await;
+        let (ports, address) = (&config.ports, config.node.address);
+        let datagrams = Gossip::bind(SocketAddr::new(address, ports.gossip)).await;
         Ok(Self {
-            peer: on("ports.peer", own, ports.peer).await?,
-            files: on("ports.files", own, ports.files).await?,
-            gossip: on("ports.gossip", own, ports.gossip).await?,
+            peer: bind_port("ports.peer", address, ports.peer).await?,
+            files: bind_port("ports.files", address, ports.files).await?,
+            gossip: bind_port("ports.gossip", address, ports.gossip).await?,
             datagrams: datagrams.context("ports.gossip")?,
-            proxy: on("ports.database_proxy", config.proxy_address(), ports.database_proxy).await?,
-            relay: on("ports.database", own, ports.database).await?,
-            rest: on("ports.rest", own, ports.rest).await?,
-            internal: on("ports.internal", own, ports.internal).await?,
-            status: on("ports.status", own, ports.status).await?,
+            proxy: bind_port("ports.database_proxy", config.proxy_address(), ports.database_proxy).await?,
+            relay: bind_port("ports.database", address, ports.database).await?,
+            rest: bind_port("ports.rest", address, ports.rest).await?,
+            internal: bind_port("ports.internal", address, ports.internal).await?,
+            status: bind_port("ports.status", address, ports.status).await?,
         })
     }
 }
 
-/// Binds the port that a key of the configuration names.
-async fn on(key: &'static str, address: IpAddr, port: u16) -> Result<TcpListener> {
+/// Binds a port. Errors name the configuration key `key`.
+async fn bind_port(key: &'static str, address: IpAddr, port: u16) -> Result<TcpListener> {
     bind(SocketAddr::new(address, port)).await.map_err(|error| {
         let advice = match &error {
             NetError::Listen { source, .. } => match source.kind() {
@@ -63,16 +62,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_key_of_a_port_that_is_taken_is_named() {
+    async fn bind_error_names_the_configuration_key() {
         let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = taken.local_addr().unwrap();
-        let error = on("ports.rest", address.ip(), address.port()).await.unwrap_err();
+        let error = bind_port("ports.rest", address.ip(), address.port()).await.unwrap_err();
         let text = format!("{error:#}");
         assert!(
             text.starts_with("ports.rest: the port is in use") && text.contains(&address.to_string()),
             "{text}"
         );
-        let elsewhere = on("ports.rest", [192, 0, 2, 1].into(), 8443).await.unwrap_err();
+        let elsewhere = bind_port("ports.rest", [192, 0, 2, 1].into(), 8443).await.unwrap_err();
         assert!(format!("{elsewhere:#}").starts_with("node.address"), "{elsewhere:#}");
     }
 }

@@ -1,4 +1,4 @@
-//! This node's part of log bundles: the ends of its logs.
+//! Adds the tails of this node's log files to log bundles.
 
 use std::io::{Cursor, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -12,54 +12,55 @@ use conclave_store::Store;
 use nix::fcntl::OFlag;
 use zip::write::{SimpleFileOptions, ZipWriter};
 
-const LOOK_EVERY: Duration = Duration::from_secs(3);
-/// Of each log.
-const BYTES_MAX: u64 = 16 << 20;
-/// Below `data_dir`.
-const OF_SERVERS: [&str; 3] = [
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// Maximum number of bytes taken from the end of each log.
+const MAX_LOG_BYTES: u64 = 16 << 20;
+/// Log files of PostgreSQL and RabbitMQ, relative to `data_dir`.
+const SERVER_LOGS: [&str; 3] = [
     "postgres/postgres.log",
     "rabbitmq/output.log",
     "rabbitmq/log/rabbitmq.log",
 ];
 
 pub(crate) async fn contribute(store: Store, node: String, data_dir: PathBuf, shutdown: Shutdown) {
-    while shutdown.sleep(LOOK_EVERY).await {
-        if let Some(Err(error)) = shutdown.run_until(look(&store, &node, &data_dir)).await {
+    while shutdown.sleep(POLL_INTERVAL).await {
+        if let Some(Err(error)) = shutdown.run_until(process_open_bundles(&store, &node, &data_dir)).await {
             tracing::debug!(%error, "failed to contribute to a log bundle; retrying");
         }
     }
 }
 
-async fn look(store: &Store, node: &str, data_dir: &Path) -> Result<()> {
-    for (execution, is_lacking) in store.log_bundles_open(node).await? {
-        if is_lacking {
+async fn process_open_bundles(store: &Store, node: &str, data_dir: &Path) -> Result<()> {
+    for (execution, is_part_missing) in store.log_bundles_in_progress(node).await? {
+        if is_part_missing {
             let (name, data_dir) = (node.to_owned(), data_dir.to_owned());
             let archive = compute(move || pack(&name, &data_dir)).await??;
             store.log_bundle_part_put(execution, node, &archive).await?;
         }
-        store.log_bundle_settle(execution).await?;
+        store.log_bundle_try_finish(execution).await?;
     }
     Ok(())
 }
 
 fn pack(node: &str, data_dir: &Path) -> Result<Vec<u8>> {
     let mut zip = ZipWriter::new(Cursor::new(Vec::new()));
-    // The servers' accounts write these folders: a link of theirs is not followed.
-    let of_servers = OF_SERVERS
+    // The servers' accounts can write to these directories, so symlinks are not followed.
+    let server_logs = SERVER_LOGS
         .into_iter()
         .map(|name| (name, tail(&data_dir.join(name), OFlag::O_NOFOLLOW)));
-    for (name, log) in of_servers.chain([("manager.log", own())]) {
+    for (name, log) in server_logs.chain([("manager.log", manager_log())]) {
         zip.start_file(format!("{node}/{name}"), SimpleFileOptions::default())?;
         zip.write_all(&log.unwrap_or_else(|error| format!("This log could not be read: {error}\n").into()))?;
     }
     Ok(zip.finish()?.into_inner())
 }
 
-/// From where standard error goes, so that it has what the manager said before its last start too.
-fn own() -> std::io::Result<Vec<u8>> {
-    let written = Path::new("/proc/self/fd/2");
-    if written.is_file() {
-        return tail(written, OFlag::empty());
+/// Reads the manager log from the destination of standard error, so that it includes output from before the last
+/// restart.
+fn manager_log() -> std::io::Result<Vec<u8>> {
+    let stderr_path = Path::new("/proc/self/fd/2");
+    if stderr_path.is_file() {
+        return tail(stderr_path, OFlag::empty());
     }
     let journal = Command::new("timeout")
         .args(["10", "journalctl", "--unit=conclave", "--lines=50000", "--output=cat"])
@@ -72,8 +73,8 @@ fn tail(path: &Path, flags: OFlag) -> std::io::Result<Vec<u8>> {
         .read(true)
         .custom_flags((flags | OFlag::O_NONBLOCK).bits())
         .open(path)?;
-    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(BYTES_MAX)))?;
+    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(MAX_LOG_BYTES)))?;
     let mut text = Vec::new();
-    file.take(BYTES_MAX).read_to_end(&mut text)?;
+    file.take(MAX_LOG_BYTES).read_to_end(&mut text)?;
     Ok(text)
 }

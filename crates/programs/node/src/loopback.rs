@@ -1,4 +1,5 @@
-//! The ports that the original has for tools on its own machine. Where another process has one, the node does without it.
+//! The loopback ports that Cloudify offers to local tools. If another process uses one of them, the node runs without
+//! it.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use axum::extract::{ConnectInfo, Request};
 use conclave_runtime::Shutdown;
 use tokio::net::TcpListener;
 
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 async fn listen(key: &str, address: SocketAddr) -> Option<TcpListener> {
     let bound = TcpListener::bind(address).await;
@@ -36,18 +37,20 @@ pub(crate) async fn metrics(address: SocketAddr, routes: Router, shutdown: Shutd
     }
 }
 
-/// Accepts connections, and closes them, as long as lines get through.
-pub(crate) async fn logs_probe(address: SocketAddr, gets_through: impl Fn() -> bool, shutdown: Shutdown) {
-    while shutdown.sleep(LOOK).await {
-        if !gets_through() {
+/// Accepts and immediately closes connections while the log pipeline is healthy. The port is closed at other times.
+pub(crate) async fn logs_probe(address: SocketAddr, is_healthy: impl Fn() -> bool, shutdown: Shutdown) {
+    while shutdown.sleep(POLL_INTERVAL).await {
+        if !is_healthy() {
             continue;
         }
         let Some(listener) = listen("ports.logs_probe", address).await else {
             return;
         };
-        while gets_through()
+        while is_healthy()
             && matches!(
-                shutdown.run_until(tokio::time::timeout(LOOK, listener.accept())).await,
+                shutdown
+                    .run_until(tokio::time::timeout(POLL_INTERVAL, listener.accept()))
+                    .await,
                 Some(Err(_) | Ok(Ok(_)))
             )
         {}
@@ -61,23 +64,23 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_probe_is_open_while_lines_get_through() {
+    async fn probe_port_is_open_while_log_pipeline_is_healthy() {
         let address = std::net::TcpListener::bind("127.0.0.99:0")
             .unwrap()
             .local_addr()
             .unwrap();
-        let (gets_through, tasks) = (Cell::new(false), conclave_runtime::Tasks::new("test"));
+        let (is_healthy, tasks) = (Cell::new(false), conclave_runtime::Tasks::new("test"));
         let following = async {
             for state in [true, false, true] {
-                gets_through.set(state);
+                is_healthy.set(state);
                 while tokio::net::TcpStream::connect(address).await.is_ok() != state {
-                    tokio::time::sleep(LOOK / 10).await;
+                    tokio::time::sleep(POLL_INTERVAL / 10).await;
                 }
             }
         };
         tokio::select! {
-            () = logs_probe(address, || gets_through.get(), tasks.shutdown()) => panic!("it has given up"),
-            followed = tokio::time::timeout(60 * LOOK, following) => followed.unwrap(),
+            () = logs_probe(address, || is_healthy.get(), tasks.shutdown()) => panic!("the probe task exited"),
+            followed = tokio::time::timeout(60 * POLL_INTERVAL, following) => followed.unwrap(),
         }
     }
 }

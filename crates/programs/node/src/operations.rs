@@ -1,99 +1,184 @@
-//! What runs operations on this node.
+//! Sets up the components that run operations on this node: the management worker, the plugin environments and the
+//! working directories.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
+use conclave_agent_protocol::ClusterEndpoints;
 use conclave_config::{Accounts, NodeConfig};
+use conclave_consensus::Consensus;
 use conclave_filesync::{FileSync, Quota};
 use conclave_net::NodeIdentity;
-use conclave_operations::{ApiAccess, ClosedFolder, Dispatcher, Limits, PythonOptions, WorkplaceOptions};
+use conclave_operations::{
+    Directories, ExecutionEnvironmentOptions, HiddenDirectory, Limits, SandboxOptions, Sandboxes, TenantAccounts,
+};
 use conclave_plugins::{EnvironmentsOptions, PluginEnvironments};
 use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
 use conclave_store::Store;
 use conclave_workdirs::{Workdirs, WorkdirsOptions};
+use conclave_worker::process::Setup;
+use conclave_worker::{ManagementWorker, WorkerOptions, WorkerTask};
 
-use crate::plugin_supplies::ManagerSupplies;
+use crate::plugin_source::ManagerPackageSource;
 
-/// Who installs plugins when the manager is root: somebody who owns nothing.
-const INSTALLER: &str = "nobody";
+const ENVIRONMENTS: &str = "environments";
+const OPERATIONS: &str = "operations";
 
-/// The dispatcher; `program` is this very program, which is `ctx` as well.
-pub(crate) fn dispatcher(
+/// Detects which sandbox protections this machine provides. `program` is the path of this executable.
+pub(crate) fn sandboxes(config: &NodeConfig, program: &Path) -> Result<Arc<Sandboxes>> {
+    let (operations, bytes) = (&config.operations, |megabytes: u64| megabytes.saturating_mul(1 << 20));
+    // After a package upgrade the path refers to a different build, so the launcher uses `/proc/self/exe` where
+    // possible.
+    let is_running = std::env::current_exe().is_ok_and(|exe| exe == program);
+    let accounts = TenantAccounts::separate(account(&config.accounts)?, config.accounts.tenants.clone());
+    Ok(Arc::new(Sandboxes::detect(SandboxOptions {
+        launcher: if is_running {
+            "/proc/self/exe".into()
+        } else {
+            program.into()
+        },
+        accounts: Arc::new(accounts),
+        hidden_dir: operations.separate.then(|| HiddenDirectory {
+            path: config.data_dir.clone(),
+            readable: [ENVIRONMENTS, "python"].map(|name| config.data_dir.join(name)).into(),
+        }),
+        limits: Some(Limits {
+            process_memory: bytes(operations.process_memory),
+            processes: operations.processes,
+            memory: operations.tenant_memory.map(bytes),
+            cpus: operations.tenant_cpus,
+            disk: operations.tenant_disk.map(bytes),
+        }),
+        fixed_paths: Some(std::path::absolute(config.data_dir.join(OPERATIONS))?),
+    })))
+}
+
+/// Starts the tasks that build the Python environments of plugins.
+pub(crate) fn environments(
     config: &NodeConfig,
-    identity: &NodeIdentity,
-    program: &Path,
+    sandboxes: &Arc<Sandboxes>,
     store: &Store,
     files: &FileSync,
     tasks: &Tasks,
-) -> Result<Dispatcher> {
+) -> Result<PluginEnvironments> {
     let options = EnvironmentsOptions {
-        root: config.data_dir.join("environments"),
-        account: Account::for_children(INSTALLER)?,
+        root: config.data_dir.join(ENVIRONMENTS),
+        sandboxes: Arc::clone(sandboxes),
         python: config.operations.python.clone(),
         interpreters: config.operations.interpreters.clone(),
-        me: config.node.name.clone(),
+        node_name: config.node.name.clone(),
     };
-    let supplies = Arc::new(ManagerSupplies {
+    let package_source = Arc::new(ManagerPackageSource {
         store: store.clone(),
         files: files.clone(),
-        me: config.node.name.clone(),
+        manager_name: config.node.name.clone(),
     });
-    let environments = PluginEnvironments::start(options, supplies.clone(), tasks)
-        .with_context(|| format!("prepare {}", config.data_dir.join("environments").display()))?;
+    let environments = PluginEnvironments::start(options, package_source.clone(), tasks)
+        .with_context(|| format!("prepare {}", config.data_dir.join(ENVIRONMENTS).display()))?;
     let (installer, shutdown) = (environments.clone(), tasks.shutdown());
     tasks.spawn("requested plugin installations", async move {
-        shutdown.run_until(supplies.install_wanted(&installer)).await;
+        shutdown.run_until(package_source.install_requested(&installer)).await;
     });
-    let mut environment = config.operations.environment.clone();
-    // Where Cloudify's library looks for the folder of a plugin.
-    environment.insert(
-        "CFY_PLUGINS_ROOT".into(),
-        environments.root().to_string_lossy().into_owned(),
-    );
-    let workplace = WorkplaceOptions {
-        work_dir: config.data_dir.join("operations"),
-        program: program.to_owned(),
-        account: account(&config.accounts)?,
-        environment,
-        closed: config.operations.separate.then(|| ClosedFolder {
-            path: config.data_dir.clone(),
-            readable: ["environments", "python"].map(|name| config.data_dir.join(name)).into(),
-        }),
-        limits: Limits {
-            memory: config.operations.process_memory.saturating_mul(1 << 20),
-            processes: config.operations.processes,
-        },
-        fixed_paths: true,
-    };
-    let python = PythonOptions {
-        environments: Arc::new(environments),
-        api: ApiAccess::new(
-            vec![config.node.address.to_string()],
-            config.ports.internal,
-            identity.authorities.clone(),
-        ),
-        worker: conclave_operations::Worker::Manager(config.node.name.clone()),
-        files: config.data_dir.join("python"),
-        tasks: tasks.clone(),
-    };
-    Ok(Dispatcher::new(workplace, python)?)
+    Ok(environments)
 }
 
-/// Starts the replication of the directories that the dispatcher's operations run in.
+/// Starts the management worker. Also returns the operations that it or its predecessors already hold.
+pub(crate) async fn worker(
+    config: &NodeConfig,
+    identity: &NodeIdentity,
+    program: &Path,
+    consensus: &Consensus,
+    environments: PluginEnvironments,
+    tasks: &Tasks,
+) -> Result<(ManagementWorker, Vec<WorkerTask>)> {
+    let mut config = config.clone();
+    // Cloudify's library uses this variable to find a plugin's directory.
+    let plugins_root = environments.root().to_string_lossy().into_owned();
+    config
+        .operations
+        .environment
+        .insert("CFY_PLUGINS_ROOT".into(), plugins_root);
+    let (state, authorities) = (consensus.state(), identity.ca_bundle.clone());
+    let (own_address, ports) = (config.node.address.to_string(), config.ports.clone());
+    let cluster = move || {
+        let state = state.borrow();
+        let others = state
+            .nodes()
+            .values()
+            .map(|node| &node.address)
+            .filter(|address| **address != own_address);
+        ClusterEndpoints {
+            rest_host: std::iter::once(&own_address).chain(others).cloned().collect(),
+            rest_port: ports.internal,
+            broker_port: ports.broker,
+            authorities: authorities.pem().to_string(),
+        }
+    };
+    let options = WorkerOptions {
+        program: program.to_owned(),
+        config: serde_json::to_value(&config)?,
+        data_dir: config.data_dir,
+        secret: identity.cluster_key.derive("management worker"),
+        cluster: Box::new(cluster),
+        environments: Arc::new(environments),
+    };
+    ManagementWorker::start(options, tasks)
+        .await
+        .context("start the management worker")
+}
+
+/// Runs the management worker for the manager that started this process.
+///
+/// # Errors
+/// Fails if the process was not started by a manager.
+pub fn run_worker() -> Result<()> {
+    conclave_net::install_crypto_provider();
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let setup = |config| worker_setup(config).map_err(|error| format!("{error:#}"));
+    let result = runtime.block_on(conclave_worker::process::run(setup));
+    // The deletion of an unused directory must not delay the exit.
+    runtime.shutdown_background();
+    result.context("the management worker must be started by `conclave manager`")
+}
+
+fn worker_setup(config: NodeConfig) -> Result<Setup> {
+    conclave_telemetry::init(&config.log, conclave_telemetry::Format::Text)?;
+    let program = std::env::current_exe()?;
+    let execution_env = ExecutionEnvironmentOptions {
+        work_dir: config.data_dir.join(OPERATIONS),
+        sandboxes: sandboxes(&config, &program)?,
+        program,
+        environment: config.operations.environment,
+        is_in_use: false,
+    };
+    Ok(Setup {
+        node: config.node.name,
+        data_dir: config.data_dir,
+        environment_options: execution_env,
+        has_unreplicated_changes: |directories, task| {
+            conclave_workdirs::has_unreplicated_changes(directories, &task.tenant, &task.deployment)
+        },
+    })
+}
+
+/// Starts the replication of the directories that operations run in.
 pub(crate) fn workdirs(
     config: &NodeConfig,
-    dispatcher: &Dispatcher,
+    sandboxes: &Sandboxes,
     store: &Store,
     files: &FileSync,
     tasks: &Tasks,
 ) -> Result<Workdirs> {
+    let root = std::path::absolute(config.data_dir.join(OPERATIONS))?;
+    let directories = Directories::prepare(root, Arc::clone(sandboxes.accounts()))
+        .context("prepare the directories of operations")?;
     let options = WorkdirsOptions {
-        me: config.node.name.clone(),
+        node_name: config.node.name.clone(),
         files: files.clone(),
         store: store.clone(),
-        directories: dispatcher.directories(),
+        directories: Arc::new(directories),
         quota: Quota {
             bytes: config.operations.workdir_size.saturating_mul(1 << 20),
             entries: config.operations.workdir_files,
@@ -102,11 +187,12 @@ pub(crate) fn workdirs(
     Workdirs::start(options, tasks).context("prepare the replication of working directories")
 }
 
-/// The account of the default configuration is made when it is missing, so that a node that is upgraded starts.
+/// Returns the account that runs operations. The default account is created if it is missing, so that an upgraded node
+/// can start.
 fn account(accounts: &Accounts) -> Result<Account> {
     let name = &accounts.operations;
     let account = if *name == Accounts::default().operations {
-        Account::for_children_or_new(name)
+        Account::for_children_or_create(name)
     } else {
         Account::for_children(name)
     };

@@ -1,4 +1,4 @@
-//! This node's report of its own health: cheap, from memory, true.
+//! This node's health report. It is built from in-memory state, so it is cheap to produce.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 
 use conclave_config::NodeConfig;
 use conclave_consensus::Consensus;
-use conclave_consul_api::{NodeReport, Part};
+use conclave_consul_api::{ComponentHealth, NodeReport};
 use conclave_executor::Executor;
 use conclave_filesync::FileSync;
 use conclave_gossip::Gossip;
 use conclave_gossip::detector::PeerView;
 use conclave_metrics::Metrics;
 use conclave_net::{Credentials, NodeIdentity};
+use conclave_operations::Sandboxes;
 use conclave_runtime::{Tasks, clock};
 use conclave_secrets::Secrets;
 use conclave_store::Store;
@@ -21,71 +22,73 @@ use tokio::sync::watch;
 
 use crate::archive::Archive;
 use crate::backlog::Backlog;
-use crate::database::Base;
-use crate::disk::{self, Room};
+use crate::database::DatabaseBackend;
+use crate::disk::{self, DiskSpace};
 use crate::links;
-use crate::messages::Messages;
-use crate::requests::Requests;
+use crate::messaging::Messaging;
+use crate::request_metrics::RequestMetrics;
 
-/// How often the record is asked whether it answers.
-const PROBE_PERIOD: Duration = Duration::from_millis(500);
+/// Interval between database health probes.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Puts the report together.
-pub(crate) struct Reporter {
+/// Builds the health report from the status of each component.
+pub(crate) struct HealthReporter {
     name: String,
     started_at: jiff::Timestamp,
     credentials: Credentials,
     consensus: Consensus,
-    database: Base,
+    database: DatabaseBackend,
     archive: Archive,
     files: FileSync,
     gossip: Gossip,
-    messages: Messages,
+    messaging: Messaging,
     secrets: Secrets,
     /// Whether RabbitMQ and InfluxDB are disabled.
     database_only: bool,
     executor: Executor,
+    sandboxes: Arc<Sandboxes>,
     metrics: Arc<Metrics>,
     schema: watch::Receiver<bool>,
-    store_answers: watch::Receiver<bool>,
-    room: watch::Receiver<Option<Room>>,
+    store_responds: watch::Receiver<bool>,
+    disk_space: watch::Receiver<Option<DiskSpace>>,
     backlog: Mutex<Backlog>,
-    pub(crate) requests: Requests,
-    /// Health and cause of each part, and since when they are so.
+    pub(crate) requests: RequestMetrics,
+    /// Each component's current problem, if any, and the time at which it last changed.
     since: Mutex<BTreeMap<&'static str, (Option<String>, jiff::Timestamp)>>,
 }
 
-impl Reporter {
+impl HealthReporter {
     #[expect(
         clippy::too_many_arguments,
-        reason = "it looks at every part, and is made in one place"
+        reason = "the reporter needs every component and has only one caller"
     )]
     pub(crate) fn start(
         config: &NodeConfig,
         identity: &NodeIdentity,
         consensus: &Consensus,
-        database: &Base,
+        database: &DatabaseBackend,
         archive: Archive,
         files: &FileSync,
         gossip: &Gossip,
-        messages: &Messages,
+        messaging: &Messaging,
         secrets: &Secrets,
         executor: &Executor,
         metrics: &Arc<Metrics>,
         schema: watch::Receiver<bool>,
         store: &Store,
+        sandboxes: &Arc<Sandboxes>,
         tasks: &Tasks,
     ) -> Self {
         debug_assert_eq!(
             config.node.name, identity.name,
             "configuration and identity name the same node"
         );
-        let (publish, store_answers) = watch::channel(false);
+        let (publish, store_responds) = watch::channel(false);
         let (store, shutdown) = (store.clone(), tasks.shutdown());
         tasks.spawn("store probe", async move {
             while !shutdown.is_requested() {
                 publish.send_replace(store.is_ready().await);
-                shutdown.sleep(PROBE_PERIOD).await;
+                shutdown.sleep(PROBE_INTERVAL).await;
             }
         });
         Self {
@@ -97,27 +100,28 @@ impl Reporter {
             archive,
             files: files.clone(),
             gossip: gossip.clone(),
-            messages: messages.clone(),
+            messaging: messaging.clone(),
             secrets: secrets.clone(),
             database_only: config.testing.database_only,
             executor: executor.clone(),
+            sandboxes: Arc::clone(sandboxes),
             metrics: Arc::clone(metrics),
             schema,
-            store_answers,
-            room: disk::watch(config.data_dir.clone(), tasks),
+            store_responds,
+            disk_space: disk::watch(config.data_dir.clone(), tasks),
             backlog: Mutex::default(),
-            requests: Requests::default(),
+            requests: RequestMetrics::default(),
             since: Mutex::default(),
         }
     }
 
-    /// How many parts are not healthy.
-    pub(crate) fn faults(&self) -> u64 {
-        let unwell = self.parts().into_values().filter(|part| !part.healthy);
-        u64::try_from(unwell.count()).unwrap_or(u64::MAX)
+    /// Returns the number of unhealthy components.
+    pub(crate) fn unhealthy_count(&self) -> u64 {
+        let unhealthy = self.components().into_values().filter(|component| !component.healthy);
+        u64::try_from(unhealthy.count()).unwrap_or(u64::MAX)
     }
 
-    fn parts(&self) -> BTreeMap<String, Part> {
+    fn components(&self) -> BTreeMap<String, ComponentHealth> {
         BTreeMap::from([
             ("raft".to_owned(), self.raft()),
             ("postgres".to_owned(), self.postgres()),
@@ -130,19 +134,16 @@ impl Reporter {
             ("store".to_owned(), self.store()),
             (
                 "requests".to_owned(),
-                self.part("requests", None, self.requests.details()),
+                self.component("requests", None, self.requests.details()),
             ),
             ("secrets".to_owned(), self.secrets()),
             ("certificate".to_owned(), self.certificate()),
-            (
-                "executor".to_owned(),
-                self.part("executor", None, self.executor.figures()),
-            ),
+            ("executor".to_owned(), self.executor()),
         ])
     }
 
     pub(crate) fn report(&self) -> Value {
-        let parts = self.parts();
+        let components = self.components();
         let report = NodeReport {
             node: self.consensus.me(),
             name: self.name.clone(),
@@ -150,19 +151,19 @@ impl Reporter {
             pid: std::process::id(),
             started_at: Some(self.started_at),
             clock: clock::now(),
-            ready: parts["store"].healthy,
-            parts,
+            ready: components["store"].healthy,
+            parts: components,
         };
         serde_json::to_value(report).unwrap_or(Value::Null)
     }
 
-    fn part(&self, name: &'static str, cause: Option<String>, details: Value) -> Part {
+    fn component(&self, name: &'static str, cause: Option<String>, details: Value) -> ComponentHealth {
         let mut since = self.since.lock().unwrap_or_else(PoisonError::into_inner);
         let entry = since.entry(name).or_insert_with(|| (cause.clone(), clock::now()));
         if entry.0 != cause {
             *entry = (cause.clone(), clock::now());
         }
-        Part {
+        ComponentHealth {
             healthy: cause.is_none(),
             cause,
             since: entry.1,
@@ -170,7 +171,19 @@ impl Reporter {
         }
     }
 
-    fn raft(&self) -> Part {
+    fn executor(&self) -> ComponentHealth {
+        let cause = self.executor.is_drained().then(|| {
+            format!(
+                "the node is drained and takes no new work: run `conclave cluster undrain {}` to end this",
+                self.name
+            )
+        });
+        let mut details = self.executor.stats();
+        details["missing_protections"] = json!(self.sandboxes.missing());
+        self.component("executor", cause, details)
+    }
+
+    fn raft(&self) -> ComponentHealth {
         let leadership = self.consensus.leadership().borrow().clone();
         let voters = self.consensus.voters();
         let role = match &voters {
@@ -186,58 +199,65 @@ impl Reporter {
         } else {
             None
         };
-        self.part(
+        self.component(
             "raft",
             cause,
             json!({"role": role, "term": leadership.term, "leader": leadership.leader, "voters": voters}),
         )
     }
 
-    fn postgres(&self) -> Part {
+    fn postgres(&self) -> ComponentHealth {
         let voters = self.consensus.voters();
-        let spare = voters.is_some_and(|voters| !voters.contains(&self.consensus.me()));
-        let (cause, details) = self.database.health(spare);
-        self.part("postgres", cause, details)
+        let is_non_voter = voters.is_some_and(|voters| !voters.contains(&self.consensus.me()));
+        let (cause, details) = self.database.health(is_non_voter);
+        self.component("postgres", cause, details)
     }
 
-    fn archive(&self) -> Part {
+    fn archive(&self) -> ComponentHealth {
         let (cause, details) = self.archive.health();
-        self.part("archive", cause, details)
+        self.component("archive", cause, details)
     }
 
-    fn file_tree(&self) -> Part {
+    fn file_tree(&self) -> ComponentHealth {
         let status = self.files.status();
         let version = self.consensus.state().borrow().files().version();
-        let wanted = (status.missing > 0 || status.applied < version).then_some(version);
+        let latest = (status.missing > 0 || status.applied < version).then_some(version);
         let mut backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
-        // Until the record is there, a node that starts has not heard of all that it lacks.
+        // Until the database is ready, a starting node may not know about all the files that it is missing.
         let is_late = if !*self.schema.borrow() {
-            wanted.is_some()
+            latest.is_some()
         } else {
-            backlog.is_late(Instant::now(), status.applied, wanted)
+            backlog.is_late(Instant::now(), status.applied, latest)
         };
         let cause = match &status.error {
             Some(error) => Some(error.clone()),
+            None if is_late && status.missing_chunks > 0 && self.consensus.state().borrow().nodes().len() == 1 => {
+                Some(format!(
+                    "the contents of {} files are lost, because no other node can provide them: stop this node and run `conclave backup restore`",
+                    status.missing
+                ))
+            }
             None if is_late && status.missing > 0 => {
                 Some(format!("{} files are still being replicated", status.missing))
             }
             None if status.watch_failure.is_some() => status.watch_failure.clone(),
-            None if is_late => Some("in sync".to_owned()),
+            None if is_late => Some("the resource directory has not caught up with recent changes".to_owned()),
             None => None,
         };
-        self.part("files", cause, serde_json::to_value(&status).unwrap_or(Value::Null))
+        self.component("files", cause, serde_json::to_value(&status).unwrap_or(Value::Null))
     }
 
-    /// What is left on the disk of the data folder. Whether that is enough, those who write there say.
-    fn disk(&self) -> Part {
-        let details = match *self.room.borrow() {
-            Some(room) => json!({"free_bytes": room.free, "total_bytes": room.total}),
+    /// Reports the free space on the data directory's disk. It is always healthy, because the components that write to
+    /// the disk decide whether the space is sufficient.
+    fn disk(&self) -> ComponentHealth {
+        let details = match *self.disk_space.borrow() {
+            Some(disk_space) => json!({"free_bytes": disk_space.free, "total_bytes": disk_space.total}),
             None => Value::Null,
         };
-        self.part("disk", None, details)
+        self.component("disk", None, details)
     }
 
-    fn links(&self) -> Part {
+    fn links(&self) -> ComponentHealth {
         let view = self.gossip.view();
         let state = self.consensus.state().borrow().clone();
         let name = |id| {
@@ -246,20 +266,21 @@ impl Reporter {
         };
         let cause = links::cause(&view, name);
         let details: BTreeMap<String, &PeerView> = view.iter().map(|(id, peer)| (name(*id), peer)).collect();
-        self.part("links", cause, serde_json::to_value(details).unwrap_or(Value::Null))
+        self.component("links", cause, serde_json::to_value(details).unwrap_or(Value::Null))
     }
 
-    /// It is renewed long before it expires; that it is overdue by half of what was left then means that this fails.
-    fn certificate(&self) -> Part {
+    /// Reports the certificate's validity. Renewal is due long before expiry, so it is considered to have failed once
+    /// half of the time between the two has passed.
+    fn certificate(&self) -> ComponentHealth {
         let validity = self.credentials.validity();
-        let overdue = validity.renewal() + (validity.until.duration_since(validity.renewal())) / 2;
+        let overdue = validity.renewal_time() + (validity.until.duration_since(validity.renewal_time())) / 2;
         let cause = (clock::now() > overdue).then(|| {
             format!(
                 "it expires at {} and has not been renewed; the manager's log has the cause",
                 validity.until
             )
         });
-        self.part(
+        self.component(
             "certificate",
             cause,
             json!({
@@ -269,41 +290,42 @@ impl Reporter {
         )
     }
 
-    fn metrics(&self) -> Part {
+    fn metrics(&self) -> ComponentHealth {
         if self.database_only {
-            return self.part("metrics", None, json!({"disabled": true}));
+            return self.component("metrics", None, json!({"disabled": true}));
         }
         let (cause, details) = self.metrics.health();
-        self.part("metrics", cause, details)
+        self.component("metrics", cause, details)
     }
 
-    /// Whether logs and events come from the broker into the record.
-    pub(crate) fn lines_get_through(&self) -> bool {
+    /// Returns whether logs and events can flow from the broker into the database.
+    pub(crate) fn is_log_pipeline_healthy(&self) -> bool {
         !self.database_only && self.broker().healthy && self.store().healthy
     }
 
-    fn broker(&self) -> Part {
+    fn broker(&self) -> ComponentHealth {
         if self.database_only {
-            return self.part("broker", None, json!({"disabled": true}));
+            return self.component("broker", None, json!({"disabled": true}));
         }
-        let (cause, details) = self.messages.health();
-        self.part("broker", cause, details)
+        let (cause, details) = self.messaging.health();
+        self.component("broker", cause, details)
     }
 
-    /// What the leader says counts: it alone replaces keys.
-    fn secrets(&self) -> Part {
+    /// Reports the key rotation status. Only the leader's report is authoritative, because only the leader rotates
+    /// keys.
+    fn secrets(&self) -> ComponentHealth {
         let rotation = serde_json::to_value(self.secrets.rotation()).unwrap_or(Value::Null);
-        self.part("secrets", None, rotation)
+        self.component("secrets", None, rotation)
     }
 
-    fn store(&self) -> Part {
+    fn store(&self) -> ComponentHealth {
         let cause = if !*self.schema.borrow() {
             Some("the database schema is being prepared".to_owned())
-        } else if !*self.store_answers.borrow() {
+        } else if !*self.store_responds.borrow() {
             Some("the database is not responding through this node".to_owned())
         } else {
             None
         };
-        self.part("store", cause, Value::Null)
+        self.component("store", cause, Value::Null)
     }
 }

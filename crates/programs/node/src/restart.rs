@@ -1,33 +1,33 @@
-//! Orders to restart a node, as cluster settings: whoever is to obey one sees it when it is agreed on, and obeys it once.
+//! Restart requests, which are stored as cluster settings. The target node sees a request once it is committed, and
+//! executes it only once.
 
 use std::path::{Path, PathBuf};
 
-use conclave_catalog::NodeId;
+use conclave_cluster_state::NodeId;
 use conclave_consensus::Consensus;
 use conclave_postgres::Database;
 use conclave_runtime::{Shutdown, clock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-/// An order that has not been obeyed by then is void: a node that was down meanwhile has restarted anyway.
-const HOLDS_SECONDS: i64 = 60;
-/// More than anybody gives to one node before the first of them is void.
-const OBEYED_MAX: usize = 64;
-const SETTING: &str = "restart.";
+/// A request expires after this time. A node that was down for that long has restarted anyway.
+const REQUEST_TTL_SECONDS: i64 = 60;
+/// Number of handled request IDs to keep. It is more than one node receives before the first of them expires.
+const MAX_HANDLED_IDS: usize = 64;
+const SETTING_PREFIX: &str = "restart.";
 
-/// An order to restart.
+/// A request to restart a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestartOrder {
-    /// Tells it apart from others.
+pub struct RestartRequest {
+    /// Unique ID of the request.
     pub id: String,
-    /// Whether PostgreSQL alone is restarted.
+    /// Whether only PostgreSQL is restarted.
     pub postgres_only: bool,
-    /// When it was given, by the clock of whoever gave it.
+    /// Time of the request, by the requester's clock.
     pub at: jiff::Timestamp,
 }
 
-impl RestartOrder {
-    /// A new order.
+impl RestartRequest {
     pub fn new(postgres_only: bool) -> Self {
         let at = clock::now();
         Self {
@@ -37,36 +37,36 @@ impl RestartOrder {
         }
     }
 
-    fn holds(&self, now: jiff::Timestamp) -> bool {
-        now.duration_since(self.at).as_secs().abs() <= HOLDS_SECONDS
+    fn is_valid_at(&self, now: jiff::Timestamp) -> bool {
+        now.duration_since(self.at).as_secs().abs() <= REQUEST_TTL_SECONDS
     }
 }
 
-/// The cluster setting that holds a node's order.
-pub fn setting_of(node: NodeId) -> String {
-    format!("{SETTING}{node}")
+/// Returns the key of the cluster setting that holds a node's restart request.
+pub fn setting_key(node: NodeId) -> String {
+    format!("{SETTING_PREFIX}{node}")
 }
 
-/// The orders that were obeyed, on disk before they are, the latest last.
+/// File with the IDs of handled requests, newest last. An ID is written to disk before the restart.
 ///
-/// More than one: a manager that starts sees the settings as they were one after the other, and with them each order that came
-/// before the latest. It would obey those again, and start over each time until they are void.
-struct Obeyed(PathBuf);
+/// Several IDs are needed because a starting manager replays earlier values of the setting, and so sees earlier
+/// requests again. It would otherwise execute them again and keep restarting until they expire.
+struct HandledRequests(PathBuf);
 
-impl Obeyed {
+impl HandledRequests {
     fn read(&self) -> Vec<String> {
         let text = std::fs::read_to_string(&self.0).unwrap_or_default();
         text.lines().map(str::to_owned).collect()
     }
 
     fn contains(&self, id: &str) -> bool {
-        self.read().iter().any(|obeyed| obeyed == id)
+        self.read().iter().any(|handled| handled == id)
     }
 
     fn add(&self, id: &str) -> std::io::Result<()> {
         let mut ids = self.read();
         ids.push(id.to_owned());
-        let kept = &ids[ids.len().saturating_sub(OBEYED_MAX)..];
+        let kept = &ids[ids.len().saturating_sub(MAX_HANDLED_IDS)..];
         let temporary = self.0.with_extension("new");
         std::fs::write(&temporary, kept.join("\n"))?;
         std::fs::File::open(&temporary)?.sync_all()?;
@@ -74,28 +74,28 @@ impl Obeyed {
     }
 }
 
-/// Obeys the orders for this node. The value turns true when the manager is to restart.
-pub(crate) async fn obey(
+/// Executes the restart requests for this node. Sets `restart` to `true` when the manager must restart.
+pub(crate) async fn handle_requests(
     data_dir: PathBuf,
     consensus: Consensus,
     database: Option<Database>,
     restart: watch::Sender<bool>,
     shutdown: Shutdown,
 ) {
-    let obeyed = Obeyed(file(&data_dir));
+    let handled = HandledRequests(handled_requests_path(&data_dir));
     let mut state = consensus.state();
-    let key = setting_of(consensus.me());
+    let key = setting_key(consensus.me());
     loop {
-        let order = {
+        let request = {
             let state = state.borrow_and_update();
             let value = state.settings().get(&key).cloned();
-            value.and_then(|value| serde_json::from_value::<RestartOrder>(value).ok())
+            value.and_then(|value| serde_json::from_value::<RestartRequest>(value).ok())
         };
-        let order = order.filter(|order| order.holds(clock::now()) && !obeyed.contains(&order.id));
-        if let Some(order) = order {
-            match obeyed.add(&order.id) {
+        let request = request.filter(|request| request.is_valid_at(clock::now()) && !handled.contains(&request.id));
+        if let Some(request) = request {
+            match handled.add(&request.id) {
                 Err(error) => tracing::warn!(%error, "failed to record a restart request; ignoring it"),
-                Ok(()) if order.postgres_only => {
+                Ok(()) if request.postgres_only => {
                     tracing::info!("restarting PostgreSQL as requested");
                     if let Some(database) = &database {
                         database.restart();
@@ -114,7 +114,7 @@ pub(crate) async fn obey(
     }
 }
 
-fn file(data_dir: &Path) -> PathBuf {
+fn handled_requests_path(data_dir: &Path) -> PathBuf {
     data_dir.join("restart-obeyed")
 }
 
@@ -123,28 +123,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_order_is_void() {
-        let order = RestartOrder::new(true);
-        assert!(order.holds(order.at));
-        assert!(!order.holds(order.at + jiff::SignedDuration::from_mins(2)));
+    fn old_request_expires() {
+        let request = RestartRequest::new(true);
+        assert!(request.is_valid_at(request.at));
+        assert!(!request.is_valid_at(request.at + jiff::SignedDuration::from_mins(2)));
     }
 
     #[test]
-    fn an_order_is_obeyed_once() {
+    fn handled_requests_are_remembered_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
-        let obeyed = Obeyed(file(dir.path()));
-        assert!(!obeyed.contains("7"));
-        obeyed.add("7").unwrap();
-        obeyed.add("8").unwrap();
-        let next = Obeyed(file(dir.path()));
+        let handled = HandledRequests(handled_requests_path(dir.path()));
+        assert!(!handled.contains("7"));
+        handled.add("7").unwrap();
+        handled.add("8").unwrap();
+        let next = HandledRequests(handled_requests_path(dir.path()));
         assert!(
             next.contains("7") && next.contains("8"),
-            "also when the start goes through older settings"
+            "earlier IDs are kept because startup replays older settings"
         );
-        for id in 0..OBEYED_MAX {
+        for id in 0..MAX_HANDLED_IDS {
             next.add(&format!("later {id}")).unwrap();
         }
         assert!(!next.contains("8"));
-        assert_eq!(next.read().len(), OBEYED_MAX);
+        assert_eq!(next.read().len(), MAX_HANDLED_IDS);
     }
 }

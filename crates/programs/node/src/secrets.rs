@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use conclave_catalog::Command;
+use conclave_cluster_state::Command;
 use conclave_consensus::{Consensus, ConsensusError};
 use conclave_runtime::{Backoff, Shutdown};
-use conclave_secrets::{Agreement, SecretError, Secrets};
+use conclave_secrets::{SecretError, Secrets, SettingsStore};
 use imbl::OrdMap;
 use serde_json::Value;
 
-/// A node that has not seen the new key yet may encrypt a value with the old one after a rotation has finished.
+/// Interval for checking again whether secrets need re-encryption. A node that has not seen the new key yet may encrypt
+/// a value with the old one after a rotation has finished.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The cluster settings in the Raft state.
@@ -20,8 +21,8 @@ fn unavailable(error: ConsensusError) -> SecretError {
 }
 
 #[async_trait::async_trait]
-impl Agreement for RaftSettings {
-    fn known(&self) -> OrdMap<String, Value> {
+impl SettingsStore for RaftSettings {
+    fn local(&self) -> OrdMap<String, Value> {
         self.0.state().borrow().settings().clone()
     }
 
@@ -40,19 +41,19 @@ impl Agreement for RaftSettings {
 pub(crate) async fn rotate_while_leader(secrets: Secrets, consensus: Consensus, shutdown: Shutdown) {
     let (mut state, mut leadership) = (consensus.state(), consensus.leadership());
     let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
-    let mut settled = None;
+    let mut reconciled = None;
     while !shutdown.is_requested() {
-        let leads = leadership.borrow_and_update().is_leader;
+        let is_leader = leadership.borrow_and_update().is_leader;
         let settings = state.borrow_and_update().settings().clone();
         let mut pause = RECHECK_INTERVAL;
-        if !leads {
-            settled = None;
-        } else if settled.as_ref().is_none_or(|seen| !settings.ptr_eq(seen)) {
-            match shutdown.run_until(secrets.settle()).await {
+        if !is_leader {
+            reconciled = None;
+        } else if reconciled.as_ref().is_none_or(|previous| !settings.ptr_eq(previous)) {
+            match shutdown.run_until(secrets.run_key_rotation()).await {
                 None => return,
                 Some(Ok(())) => {
                     backoff.reset();
-                    settled = Some(settings);
+                    reconciled = Some(settings);
                 }
                 Some(Err(error)) => {
                     tracing::debug!(%error, "failed to re-encrypt secrets; retrying");
@@ -60,11 +61,13 @@ pub(crate) async fn rotate_while_leader(secrets: Secrets, consensus: Consensus, 
                 }
             }
         }
-        // The state changes all the time, its settings hardly ever.
+        // The state changes constantly but the settings rarely do, so only a change of the settings wakes the loop.
         let changed = async {
             loop {
-                let known = state.borrow_and_update().settings().clone();
-                if settled.as_ref().is_some_and(|seen| !known.ptr_eq(seen)) || state.changed().await.is_err() {
+                let current = state.borrow_and_update().settings().clone();
+                if reconciled.as_ref().is_some_and(|previous| !current.ptr_eq(previous))
+                    || state.changed().await.is_err()
+                {
                     return;
                 }
             }
@@ -73,7 +76,7 @@ pub(crate) async fn rotate_while_leader(secrets: Secrets, consensus: Consensus, 
             () = shutdown.requested() => return,
             () = changed => {}
             changed = leadership.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(pause) => settled = None,
+            () = tokio::time::sleep(pause) => reconciled = None,
         }
     }
 }

@@ -1,39 +1,39 @@
-//! The cluster, as the other parts look at it.
+//! Adapters that expose the cluster state to the other components.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_catalog::{NodeRecord, Refusal};
-use conclave_consensus::{AdminClient, Consensus, ConsensusError};
-use conclave_consul_api::{Feed, NodeStatus, collect};
+use conclave_cluster_state::{ClusterState, NodeRecord, Rejection};
+use conclave_consensus::{AdminClient, Consensus, ConsensusError, is_drained};
+use conclave_consul_api::{ClusterEventFeed, NodeStatus, collect};
 use conclave_executor::Resources;
 use conclave_filesync::{FileSync, FileSyncError};
 use conclave_messaging::BrokerAddress;
-use conclave_net::Authorities;
+use conclave_net::CaBundle;
 use conclave_operations::ServiceError;
 use conclave_rest::{BrokerView, ClusterError, ClusterView, Invitation, LogLine, NodeChecks, NodeView};
 use conclave_runtime::Tasks;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-/// As long as that of the command line.
-const INVITATION_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+/// Lifetime of a join token. It is the same as for tokens created on the command line.
+const JOIN_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 
-/// What the REST API asks of the cluster.
+/// The REST API's view of the cluster.
 pub(crate) struct RaftView {
     pub(crate) consensus: Consensus,
-    /// Gives orders as the command line does.
+    /// Client for admin commands, the same one that the command line uses.
     pub(crate) admin: Arc<AdminClient>,
-    pub(crate) events: Feed,
-    pub(crate) depot: Option<conclave_backup::Depot>,
-    pub(crate) authorities: Authorities,
-    /// What is begun here goes on when the client that asked for it has gone.
+    pub(crate) events: ClusterEventFeed,
+    pub(crate) repository: Option<conclave_backup::BackupRepository>,
+    pub(crate) authorities: CaBundle,
+    /// Task group for work that must continue after the requesting client has disconnected.
     pub(crate) tasks: Tasks,
 }
 
 impl RaftView {
-    fn record(&self, name: &str) -> Result<NodeRecord, ClusterError> {
+    fn node_record(&self, name: &str) -> Result<NodeRecord, ClusterError> {
         let state = self.consensus.state();
         let state = state.borrow();
         let found = state.nodes().values().find(|node| node.name == name);
@@ -42,8 +42,8 @@ impl RaftView {
             .ok_or_else(|| ClusterError::UnknownNode(format!("no node is named {name:?}")))
     }
 
-    /// Where the node that is asked for listens for its peers.
-    fn peer_address(&self, id: conclave_catalog::NodeId) -> Option<String> {
+    /// Returns the address at which a node listens for its peers.
+    fn peer_address(&self, id: conclave_cluster_state::NodeId) -> Option<String> {
         let state = self.consensus.state();
         let state = state.borrow();
         let node = state.nodes().get(&id)?;
@@ -51,28 +51,34 @@ impl RaftView {
     }
 }
 
-fn failed(error: ConsensusError) -> ClusterError {
+fn to_cluster_error(error: ConsensusError) -> ClusterError {
     let text = error.to_string();
     match error {
-        ConsensusError::Refused(Refusal::UnknownNode(_)) => ClusterError::UnknownNode(text),
-        ConsensusError::Refused(_) | ConsensusError::Setup(_) => ClusterError::Refused(text),
+        ConsensusError::Rejected(Rejection::UnknownNode(_)) => ClusterError::UnknownNode(text),
+        ConsensusError::Rejected(_) | ConsensusError::Setup(_) => ClusterError::Rejected(text),
         _ => ClusterError::Unavailable(text),
     }
 }
 
-fn node_view(node: NodeStatus, leads: bool) -> NodeView {
-    let parts = node.report.as_ref().map(|report| &report.parts);
-    let healthy = |name: &str| parts.is_some_and(|parts| parts.get(name).is_some_and(|part| part.healthy));
-    let others = |name: &String| !["raft", "postgres"].contains(&name.as_str());
+fn node_view(node: NodeStatus, is_leader: bool) -> NodeView {
+    let components = node.report.as_ref().map(|report| &report.parts);
+    let healthy = |name: &str| {
+        components.is_some_and(|components| components.get(name).is_some_and(|component| component.healthy))
+    };
+    let is_service = |name: &String| !["raft", "postgres"].contains(&name.as_str());
     let checks = NodeChecks {
         raft: healthy("raft"),
         database: healthy("postgres"),
-        services: parts.is_some_and(|parts| parts.iter().all(|(name, part)| part.healthy || !others(name))),
-        heartbeat: node.alive && parts.is_some(),
+        services: components.is_some_and(|components| {
+            components
+                .iter()
+                .all(|(name, component)| component.healthy || !is_service(name))
+        }),
+        heartbeat: node.alive && components.is_some(),
     };
     NodeView {
         id: node.id.0,
-        leads,
+        is_leader,
         online: checks.heartbeat,
         checks,
         name: node.name,
@@ -89,18 +95,18 @@ fn node_view(node: NodeStatus, leads: bool) -> NodeView {
 impl ClusterView for RaftView {
     async fn backups(&self) -> Result<Vec<Value>, ClusterError> {
         let database = self.consensus.state().borrow().database().system_id.clone();
-        let Some((depot, database)) = self.depot.as_ref().zip(database) else {
+        let Some((repository, database)) = self.repository.as_ref().zip(database) else {
             return Ok(Vec::new());
         };
-        let kept = depot
+        let contents = repository
             .contents(&database)
             .await
             .map_err(|error| ClusterError::Unavailable(error.to_string()))?;
-        let mut backups: Vec<_> = kept.inventory.backups.values().collect();
+        let mut backups: Vec<_> = contents.inventory.backups.values().collect();
         backups.sort_by_key(|backup| std::cmp::Reverse(backup.ended_at));
         Ok(backups.into_iter().map(|backup| json!({
-    "id": backup.id, "created_at": backup.ended_at, "bytes": backup.bytes, "archived_at": kept.archived_at,
-    "verified_at": kept.verified.get(&backup.id).map(|verified| verified.at),
+    "id": backup.id, "created_at": backup.ended_at, "bytes": backup.bytes, "archived_at": contents.archived_at,
+    "verified_at": contents.verified.get(&backup.id).map(|verified| verified.at),
 })).collect())
     }
 
@@ -110,15 +116,15 @@ impl ClusterView for RaftView {
         let nodes = status.nodes.into_iter();
         nodes
             .map(|node| {
-                let leads = leader == Some(node.id);
-                node_view(node, leads)
+                let is_leader = leader == Some(node.id);
+                node_view(node, is_leader)
             })
             .collect()
     }
 
     fn brokers(&self) -> Vec<BrokerView> {
         let state = self.consensus.state().borrow().clone();
-        let view = |node: &conclave_catalog::NodeRecord| BrokerView {
+        let view = |node: &conclave_cluster_state::NodeRecord| BrokerView {
             name: node.name.clone(),
             address: node.address.clone(),
             port: node.ports.broker,
@@ -140,7 +146,7 @@ impl ClusterView for RaftView {
     }
 
     fn log(&self, since: Option<&str>) -> Vec<LogLine> {
-        let events = self.events.remembered(since).into_iter();
+        let events = self.events.history(since).into_iter();
         events
             .map(|(cursor, event)| LogLine {
                 cursor,
@@ -151,33 +157,36 @@ impl ClusterView for RaftView {
     }
 
     async fn make_active(&self, name: &str) -> Result<(), ClusterError> {
-        let (wanted, admin) = (self.record(name)?, Arc::clone(&self.admin));
-        let moving = self
+        let (target, admin) = (self.node_record(name)?, Arc::clone(&self.admin));
+        let switchover = self
             .tasks
-            .spawn("planned switchover", async move { admin.make_active(&wanted).await });
-        let ended = moving.join().await;
-        ended
+            .spawn("planned switchover", async move { admin.make_active(&target).await });
+        let result = switchover.join().await;
+        result
             .map_err(|error| ClusterError::Unavailable(error.to_string()))?
-            .map_err(failed)
+            .map_err(to_cluster_error)
     }
 
     async fn remove(&self, name: &str) -> Result<(), ClusterError> {
-        self.admin.remove(&self.record(name)?).await.map_err(failed)
+        self.admin
+            .remove(&self.node_record(name)?)
+            .await
+            .map_err(to_cluster_error)
     }
 
     async fn invite(&self) -> Result<Invitation, ClusterError> {
         let token = self
             .admin
-            .create_join_token(INVITATION_LIFETIME)
+            .create_join_token(JOIN_TOKEN_TTL)
             .await
-            .map_err(failed)?;
-        let gone = || ClusterError::Unavailable("this node is no longer in the cluster".to_owned());
-        let peer = self.peer_address(self.consensus.me()).ok_or_else(gone)?;
+            .map_err(to_cluster_error)?;
+        let not_a_member = || ClusterError::Unavailable("this node is no longer in the cluster".to_owned());
+        let peer = self.peer_address(self.consensus.me()).ok_or_else(not_a_member)?;
         Ok(Invitation { token, peer })
     }
 }
 
-/// Files for operations.
+/// Gives operations access to the resource files.
 pub(crate) struct FileResources(pub(crate) FileSync);
 
 #[async_trait::async_trait]
@@ -190,20 +199,20 @@ impl Resources for FileResources {
     }
 }
 
-/// Names of the managers that the leader holds for alive. A node that hears no leader believes itself alone in nothing: it
-/// takes no new work, for the list is empty then.
+/// Returns the names of the managers that the leader considers alive. The list is empty while this node has no quorum,
+/// so that it takes no new work.
 pub(crate) fn live_managers(consensus: &Consensus, tasks: &Tasks) -> watch::Receiver<Vec<String>> {
     let (publish, live) = watch::channel(Vec::new());
     let (mut state, mut leadership, shutdown) = (consensus.state(), consensus.leadership(), tasks.shutdown());
     tasks.spawn("live managers", async move {
         loop {
-            let known = leadership.borrow_and_update().has_quorum;
+            let has_quorum = leadership.borrow_and_update().has_quorum;
             let names: Vec<String> = {
                 let state = state.borrow_and_update();
                 state
                     .nodes()
                     .values()
-                    .filter(|node| known && node.alive)
+                    .filter(|node| has_quorum && node.alive)
                     .map(|node| node.name.clone())
                     .collect()
             };
@@ -222,23 +231,41 @@ pub(crate) fn live_managers(consensus: &Consensus, tasks: &Tasks) -> watch::Rece
     live
 }
 
-/// The brokers of all nodes, alive or not: one runs on when its manager is killed.
+/// Returns the names of the managers that an operator has drained.
+pub(crate) fn drained_managers(consensus: &Consensus, tasks: &Tasks) -> watch::Receiver<Vec<String>> {
+    derive("drained managers", consensus, tasks, |state| {
+        let drained = state.nodes().values().filter(|node| is_drained(state, node.id));
+        drained.map(|node| node.name.clone()).collect()
+    })
+}
+
+/// Returns the brokers of all nodes, including nodes that are down, because a broker keeps running when its manager is
+/// killed.
 pub(crate) fn brokers(consensus: &Consensus, tasks: &Tasks) -> watch::Receiver<Vec<BrokerAddress>> {
+    let broker = |node: &NodeRecord| BrokerAddress {
+        name: node.name.clone(),
+        host: node.address.clone(),
+        port: node.ports.broker,
+    };
+    derive("brokers of the cluster", consensus, tasks, move |state| {
+        state.nodes().values().map(broker).collect()
+    })
+}
+
+/// Returns a value that follows the cluster state, and wakes its receivers only when it changes.
+fn derive<T: PartialEq + Send + Sync + 'static>(
+    name: &'static str,
+    consensus: &Consensus,
+    tasks: &Tasks,
+    value: impl Fn(&ClusterState) -> T + Send + 'static,
+) -> watch::Receiver<T> {
     let (mut state, shutdown) = (consensus.state(), tasks.shutdown());
-    let (publish, brokers) = watch::channel(Vec::new());
-    tasks.spawn("brokers of the cluster", async move {
-        loop {
-            let broker = |node: &NodeRecord| BrokerAddress {
-                name: node.name.clone(),
-                host: node.address.clone(),
-                port: node.ports.broker,
-            };
-            let now: Vec<_> = state.borrow_and_update().nodes().values().map(broker).collect();
+    let (publish, derived) = watch::channel(value(&state.borrow_and_update()));
+    tasks.spawn(name, async move {
+        while let Some(Ok(())) = shutdown.run_until(state.changed()).await {
+            let now = value(&state.borrow_and_update());
             publish.send_if_modified(|old| std::mem::replace(old, now) != *old);
-            if !matches!(shutdown.run_until(state.changed()).await, Some(Ok(()))) {
-                return;
-            }
         }
     });
-    brokers
+    derived
 }

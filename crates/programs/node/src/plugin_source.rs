@@ -1,4 +1,4 @@
-//! Gives plugin environments their files and metadata from this manager's database and resource tree.
+//! Provides plugin environments with files and metadata from this manager's database and resource tree.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -7,22 +7,21 @@ use std::time::Duration;
 
 use conclave_filesync::{Entry, FilePath, FileSync, FileSyncError};
 use conclave_operations::OperationError;
-use conclave_plugins::{PluginEnvironments, Supplies};
-use conclave_store::{PluginHost, Store, patiently};
+use conclave_plugins::{PackageSource, PluginEnvironments};
+use conclave_store::{PluginHost, Store, retry_on_unavailable};
 use conclave_types::Wagon;
 use futures::StreamExt;
 use tokio::io::AsyncWriteExt;
 use uuid::Uuid;
 
-/// How often the database is polled for plugins that users asked to install.
-const POLL: Duration = Duration::from_secs(3);
+/// Interval at which the database is polled for plugin installations that users requested.
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The manager's implementation of [`Supplies`].
-pub(crate) struct ManagerSupplies {
+/// The manager's implementation of [`PackageSource`].
+pub(crate) struct ManagerPackageSource {
     pub(crate) store: Store,
     pub(crate) files: FileSync,
-    /// This manager's name.
-    pub(crate) me: String,
+    pub(crate) manager_name: String,
 }
 
 fn recoverable(error: impl std::fmt::Display) -> OperationError {
@@ -30,37 +29,37 @@ fn recoverable(error: impl std::fmt::Display) -> OperationError {
 }
 
 #[async_trait::async_trait]
-impl Supplies for ManagerSupplies {
+impl PackageSource for ManagerPackageSource {
     async fn plugins(&self, tenant: &str, package: &str) -> Result<Vec<Wagon>, OperationError> {
-        patiently(|| self.store.plugins_usable(tenant, Some(package)))
+        retry_on_unavailable(|| self.store.plugins_usable(tenant, Some(package)))
             .await
             .map(|rows| rows.into_iter().map(Wagon::from).collect())
             .map_err(recoverable)
     }
 
     async fn deployment(&self, tenant: &str, id: &str) -> Result<i64, OperationError> {
-        patiently(|| self.store.deployment_row(tenant, id))
+        retry_on_unavailable(|| self.store.deployment_row(tenant, id))
             .await
             .map_err(recoverable)
     }
 
-    async fn deployments_known(&self, rows: &[i64]) -> Option<Vec<i64>> {
-        self.store.deployments_known(rows).await.ok()
+    async fn existing_deployments(&self, rows: &[i64]) -> Option<Vec<i64>> {
+        self.store.deployments_existing(rows).await.ok()
     }
 
     async fn fetch(&self, path: &str, into: &Path) -> Result<bool, OperationError> {
         let Some(found) = self.files.entry(path) else {
             return Ok(false);
         };
-        let mut left = vec![(found.path, found.entry, into.to_owned())];
-        while let Some((path, entry, into)) = left.pop() {
+        let mut pending = vec![(found.path, found.entry, into.to_owned())];
+        while let Some((path, entry, into)) = pending.pop() {
             match entry {
                 Entry::File(_) => self.copy(&path, &into).await.map_err(recoverable)?,
                 Entry::Directory { .. } => {
                     tokio::fs::create_dir(&into).await.map_err(recoverable)?;
-                    for below in self.files.list(&path).unwrap_or_default() {
-                        let into = into.join(OsStr::from_bytes(below.path.name()));
-                        left.push((below.path, below.entry, into));
+                    for child in self.files.list(&path).unwrap_or_default() {
+                        let into = into.join(OsStr::from_bytes(child.path.name()));
+                        pending.push((child.path, child.entry, into));
                     }
                 }
                 Entry::Symlink { target } => {
@@ -77,29 +76,29 @@ impl Supplies for ManagerSupplies {
         self.files.entry(format!("plugins/{id}")).is_some()
     }
 
-    async fn tell(&self, plugin: Uuid, state: &str, error: Option<&str>) {
-        let host = PluginHost::Manager(self.me.clone());
-        let told = patiently(|| self.store.plugin_state_set(plugin, &host, state, error)).await;
-        if let Err(error) = told {
+    async fn report_state(&self, plugin: Uuid, state: &str, error: Option<&str>) {
+        let host = PluginHost::Manager(self.manager_name.clone());
+        let result = retry_on_unavailable(|| self.store.plugin_state_set(plugin, &host, state, error)).await;
+        if let Err(error) = result {
             tracing::info!(%plugin, state, %error, "failed to record a plugin's installation state");
         }
     }
 }
 
-impl ManagerSupplies {
-    pub(crate) async fn install_wanted(&self, environments: &PluginEnvironments) {
+impl ManagerPackageSource {
+    pub(crate) async fn install_requested(&self, environments: &PluginEnvironments) {
         loop {
-            tokio::time::sleep(POLL).await;
-            let wanted = self
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let requested = self
                 .store
-                .plugins_pending(&self.me)
+                .plugins_pending(&self.manager_name)
                 .await
                 .inspect_err(|error| tracing::debug!(%error, "failed to look up plugins; will retry later"));
-            for plugin in wanted.unwrap_or_default() {
+            for plugin in requested.unwrap_or_default() {
                 let id = plugin.id;
                 match environments.install(plugin.into()).await {
-                    Ok(()) => self.tell(id, "installed", None).await,
-                    Err(error) => self.tell(id, "error", Some(&error.message)).await,
+                    Ok(()) => self.report_state(id, "installed", None).await,
+                    Err(error) => self.report_state(id, "error", Some(&error.message)).await,
                 }
             }
         }
@@ -113,9 +112,9 @@ impl ManagerSupplies {
             source,
         };
         let mut file = tokio::fs::File::create(into).await.map_err(system)?;
-        let mut pieces = std::pin::pin!(reader.read_all());
-        while let Some(piece) = pieces.next().await {
-            file.write_all(&piece?).await.map_err(system)?;
+        let mut chunks = std::pin::pin!(reader.read_all());
+        while let Some(chunk) = chunks.next().await {
+            file.write_all(&chunk?).await.map_err(system)?;
         }
         file.flush().await.map_err(system)
     }

@@ -1,31 +1,32 @@
-//! The broker, and what goes through it.
+//! Starts the message broker and the pipeline for logs and events.
 
 use std::net::SocketAddr;
 
 use conclave_config::NodeConfig;
-use conclave_events::{EventOutlet, EventPipeline, PipelineOptions};
-use conclave_messaging::{Access, Broker, BrokerOptions, BrokerState};
+use conclave_events::{EventPipeline, EventSink, PipelineOptions};
+use conclave_messaging::{Broker, BrokerCredentials, BrokerOptions, BrokerState};
 use conclave_net::NodeIdentity;
 use conclave_runtime::Tasks;
 use conclave_store::Store;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-/// What the reporter and the executor need of it. Cheap to clone.
+/// The messaging handles that the reporter and the executor need. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Messages {
+pub(crate) struct Messaging {
     pub(crate) broker: Broker,
-    pub(crate) outlet: EventOutlet,
+    pub(crate) sink: EventSink,
     pipeline: EventPipeline,
 }
 
-impl Messages {
-    /// Starts the broker, which nothing waits for, and the way of logs and events through it. The broker belongs to the
-    /// stores: it is stopped after those who use it.
+impl Messaging {
+    /// Starts the broker, without waiting for it, and the pipeline for logs and events. The broker runs in the `stores`
+    /// task group, so it stops after its clients.
     pub(crate) fn start(
         config: &NodeConfig,
         identity: &NodeIdentity,
         store: &Store,
+        secrets: &conclave_secrets::Secrets,
         ready: &watch::Receiver<bool>,
         stores: &Tasks,
         services: &Tasks,
@@ -38,18 +39,20 @@ impl Messages {
             address: config.node.address,
             port: config.ports.broker,
             distribution: SocketAddr::new(config.loopback(), config.ports.broker_distribution),
-            after: Some(ready.clone()),
+            start_after: Some(ready.clone()),
         };
         let broker = if config.testing.database_only {
             Broker::unstarted(options)
         } else {
             Broker::start(options, stores)
         };
-        let access = Access::of_managers(identity);
-        let outlet = EventOutlet::start(store.clone(), services);
+        let access = BrokerCredentials::for_managers(identity);
+        let log_bytes = config.operations.tenant_log.saturating_mul(1 << 20);
+        let filter = conclave_executor::LogFilter::new(store.clone(), secrets.clone(), log_bytes);
+        let sink = EventSink::start(store.clone(), std::sync::Arc::new(filter), services);
         services.spawn(
             "event retention",
-            conclave_events::expire(store.clone(), config.retention.events_days, services.shutdown()),
+            conclave_events::run_retention(store.clone(), config.retention.events_days, services.shutdown()),
         );
         let options = PipelineOptions {
             broker: broker.address().clone(),
@@ -58,29 +61,26 @@ impl Messages {
             ready: ready.clone(),
         };
         let pipeline = EventPipeline::start(options, services);
-        Self {
-            broker,
-            outlet,
-            pipeline,
-        }
+        Self { broker, sink, pipeline }
     }
 
-    /// What is wrong with it, and its details.
+    /// Returns the cause if messaging is unhealthy, and its details.
     pub(crate) fn health(&self) -> (Option<String>, Value) {
         let broker = self.broker.status().borrow().clone();
-        let (outlet, pipeline) = (self.outlet.status(), self.pipeline.status());
+        let (sink, pipeline) = (self.sink.status(), self.pipeline.status());
         let cause = match (broker.state, &broker.cause) {
             (BrokerState::Starting, None) => Some("it is starting".to_owned()),
-            (BrokerState::Starting, Some(why)) => Some(format!("it is starting ({why})")),
+            (BrokerState::Starting, Some(reason)) => Some(format!("it is starting ({reason})")),
             (BrokerState::Failed, None) => Some("it is not running".to_owned()),
-            (BrokerState::Failed | BrokerState::Running, Some(why)) => Some(why.clone()),
+            (BrokerState::Failed | BrokerState::Running, Some(reason)) => Some(reason.clone()),
             (BrokerState::Running, None) if !pipeline.consuming => {
                 Some("its logs and events have no consumer yet".to_owned())
             }
             (BrokerState::Running, None) => None,
         };
-        // Dashboards know these names; none of this node's own lines is published.
-        let outlet = json!({"connected": pipeline.consuming, "under_way": outlet.under_way, "published": 0, "direct": outlet.recorded});
-        (cause, json!({"broker": broker, "outlet": outlet, "pipeline": pipeline}))
+        // Dashboards depend on these field names. `published` is always 0, because this node's own logs bypass the
+        // broker.
+        let sink = json!({"connected": pipeline.consuming, "under_way": sink.pending, "published": 0, "direct": sink.recorded});
+        (cause, json!({"broker": broker, "outlet": sink, "pipeline": pipeline}))
     }
 }

@@ -1,0 +1,87 @@
+//! Tracks primary changes. Open console pages are notified of each step, and the new primary records the change in the
+//! history.
+
+use conclave_cluster_state::ClusterState;
+use conclave_cluster_state::database::ChangeKind;
+use conclave_consensus::Consensus;
+use conclave_console::WriteAvailability;
+use conclave_runtime::{Tasks, clock};
+use conclave_store::{PrimaryChange, Store, retry_on_unavailable};
+use tokio::sync::{mpsc, watch};
+
+pub(crate) fn track(
+    consensus: Consensus,
+    store: Store,
+    mut ready: watch::Receiver<bool>,
+    tasks: &Tasks,
+) -> watch::Receiver<WriteAvailability> {
+    let ((state_sender, state_receiver), (finished_sender, mut finished_receiver), shutdown) = (
+        watch::channel(WriteAvailability::Serving),
+        mpsc::channel(16),
+        tasks.shutdown(),
+    );
+    let watching = async move {
+        // Until the database is ready, the node is replaying old changes that finished long ago.
+        drop(ready.wait_for(|ready| *ready).await);
+        let (mut states, mut leadership, mut in_progress) = (consensus.state(), consensus.leadership(), None);
+        loop {
+            let state = states.borrow_and_update().clone();
+            let change = state
+                .database()
+                .change
+                .as_ref()
+                .filter(|change| !matches!(change.kind, ChangeKind::QuorumMembers(_)));
+            let now = match change {
+                _ if !leadership.borrow_and_update().has_quorum => WriteAvailability::NoQuorum,
+                Some(change) if change.candidate.is_some() => WriteAvailability::Promoting,
+                Some(_) => WriteAvailability::Electing,
+                None => WriteAvailability::Serving,
+            };
+            state_sender.send_if_modified(|before| std::mem::replace(before, now) != now);
+            if let Some(change) = change {
+                in_progress
+                    .get_or_insert_with(|| (clock::now(), primary_name(&state), change.kind != ChangeKind::Failover));
+            } else if let Some((at, former, is_planned)) = in_progress.take()
+                && let Some(replication) = state
+                    .database()
+                    .replication_config
+                    .as_ref()
+                    .filter(|replication| replication.primary == consensus.me())
+                && let Err(error) = finished_sender.try_send(PrimaryChange {
+                    at,
+                    former,
+                    node: primary_name(&state),
+                    is_planned,
+                    epoch: replication.epoch.cast_signed(),
+                })
+            {
+                tracing::warn!(%error, "failed to record a primary change in the history");
+            }
+            tokio::select! {
+                Ok(()) = states.changed() => {}
+                Ok(()) = leadership.changed() => {}
+                else => return,
+            }
+        }
+    };
+    let writing = async move {
+        while let Some(primary_change) = finished_receiver.recv().await {
+            if let Err(error) = retry_on_unavailable(|| store.primary_change_add(&primary_change)).await {
+                tracing::warn!(%error, "failed to record a primary change in the history");
+            }
+        }
+    };
+    tasks.spawn("primary change history", async move {
+        shutdown.run_until(async { tokio::join!(watching, writing) }).await;
+    });
+    state_receiver
+}
+
+fn primary_name(state: &ClusterState) -> String {
+    let node = state
+        .database()
+        .replication_config
+        .as_ref()
+        .and_then(|replication| state.nodes().get(&replication.primary));
+    node.map(|node| node.name.clone()).unwrap_or_default()
+}
