@@ -1,13 +1,13 @@
-//! A RabbitMQ of one test's own, supervised as a manager supervises its.
+//! A dedicated RabbitMQ server for one test, supervised in the same way as a manager's broker.
 
 use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use conclave_messaging::{Access, Broker, BrokerAddress, BrokerOptions, BrokerState};
+use conclave_messaging::{Broker, BrokerAddress, BrokerCredentials, BrokerOptions, BrokerState};
 use conclave_net::{
-    Authorities, CertificateAuthority, ClusterKey, Credentials, MemberKeys, NodeIdentity, new_key_and_request,
+    CaBundle, CertificateAuthority, ClusterKey, Credentials, MemberKeys, NodeIdentity, new_key_and_request,
 };
 use conclave_runtime::Tasks;
 use futures::FutureExt;
@@ -16,11 +16,11 @@ use nix::unistd::Pid;
 
 use crate::free_port;
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-/// A broker below a folder of its own, on 127.0.0.1 and free ports. [`TestBroker::stop`] ends it; a test that panics before
-/// leaves it to the guard, which kills it.
+/// A broker on free ports of 127.0.0.1, with its files in a temporary directory. [`TestBroker::stop`] shuts it down. If
+/// the test panics first, dropping this value kills it.
 pub struct TestBroker {
     dir: tempfile::TempDir,
     options: BrokerOptions,
@@ -29,27 +29,28 @@ pub struct TestBroker {
 }
 
 impl TestBroker {
-    /// Starts one and waits until it takes messages.
+    /// Starts a broker and waits until it accepts messages.
     ///
     /// # Panics
-    /// When RabbitMQ is not installed or does not start.
+    /// If RabbitMQ is not installed or does not start.
     pub async fn start() -> Self {
         conclave_net::install_crypto_provider();
         let dir = tempfile::Builder::new()
             .prefix("conclave-mq")
             .tempdir()
-            .expect("a temporary folder");
-        let open = std::fs::Permissions::from_mode(0o755);
-        std::fs::set_permissions(dir.path(), open).expect("the server's account passes through");
+            .expect("failed to create a temporary directory");
+        let permissions = std::fs::Permissions::from_mode(0o755);
+        std::fs::set_permissions(dir.path(), permissions)
+            .expect("failed to make the directory accessible to the server");
         let options = BrokerOptions {
             data_dir: dir.path().to_owned(),
             rabbitmq_dir: None,
             account: "rabbitmq".into(),
-            identity: identity("node1"),
+            identity: create_identity("node1"),
             address: ADDRESS,
             port: free_port(),
             distribution: (ADDRESS, free_port()).into(),
-            after: None,
+            start_after: None,
         };
         let tasks = Tasks::new("test broker");
         let broker = Broker::start(options.clone(), &tasks);
@@ -59,80 +60,85 @@ impl TestBroker {
             broker,
             tasks,
         };
-        started.running().await;
+        started.wait_running().await;
         started
     }
 
-    /// Waits until it takes messages.
+    /// Waits until the broker accepts messages.
     ///
     /// # Panics
-    /// When it does not within a minute.
-    pub async fn running(&self) {
+    /// If that takes more than a minute.
+    pub async fn wait_running(&self) {
         let mut status = self.broker.status();
         let running = status.wait_for(|status| status.state == BrokerState::Running && status.pid.is_some());
-        let outcome = tokio::time::timeout(DEADLINE, running).await.map(|seen| seen.is_ok());
+        let outcome = tokio::time::timeout(TIMEOUT, running)
+            .await
+            .map(|result| result.is_ok());
         assert_eq!(
             outcome.ok(),
             Some(true),
-            "the broker runs; it is {:?}",
+            "the broker is not running; its status is {:?}",
             *self.broker.status().borrow()
         );
     }
 
-    /// Its supervision.
+    /// Returns the broker's supervisor.
     pub fn broker(&self) -> &Broker {
         &self.broker
     }
 
-    /// What it was started with.
+    /// Returns the options with which the broker was started.
     pub fn options(&self) -> &BrokerOptions {
         &self.options
     }
 
-    /// Where it is.
+    /// Returns the broker's address.
     pub fn address(&self) -> BrokerAddress {
         self.broker.address().clone()
     }
 
-    /// How to log in.
-    pub fn access(&self) -> Access {
-        Access::of_managers(&self.options.identity)
+    /// Returns the credentials with which managers log in.
+    pub fn access(&self) -> BrokerCredentials {
+        BrokerCredentials::for_managers(&self.options.identity)
     }
 
-    /// The process id of the server.
+    /// Returns the server's PID.
     ///
     /// # Panics
-    /// When it does not run.
+    /// If the server is not running.
     pub fn pid(&self) -> i32 {
-        self.broker.status().borrow().pid.expect("the broker runs")
+        self.broker.status().borrow().pid.expect("the broker is not running")
     }
 
-    /// Kills the server as a crash would, and waits until its successor takes messages.
+    /// Simulates a crash by killing the server, and waits until the restarted server accepts messages.
     ///
     /// # Panics
-    /// When none does within a minute.
+    /// If it is not restarted within a minute.
     pub async fn crash(&self) {
         let pid = self.pid();
-        kill(Pid::from_raw(pid), Signal::SIGKILL).expect("the broker's own process can be killed");
+        kill(Pid::from_raw(pid), Signal::SIGKILL).expect("failed to kill the broker");
         let mut status = self.broker.status();
         let replaced = status.wait_for(|status| status.pid.is_some_and(|other| other != pid));
-        let outcome = tokio::time::timeout(DEADLINE, replaced).await.map(|seen| seen.is_ok());
-        assert_eq!(outcome.ok(), Some(true), "the broker is started anew");
-        self.running().await;
+        let outcome = tokio::time::timeout(TIMEOUT, replaced)
+            .await
+            .map(|result| result.is_ok());
+        assert_eq!(outcome.ok(), Some(true), "the broker was not restarted");
+        self.wait_running().await;
     }
 
-    /// Supervises the server anew, as a manager does that was killed and comes back: the old supervision is left as it was,
-    /// which a kill would do, too.
-    pub fn supervise_again(&self, tasks: &Tasks) -> Broker {
+    /// Starts a second supervisor for the server, like a manager that restarts after being killed. The old supervisor
+    /// is not shut down, just as it would not be after a kill.
+    pub fn start_new_supervisor(&self, tasks: &Tasks) -> Broker {
         Broker::start(self.options.clone(), tasks)
     }
 
-    /// Has the server call a function of Erlang: `module function [arguments]`.
+    /// Calls an Erlang function in the server, given as `module function [arguments]`.
     ///
     /// # Panics
-    /// When it can't be asked.
-    pub fn call(&self, function: &str) {
-        let cookie = std::fs::read_to_string(self.dir().join("rabbitmq/.erlang.cookie")).expect("the broker's cookie");
+    /// If the call fails.
+    pub fn call_erlang(&self, function: &str) {
+        let cookie = std::fs::read_to_string(self.dir().join("rabbitmq/.erlang.cookie"))
+            .expect("failed to read the broker's Erlang cookie");
         let mut command = std::process::Command::new("/usr/lib/erlang/bin/erl_call");
         command.args([
             "-address",
@@ -146,59 +152,65 @@ impl TestBroker {
         assert!(called.status.success(), "{called:?}");
     }
 
-    /// Waits until the supervision names a cause, or none; which.
+    /// Waits until the supervisor reports the cause of a problem, or no longer reports one if `present` is `false`.
+    /// Returns the cause.
     ///
     /// # Panics
-    /// When it does not within a minute.
-    pub async fn cause(&self, is_named: bool) -> Option<String> {
+    /// If that takes more than a minute.
+    pub async fn wait_for_cause(&self, present: bool) -> Option<String> {
         let mut status = self.broker.status();
-        let seen = tokio::time::timeout(DEADLINE, status.wait_for(|status| status.cause.is_some() == is_named)).await;
-        seen.expect("another cause in time")
-            .expect("the supervision runs")
+        let result = tokio::time::timeout(TIMEOUT, status.wait_for(|status| status.cause.is_some() == present)).await;
+        result
+            .expect("timed out waiting for the cause to change")
+            .expect("the supervisor has stopped")
             .cause
             .clone()
     }
 
-    /// Where its files are.
+    /// Returns the broker's directory.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Stops it as the ordinary stop of a manager does.
+    /// Stops the broker gracefully, as a manager does when it shuts down.
     pub async fn stop(self) {
-        self.tasks.stop(DEADLINE).await;
+        self.tasks.stop(TIMEOUT).await;
     }
 }
 
 impl Drop for TestBroker {
     fn drop(&mut self) {
-        // Fires the signal, so that what is killed is not started anew; nobody is left to wait for.
-        let _left = self.tasks.stop(Duration::ZERO).now_or_never();
+        // The shutdown signal keeps the supervisor from restarting the killed server. There is no need to wait for the
+        // tasks.
+        let _not_awaited = self.tasks.stop(Duration::ZERO).now_or_never();
         if let Some(pid) = self.broker.status().borrow().pid {
-            // Stopped in order, it is gone already; and its folder is the test's, so that nothing is lost.
-            let _gone = kill(Pid::from_raw(pid), Signal::SIGKILL);
+            // After a graceful stop, the server has already exited. Otherwise it is safe to kill, because its data is
+            // temporary.
+            let _already_exited = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
     }
 }
 
-/// A node of a cluster of its own.
-fn identity(name: &str) -> NodeIdentity {
+/// Creates a node identity in a new single-node cluster.
+fn create_identity(name: &str) -> NodeIdentity {
     let cluster = "test-cluster";
-    let authority = CertificateAuthority::create(cluster).expect("a certificate authority");
-    let (key_pem, request) = new_key_and_request(name).expect("a key");
+    let authority = CertificateAuthority::create(cluster).expect("failed to create the CA");
+    let (key_pem, request) = new_key_and_request(name).expect("failed to generate a key");
     let certificate_pem = authority
         .sign(&request, cluster, 1, name, &ADDRESS.to_string())
-        .expect("a certificate");
+        .expect("failed to sign the certificate");
     let ca_certificate_pem = authority.certificate_pem().to_owned();
-    let cluster_key = ClusterKey::generate().expect("a cluster key");
-    let credentials = Credentials::new(certificate_pem, key_pem, &ca_certificate_pem).expect("usable credentials");
+    let cluster_key = ClusterKey::generate().expect("failed to generate the cluster key");
+    let credentials =
+        Credentials::new(certificate_pem, key_pem, &ca_certificate_pem).expect("the credentials are invalid");
     NodeIdentity {
         cluster_id: cluster.into(),
         node_id: 1,
         name: name.into(),
-        member_keys: MemberKeys::first(&credentials, &ca_certificate_pem, &cluster_key).expect("a member_keys"),
+        member_keys: MemberKeys::first(&credentials, &ca_certificate_pem, &cluster_key)
+            .expect("failed to create the member keys"),
         credentials,
-        authorities: Authorities::new(&ca_certificate_pem).expect("an authority"),
+        ca_bundle: CaBundle::new(&ca_certificate_pem).expect("the CA certificate is invalid"),
         generation: 0,
         cluster_key,
     }

@@ -18,7 +18,6 @@ const TEMPLATE: &str = "conclave_template";
 pub struct TestDatabase {
     /// The server's port on 127.0.0.1.
     pub port: u16,
-    /// The database's name.
     pub name: String,
     _own_server: Option<TestPostgres>,
 }
@@ -46,13 +45,13 @@ impl TestDatabase {
         }
     }
 
-    /// The options with which a manager connects to this database.
+    /// Returns the options with which a manager connects to this database.
     #[must_use]
     pub fn store_options(&self) -> StoreOptions {
         store_options(self.port, &self.name)
     }
 
-    /// The connection string for a direct connection as the superuser.
+    /// Returns the connection string for a direct connection as the superuser.
     #[must_use]
     pub fn connection_string(&self) -> String {
         connection_string(self.port, &self.name)
@@ -115,7 +114,7 @@ fn store_options(port: u16, database: &str) -> StoreOptions {
         password: TestPostgres::PASSWORD.into(),
         database: database.into(),
         connections: 8,
-        patience: Duration::from_secs(10),
-        hold: watch::channel(false).1,
+        timeout: Duration::from_secs(10),
+        pause: watch::channel(false).1,
     }
 }

@@ -1,4 +1,4 @@
-//! A PostgreSQL of one test's own.
+//! A dedicated PostgreSQL server for one test.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -11,68 +11,69 @@ use tokio::process::{Child, Command};
 
 use crate::{free_port, wait_until};
 
-/// A running server that ends with this value.
+/// A running PostgreSQL server. Dropping this value stops it.
 pub struct TestPostgres {
-    /// Removed after the server has ended.
+    /// The server's directory, which is deleted after the server has exited.
     dir: tempfile::TempDir,
     child: Child,
-    /// Where it listens, on 127.0.0.1.
+    /// The server's port on 127.0.0.1.
     pub port: u16,
 }
 
 impl TestPostgres {
-    /// The superuser.
+    /// The superuser's name.
     pub const USER: &'static str = "conclave";
-    /// Its password.
+    /// The superuser's password.
     pub const PASSWORD: &'static str = "test";
-    /// A database that is there.
+    /// The default database, which always exists.
     pub const DATABASE: &'static str = "postgres";
 
-    /// Makes and starts a server; returns once it accepts connections.
+    /// Initializes and starts a server, and waits until it accepts connections.
     ///
     /// # Panics
-    /// When PostgreSQL is not installed or does not start.
+    /// If PostgreSQL is not installed or does not start.
     pub async fn start() -> Self {
         let dir = tempfile::Builder::new()
             .prefix("conclave-pg")
             .tempdir()
-            .expect("a temporary folder");
-        let open = std::fs::Permissions::from_mode(0o755);
-        std::fs::set_permissions(dir.path(), open).expect("the server's account passes through");
+            .expect("failed to create a temporary directory");
+        let permissions = std::fs::Permissions::from_mode(0o755);
+        std::fs::set_permissions(dir.path(), permissions)
+            .expect("failed to make the directory accessible to the server");
         let (base, port) = (initialize(dir.path()).await, free_port());
         let child = launch(&base, port);
         Self { dir, child, port }
     }
 
-    /// Ends the server as a crash does: at once, and its clients with it.
+    /// Simulates a crash: stops the server immediately, which disconnects its clients.
     pub fn crash(&mut self) {
         let Some(pid) = self.child.id() else { return };
-        // Immediate shutdown; should it have ended by itself, there is nobody to tell.
-        let _ended = kill(Pid::from_raw(pid as i32), Signal::SIGQUIT);
+        // SIGQUIT requests an immediate shutdown. An error means that the server has already exited.
+        let _already_exited = kill(Pid::from_raw(pid as i32), Signal::SIGQUIT);
         let stat = PathBuf::from(format!("/proc/{pid}/stat"));
-        wait_until("the end of postgres", || {
+        wait_until("the exit of postgres", || {
             std::fs::read_to_string(&stat).map_or(true, |text| text.contains(") Z "))
         });
     }
 
-    /// Starts it again where it was; returns once it accepts connections.
+    /// Restarts the server with the same data and port, and waits until it accepts connections.
     ///
     /// # Panics
-    /// When it does not start.
-    pub fn start_again(&mut self) {
+    /// If it does not start.
+    pub fn restart(&mut self) {
         self.child = launch(&self.dir.path().join("pg"), self.port);
     }
 
-    /// Its data directory.
+    /// Returns the server's data directory.
     #[must_use]
     pub fn data_dir(&self) -> PathBuf {
         self.dir.path().join("pg/data")
     }
 
-    /// Where PostgreSQL's programs are.
+    /// Returns the directory of PostgreSQL's executables.
     ///
     /// # Panics
-    /// When PostgreSQL is not installed.
+    /// If PostgreSQL is not installed.
     #[must_use]
     pub fn bin_dir() -> PathBuf {
         bin_dir()
@@ -85,16 +86,18 @@ impl Drop for TestPostgres {
     }
 }
 
-/// Runs `initdb` below `dir` and returns the server's base directory.
+/// Runs `initdb` in a subdirectory of `dir` and returns the server's base directory.
 pub(crate) async fn initialize(dir: &Path) -> PathBuf {
-    let account = Account::for_children("postgres").expect("the account of Debian's package");
+    let account = Account::for_children("postgres").expect("failed to look up the postgres user");
     let (base, bin) = (dir.join("pg"), bin_dir());
-    std::fs::create_dir(&base).expect("a folder for the server");
-    account.own(&base).expect("the folder can be given away");
+    std::fs::create_dir(&base).expect("failed to create the server's directory");
+    account.chown(&base).expect("failed to change the directory's owner");
     let data = base.join("data");
     let password_file = base.join("password");
-    std::fs::write(&password_file, TestPostgres::PASSWORD).expect("the password can be written");
-    account.own(&password_file).expect("the file can be given away");
+    std::fs::write(&password_file, TestPostgres::PASSWORD).expect("failed to write the password file");
+    account
+        .chown(&password_file)
+        .expect("failed to change the password file's owner");
     let mut initdb = Command::new(bin.join("initdb"));
     initdb
         .arg("--pgdata")
@@ -110,19 +113,19 @@ pub(crate) async fn initialize(dir: &Path) -> PathBuf {
             "--locale=C.UTF-8",
         ]);
     account.apply(&mut initdb);
-    let made = initdb
+    let status = initdb
         .current_dir(&base)
         .stdout(Stdio::null())
         .status()
         .await
-        .expect("initdb runs");
-    assert!(made.success(), "initdb failed: {made}");
+        .expect("failed to run initdb");
+    assert!(status.success(), "initdb failed: {status}");
     base
 }
 
 /// Starts the server in `base` and waits until it accepts connections.
 pub(crate) fn launch(base: &Path, port: u16) -> Child {
-    let account = Account::for_children("postgres").expect("the account of Debian's package");
+    let account = Account::for_children("postgres").expect("failed to look up the postgres user");
     let data = base.join("data");
     let mut server = Command::new(bin_dir().join("postgres"));
     server.arg("-D").arg(&data).args([
@@ -146,7 +149,7 @@ pub(crate) fn launch(base: &Path, port: u16) -> Child {
         .stderr(Stdio::null())
         .stdin(Stdio::null())
         .spawn()
-        .expect("postgres starts");
+        .expect("failed to start postgres");
     let (status, pid) = (data.join("postmaster.pid"), child.id().unwrap_or_default().to_string());
     wait_until("postgres", || {
         let text = std::fs::read_to_string(&status).unwrap_or_default();
@@ -162,6 +165,6 @@ fn bin_dir() -> PathBuf {
         .flatten()
         .filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok())
         .max();
-    root.join(newest.expect("a version of PostgreSQL").to_string())
+    root.join(newest.expect("no PostgreSQL version is installed").to_string())
         .join("bin")
 }

@@ -30,7 +30,7 @@ impl SharedFixture {
         Some(Self { dir, _lock: lock })
     }
 
-    /// The directory for the fixture's files.
+    /// Returns the directory for the fixture's files.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
