@@ -1,4 +1,5 @@
-//! The blueprint corpus: `check` says which results differ from what is expected, `run` writes results down.
+//! Runs the blueprint corpus. `check` reports results that differ from the expected ones, and `run` writes results to
+//! files.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,9 +9,9 @@ use anyhow::{Context, Result, bail, ensure};
 use conclave_corpus::{Case, Corpus, Results, Stage, canonical, results, run};
 use serde_json::{Value, json};
 
-/// How many differences of one result are shown.
-const SHOWN_MAX: usize = 20;
-/// A case may nest deeper than the stack of a plain thread allows to print.
+/// Maximum number of differences printed for one result.
+const MAX_PRINTED_DIFFERENCES: usize = 20;
+/// Stack size for running a case. Printing a deeply nested case can overflow the default thread stack.
 const STACK_BYTES: usize = 256 << 20;
 
 /// What to do with the corpus.
@@ -50,10 +51,10 @@ pub struct Run {
     cases: Vec<PathBuf>,
 }
 
-/// Carries the command out.
+/// Executes the command.
 ///
 /// # Errors
-/// When results differ, a case cannot be run, or files cannot be read or written.
+/// If results differ, a case cannot be run, or a file cannot be read or written.
 pub fn execute(command: Command) -> Result<()> {
     match command {
         Command::Check(options) => check(&options),
@@ -66,28 +67,28 @@ fn check(options: &Check) -> Result<()> {
     let mut counts: BTreeMap<Stage, (usize, usize)> = BTreeMap::new();
     let mut cases = 0;
     for case in corpus.cases()? {
-        if options.only.as_ref().is_some_and(|part| !case.name.contains(part)) {
+        if options.only.as_ref().is_some_and(|filter| !case.name.contains(filter)) {
             continue;
         }
         cases += 1;
         for outcome in run(&corpus, &case)? {
             let (good, bad) = counts.entry(outcome.stage).or_default();
-            if outcome.is_good() {
+            if outcome.passed() {
                 *good += 1;
                 continue;
             }
             *bad += 1;
             println!("{} {:?}:", outcome.case, outcome.stage);
-            let shown = if options.all {
-                outcome.faults.len()
+            let printed = if options.all {
+                outcome.mismatches.len()
             } else {
-                SHOWN_MAX.min(outcome.faults.len())
+                MAX_PRINTED_DIFFERENCES.min(outcome.mismatches.len())
             };
-            for fault in &outcome.faults[..shown] {
-                println!("  {fault}");
+            for difference in &outcome.mismatches[..printed] {
+                println!("  {difference}");
             }
-            if shown < outcome.faults.len() {
-                println!("  and {} more", outcome.faults.len() - shown);
+            if printed < outcome.mismatches.len() {
+                println!("  and {} more", outcome.mismatches.len() - printed);
             }
         }
     }
@@ -104,19 +105,19 @@ fn check(options: &Check) -> Result<()> {
 fn write_all(options: &Run) -> Result<()> {
     let mut failed = 0;
     let mut count = 0;
-    for folder in &options.cases {
-        for case in Corpus::cases_below(folder)? {
+    for dir in &options.cases {
+        for case in Corpus::cases_below(dir)? {
             count += 1;
             let out = options.out.join(&case.name);
             let corpus = Corpus::new(&options.corpus);
             let name = case.name.clone();
-            // A thread of its own: whatever happens to one case must not stop the others.
+            // Each case runs on its own thread, so that a panic does not stop the other cases.
             let thread = std::thread::Builder::new()
                 .stack_size(STACK_BYTES)
                 .spawn(move || write_case(&corpus, &case, &out))?;
             let outcome = match thread.join() {
                 Ok(outcome) => outcome,
-                Err(_) => Err(anyhow::anyhow!("it panicked")),
+                Err(_) => Err(anyhow::anyhow!("the case panicked")),
             };
             if let Err(error) = outcome {
                 failed += 1;
@@ -142,7 +143,7 @@ fn write_case(corpus: &Corpus, case: &Case, out: &Path) -> Result<()> {
         Some(plan) => json!({"plan": canonical::with_digests(plan.clone())}),
         None => plan,
     };
-    fs::create_dir_all(out).with_context(|| format!("{} cannot be made", out.display()))?;
+    fs::create_dir_all(out).with_context(|| format!("failed to create {}", out.display()))?;
     let files = [
         ("plan", Some(plan)),
         ("deployment", deployment),
@@ -155,9 +156,9 @@ fn write_case(corpus: &Corpus, case: &Case, out: &Path) -> Result<()> {
             Some(mut result) => {
                 remove_messages(&mut result);
                 let text = canonical::text(&result) + "\n";
-                fs::write(&path, text).with_context(|| format!("{} cannot be written", path.display()))?;
+                fs::write(&path, text).with_context(|| format!("failed to write {}", path.display()))?;
             }
-            // What an earlier run left there is no result of this one.
+            // A file from an earlier run is stale and must be removed.
             None if path.exists() => fs::remove_file(&path)?,
             None => {}
         }
@@ -165,7 +166,7 @@ fn write_case(corpus: &Corpus, case: &Case, out: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Errors are written with class, code and path only.
+/// Removes the messages from errors, which leaves only their class, code and path.
 fn remove_messages(result: &mut Value) {
     let remove = |item: &mut Value| {
         if let Some(error) = item.get_mut("error").and_then(Value::as_object_mut) {

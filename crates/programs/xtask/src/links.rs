@@ -1,12 +1,12 @@
-//! Follows the links of the book, and the pages of it that sources cite, to their files and headings.
+//! Checks that links in the documentation, and references to it in source files, point to existing files and headings.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-/// What is built, and data of tests.
-const SKIPPED: [&str; 6] = [
+/// Directories with build output or test data.
+const SKIPPED_DIRS: [&str; 6] = [
     "target",
     "node_modules",
     "docs/book",
@@ -14,17 +14,18 @@ const SKIPPED: [&str; 6] = [
     "corpus/cases",
     "chaos-tests/released",
 ];
-/// Extensions of the files that may cite the book; scripts have none. Migrations can't be changed, so SQL is left out.
-const SOURCES: [&str; 9] = ["rs", "py", "sh", "js", "css", "proto", "toml", "yaml", ""];
+/// Extensions of the files that may refer to the documentation; scripts have none. SQL is excluded because migrations
+/// cannot be changed.
+const SOURCE_EXTENSIONS: [&str; 9] = ["rs", "py", "sh", "js", "css", "proto", "toml", "yaml", ""];
 
-/// Says of each link in the repository that leads nowhere where it stands.
+/// Returns a message with the location of each broken link in the repository.
 pub(crate) fn check(root: &Path) -> Result<Vec<String>> {
-    let mut faults = Vec::new();
-    for file in files(root)? {
+    let mut broken_links = Vec::new();
+    for file in list_files(root)? {
         let name = file.strip_prefix(root)?;
         let extension = name.extension().and_then(|text| text.to_str()).unwrap_or_default();
         let is_page = extension == "md" && (name.starts_with("docs") || name.parent() == Some(Path::new("")));
-        if !is_page && !SOURCES.contains(&extension) {
+        if !is_page && !SOURCE_EXTENSIONS.contains(&extension) {
             continue;
         }
         let bytes = std::fs::read(&file).with_context(|| format!("read {}", file.display()))?;
@@ -37,25 +38,28 @@ pub(crate) fn check(root: &Path) -> Result<Vec<String>> {
         for (line, target) in targets {
             let (path, anchor) = target.split_once('#').unwrap_or((target, ""));
             let path = if path.is_empty() { file.clone() } else { base.join(path) };
-            if let Some(what) = missing(&path, anchor) {
-                faults.push(format!("{}:{line}: {target} leads to no {what}", name.display()));
+            if let Some(missing_kind) = find_missing(&path, anchor) {
+                broken_links.push(format!(
+                    "{}:{line}: {target} points to a missing {missing_kind}",
+                    name.display()
+                ));
             }
         }
     }
-    Ok(faults)
+    Ok(broken_links)
 }
 
-fn files(folder: &Path) -> Result<Vec<PathBuf>> {
+fn list_files(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(folder).with_context(|| format!("list {}", folder.display()))? {
+    for entry in std::fs::read_dir(dir).with_context(|| format!("list {}", dir.display()))? {
         let entry = entry?;
         let (path, kind) = (entry.path(), entry.file_type()?);
         let is_hidden = entry.file_name().to_string_lossy().starts_with('.');
-        if is_hidden || SKIPPED.iter().any(|end| path.ends_with(end)) {
+        if is_hidden || SKIPPED_DIRS.iter().any(|suffix| path.ends_with(suffix)) {
             continue;
         }
         if kind.is_dir() {
-            found.extend(files(&path)?);
+            found.extend(list_files(&path)?);
         } else if kind.is_file() {
             found.push(path);
         }
@@ -64,18 +68,18 @@ fn files(folder: &Path) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// What is not there of a target.
-fn missing(path: &Path, anchor: &str) -> Option<&'static str> {
+/// Returns which part of a link target does not exist: "file", "heading" or `None`.
+fn find_missing(path: &Path, anchor: &str) -> Option<&'static str> {
     if !path.exists() {
         return Some("file");
     }
     let has_anchor = |page: String| anchors(&page).contains(anchor);
-    let is_there = anchor.is_empty() || std::fs::read_to_string(path).is_ok_and(has_anchor);
-    (!is_there).then_some("heading")
+    let exists = anchor.is_empty() || std::fs::read_to_string(path).is_ok_and(has_anchor);
+    (!exists).then_some("heading")
 }
 
-/// The lines of a page outside of its blocks of code, with their numbers.
-fn prose(page: &str) -> Vec<(usize, &str)> {
+/// Returns the lines of a page that are outside code blocks, with their line numbers.
+fn prose_lines(page: &str) -> Vec<(usize, &str)> {
     let mut found = Vec::new();
     let mut is_code = false;
     for (index, line) in page.lines().enumerate() {
@@ -88,11 +92,11 @@ fn prose(page: &str) -> Vec<(usize, &str)> {
     found
 }
 
-/// The relative targets of a page's inline links and pictures, by line.
+/// Returns the relative targets of a page's inline links and images, with their line numbers.
 fn links(page: &str) -> Vec<(usize, &str)> {
     let mut found = Vec::new();
-    for (number, line) in prose(page) {
-        // Every other piece is code.
+    for (number, line) in prose_lines(page) {
+        // Every second piece is an inline code span, which is skipped.
         for piece in line.split('`').step_by(2) {
             for rest in piece.split("](").skip(1) {
                 let target = rest.split([')', ' ']).next().unwrap_or_default();
@@ -105,11 +109,11 @@ fn links(page: &str) -> Vec<(usize, &str)> {
     found
 }
 
-/// The pages that a source names by their paths from the root, in comments and in messages, by line.
+/// Returns the `docs/` paths that a source file mentions in comments and messages, with their line numbers.
 fn citations(source: &str) -> Vec<(usize, &str)> {
     let mut found = Vec::new();
     for (index, line) in source.lines().enumerate().filter(|(_, line)| line.contains(".md")) {
-        for word in line.split(|sign: char| !sign.is_alphanumeric() && !"/.#-_".contains(sign)) {
+        for word in line.split(|c: char| !c.is_alphanumeric() && !"/.#-_".contains(c)) {
             if word.starts_with("docs/") && word.contains(".md") {
                 found.push((index + 1, word.trim_end_matches('.')));
             }
@@ -118,16 +122,16 @@ fn citations(source: &str) -> Vec<(usize, &str)> {
     found
 }
 
-/// The anchors of a page's headings, as mdBook and GitHub make them.
+/// Returns the anchors of a page's headings, as mdBook and GitHub generate them.
 fn anchors(page: &str) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
-    for (_, line) in prose(page) {
+    for (_, line) in prose_lines(page) {
         let title = line.trim_start_matches('#');
         if !line.starts_with('#') || !title.starts_with(' ') {
             continue;
         }
         let mut plain = title.trim().to_lowercase().replace(' ', "-");
-        plain.retain(|sign| sign.is_alphanumeric() || matches!(sign, '-' | '_'));
+        plain.retain(|c| c.is_alphanumeric() || matches!(c, '-' | '_'));
         let mut anchor = plain.clone();
         let mut repeated = 0;
         while !found.insert(anchor) {
@@ -149,24 +153,24 @@ mod tests {
     }
 
     #[test]
-    fn citations_end_before_punctuation() {
+    fn citations_exclude_trailing_punctuation() {
         let source = "// See docs/testing.md#seeds.\n// (`docs/glossary.md`), https://example.org/docs/a.md";
         let expected = [(1, "docs/testing.md#seeds"), (2, "docs/glossary.md")];
         assert_eq!(citations(source), expected);
     }
 
     #[test]
-    fn headings_give_anchors() {
+    fn anchors_are_generated_from_headings() {
         let page = "# With `cfy` of 4.x\n```\n# code\n```\n#none\n## Again\n### Again";
         let found: Vec<String> = anchors(page).into_iter().collect();
         assert_eq!(found, ["again", "again-1", "with-cfy-of-4x"]);
     }
 
     #[test]
-    fn what_is_missing_is_named() {
-        let book = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap()).join("../../../docs");
-        assert_eq!(missing(&book.join("SUMMARY.md"), "summary"), None);
-        assert_eq!(missing(&book.join("SUMMARY.md"), "nothing"), Some("heading"));
-        assert_eq!(missing(&book.join("nothing.md"), ""), Some("file"));
+    fn missing_files_and_headings_are_reported() {
+        let docs = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap()).join("../../../docs");
+        assert_eq!(find_missing(&docs.join("SUMMARY.md"), "summary"), None);
+        assert_eq!(find_missing(&docs.join("SUMMARY.md"), "nothing"), Some("heading"));
+        assert_eq!(find_missing(&docs.join("nothing.md"), ""), Some("file"));
     }
 }

@@ -1,4 +1,4 @@
-//! Chores of the project: `cargo xtask …`.
+//! Development tasks, run with `cargo xtask …`.
 
 mod corpus;
 mod links;

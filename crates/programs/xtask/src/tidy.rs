@@ -1,4 +1,4 @@
-//! House rules as checks: the direction of dependencies, who may name what, the size of files, and links.
+//! Checks the project's conventions: dependency layers, restricted libraries, file sizes and links.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,12 +8,13 @@ use cargo_metadata::{DependencyKind, MetadataCommand};
 
 use crate::{links, shared_build};
 
-/// Longer files have grown a second job.
-const LINES_MAX: usize = 800;
+/// Maximum length of a source file. A longer file usually has more than one responsibility.
+const MAX_FILE_LINES: usize = 800;
 
-/// A floor of the house: what a package may use follows from the folder that it lies in (docs/architecture.md).
+/// An architectural layer. A package's directory determines its layer, and so what it may depend on
+/// (docs/architecture.md).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Floor {
+enum Layer {
     Base,
     Cluster,
     Language,
@@ -21,10 +22,10 @@ enum Floor {
     Programs,
 }
 
-impl Floor {
-    /// The floor of a package by its folder, relative to the workspace.
-    fn of(folder: &str) -> Option<Self> {
-        let (first, rest) = folder.split_once('/').unwrap_or((folder, ""));
+impl Layer {
+    /// Returns the layer of the package in the given directory, which is relative to the workspace root.
+    fn from_dir(dir: &str) -> Option<Self> {
+        let (first, rest) = dir.split_once('/').unwrap_or((dir, ""));
         match (first, rest.split('/').next()) {
             ("proto", _) | ("crates", Some("base")) => Some(Self::Base),
             ("cluster", _) => Some(Self::Cluster),
@@ -35,8 +36,8 @@ impl Floor {
         }
     }
 
-    /// Whether a package on this floor may use one on the other.
-    fn may_use(self, other: Self) -> bool {
+    /// Returns whether a package in this layer may depend on one in `other`.
+    fn may_depend_on(self, other: Self) -> bool {
         match self {
             Self::Base => other == Self::Base,
             Self::Cluster | Self::Language => other == self || other == Self::Base,
@@ -46,8 +47,8 @@ impl Floor {
     }
 }
 
-/// Libraries that one package alone may name.
-const SOLE_USERS: &[(&str, &[&str])] = &[
+/// Libraries that only the listed packages may depend on.
+const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
     ("openraft", &["consensus"]),
     ("lapin", &["messaging"]),
     ("amq-protocol-tcp", &["messaging"]),
@@ -57,9 +58,9 @@ const SOLE_USERS: &[(&str, &[&str])] = &[
     ("saphyr-parser", &["yaml"]),
     ("object_store", &["backup"]),
 ];
-/// Pure packages name no runtime, no sockets, no files.
-const PURE: &[&str] = &[
-    "catalog",
+/// Packages that must not depend on an async runtime, networking or file system libraries.
+const PURE_PACKAGES: &[&str] = &[
+    "cluster-state",
     "blueprint",
     "policies",
     "promql",
@@ -69,70 +70,91 @@ const PURE: &[&str] = &[
 ];
 const IMPURE_LIBRARIES: &[&str] = &["tokio", "tonic", "hyper", "nix"];
 
-/// One TLS stack with one provider: two in one program make "which one is the default" a panic at run time.
-const BANNED: &[&str] = &["aws-lc-sys", "openssl-sys", "native-tls"];
+/// Alternative TLS stacks and crypto providers. With two providers in one executable, selecting the default panics at
+/// run time.
+const BANNED_LIBRARIES: &[&str] = &["aws-lc-sys", "openssl-sys", "native-tls"];
 
 pub(crate) fn run() -> Result<()> {
     let metadata = MetadataCommand::new().no_deps().exec().context("run cargo metadata")?;
-    let mut floors = BTreeMap::new();
-    let mut faults = Vec::new();
+    let mut layers = BTreeMap::new();
+    let mut violations = Vec::new();
     for package in &metadata.packages {
-        let folder = package.manifest_path.parent().context("a manifest has a folder")?;
-        let within = folder.strip_prefix(&metadata.workspace_root).unwrap_or(folder);
-        match Floor::of(within.as_str()) {
-            Some(floor) => drop(floors.insert(package.name.as_str(), floor)),
-            None => faults.push(format!("{within}: packages lie on a floor of crates/, or in cluster/")),
+        let dir = package
+            .manifest_path
+            .parent()
+            .context("the manifest path has no parent directory")?;
+        let relative_dir = dir.strip_prefix(&metadata.workspace_root).unwrap_or(dir);
+        match Layer::from_dir(relative_dir.as_str()) {
+            Some(layer) => drop(layers.insert(package.name.as_str(), layer)),
+            None => violations.push(format!(
+                "{relative_dir}: a package must be in a layer directory of crates/, or in cluster/"
+            )),
         }
     }
     for package in &metadata.packages {
         let normal = package
             .dependencies
             .iter()
-            .filter(|one| one.kind == DependencyKind::Normal);
-        faults.extend(normal.filter_map(|dependency| judge(&package.name, &dependency.name, &floors)));
-        let folder = package.manifest_path.parent().context("a manifest has a folder")?;
-        check_files(folder.as_std_path(), &mut faults)?;
+            .filter(|declared| declared.kind == DependencyKind::Normal);
+        violations.extend(normal.filter_map(|dependency| check_dependency(&package.name, &dependency.name, &layers)));
+        let dir = package
+            .manifest_path
+            .parent()
+            .context("the manifest path has no parent directory")?;
+        check_files(dir.as_std_path(), &mut violations)?;
     }
-    faults.extend(links::check(metadata.workspace_root.as_std_path())?);
-    faults.extend(shared_build::check()?);
+    violations.extend(links::check(metadata.workspace_root.as_std_path())?);
+    violations.extend(shared_build::check()?);
     let locked = MetadataCommand::new()
         .exec()
         .context("run cargo metadata with dependencies")?;
-    let is_banned = |name: &str| BANNED.contains(&name);
+    let is_banned = |name: &str| BANNED_LIBRARIES.contains(&name);
     let banned = locked.packages.iter().filter(|package| is_banned(&package.name));
-    faults.extend(banned.map(|package| format!("{} is in the tree: `cargo tree -i {0}` shows why", package.name)));
-    for fault in &faults {
-        eprintln!("tidy: {fault}");
+    violations.extend(banned.map(|package| format!("{} is in the tree: `cargo tree -i {0}` shows why", package.name)));
+    for violation in &violations {
+        eprintln!("tidy: {violation}");
     }
-    if faults.is_empty() {
+    if violations.is_empty() {
         Ok(())
     } else {
-        bail!("{} house rules are broken", faults.len())
+        bail!("found {} violations of the project's conventions", violations.len())
     }
 }
 
-fn short(package: &str) -> &str {
+fn short_name(package: &str) -> &str {
     package.strip_prefix("conclave-").unwrap_or(package)
 }
 
-fn judge(package: &str, dependency: &str, floors: &BTreeMap<&str, Floor>) -> Option<String> {
-    let name = short(package);
-    if let (Some(own), Some(other)) = (floors.get(package), floors.get(dependency)) {
-        let text = || format!("{name} ({own:?}) may not use {} ({other:?})", short(dependency));
-        return (!own.may_use(*other)).then(text);
+fn check_dependency(package: &str, dependency: &str, layers: &BTreeMap<&str, Layer>) -> Option<String> {
+    let name = short_name(package);
+    if let (Some(own_layer), Some(other)) = (layers.get(package), layers.get(dependency)) {
+        let text = || {
+            format!(
+                "{name} ({own_layer:?}) may not use {} ({other:?})",
+                short_name(dependency)
+            )
+        };
+        return (!own_layer.may_depend_on(*other)).then(text);
     }
-    if PURE.contains(&name) && IMPURE_LIBRARIES.contains(&dependency) {
-        return Some(format!("{name} is pure and names {dependency}"));
+    if PURE_PACKAGES.contains(&name) && IMPURE_LIBRARIES.contains(&dependency) {
+        return Some(format!("{name} is a pure package but depends on {dependency}"));
     }
-    let (_, users) = SOLE_USERS.iter().find(|(library, _)| *library == dependency)?;
-    (!users.contains(&name)).then(|| format!("{name} names {dependency}, which is for {} alone", users.join(", ")))
+    let (_, users) = RESTRICTED_LIBRARIES
+        .iter()
+        .find(|(library, _)| *library == dependency)?;
+    (!users.contains(&name)).then(|| {
+        format!(
+            "{name} depends on {dependency}, which only {} may use",
+            users.join(", ")
+        )
+    })
 }
 
-fn check_files(folder: &Path, faults: &mut Vec<String>) -> Result<()> {
-    for entry in std::fs::read_dir(folder).with_context(|| format!("list {}", folder.display()))? {
+fn check_files(dir: &Path, violations: &mut Vec<String>) -> Result<()> {
+    for entry in std::fs::read_dir(dir).with_context(|| format!("list {}", dir.display()))? {
         let path = entry?.path();
         if path.is_dir() {
-            check_files(&path, faults)?;
+            check_files(&path, violations)?;
             continue;
         }
         if path.extension().is_none_or(|extension| extension != "rs") {
@@ -140,12 +162,15 @@ fn check_files(folder: &Path, faults: &mut Vec<String>) -> Result<()> {
         }
         let text = std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
         let lines = text.lines().count();
-        if lines > LINES_MAX {
-            faults.push(format!("{} has {lines} lines, more than {LINES_MAX}", path.display()));
+        if lines > MAX_FILE_LINES {
+            violations.push(format!(
+                "{} has {lines} lines, more than {MAX_FILE_LINES}",
+                path.display()
+            ));
         }
         if !text.starts_with("//!") {
-            faults.push(format!(
-                "{} does not say what it is for (`//!` on its first line)",
+            violations.push(format!(
+                "{} has no module comment (`//!` on its first line)",
                 path.display()
             ));
         }

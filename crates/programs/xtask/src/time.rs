@@ -1,12 +1,12 @@
-//! Times what the language does with one blueprint, for comparisons with other implementations of it.
+//! Times the parsing and deployment planning of one blueprint, for comparison with other implementations of the DSL.
 
 use std::path::PathBuf;
 use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow};
-use conclave_blueprint::deployment::{DeploymentRequest, Surroundings, deployment_plan};
+use conclave_blueprint::deployment::{DeploymentRequest, ManagerLookup, deployment_plan};
 use conclave_blueprint::topology::IdSource;
-use conclave_blueprint::{Fault, FolderResolver, Map, Value, parse};
+use conclave_blueprint::{BlueprintError, DirectoryResolver, Map, Value, parse};
 use serde_json::json;
 
 /// What to time.
@@ -25,30 +25,30 @@ pub struct Options {
     inputs: Option<PathBuf>,
 }
 
-/// Every secret exists: what they are is not looked at.
+/// A stub that reports every secret as existing. Secret values are not read.
 struct AllSecrets;
 
-impl Surroundings for AllSecrets {
-    fn has_secret(&self, _: &str) -> Result<Option<bool>, Fault> {
+impl ManagerLookup for AllSecrets {
+    fn has_secret(&self, _: &str) -> Result<Option<bool>, BlueprintError> {
         Ok(Some(true))
     }
 }
 
-struct Counting(u32);
+struct SequentialIds(u32);
 
-impl IdSource for Counting {
+impl IdSource for SequentialIds {
     fn suffix(&mut self) -> String {
         self.0 += 1;
         format!("{:06}", self.0)
     }
 }
 
-/// Prints one line of JSON: `nodes`, `instances`, seconds of each part, and the peak of resident memory.
+/// Prints one line of JSON: `nodes`, `instances`, the duration of each phase in seconds, and the peak resident memory.
 ///
 /// # Errors
-/// When the blueprint is invalid or no deployment can be made of it.
+/// If the blueprint is invalid or deployment planning fails.
 pub fn run(options: &Options) -> Result<()> {
-    let folder = options.file.parent().context("the file lies in no folder")?;
+    let dir = options.file.parent().context("the file has no parent directory")?;
     let name = options
         .file
         .file_name()
@@ -58,9 +58,9 @@ pub fn run(options: &Options) -> Result<()> {
         Some(file) => serde_json::from_str(&std::fs::read_to_string(file)?)?,
         None => Value::from(Map::new()),
     };
-    let inputs = inputs.as_map().cloned().context("the inputs are no mapping")?;
+    let inputs = inputs.as_map().cloned().context("the inputs are not a mapping")?;
     let start = Instant::now();
-    let resolver = FolderResolver::new(folder).with_resources(&options.resources);
+    let resolver = DirectoryResolver::new(dir).with_resources(&options.resources);
     let plan = parse(&name, &resolver).map_err(|diagnostics| anyhow!("{diagnostics}"))?;
     let parse_s = start.elapsed().as_secs_f64();
     let start = Instant::now();
@@ -69,7 +69,7 @@ pub fn run(options: &Options) -> Result<()> {
             inputs,
             ..DeploymentRequest::default()
         };
-        let deployed = deployment_plan(&plan, &request, &AllSecrets, &mut Counting(0))?;
+        let deployed = deployment_plan(&plan, &request, &AllSecrets, &mut SequentialIds(0))?;
         Some(deployed.instances.len())
     } else {
         None
@@ -83,9 +83,9 @@ pub fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// The most memory that this process has had resident.
+/// Returns this process's peak resident memory in MiB.
 fn peak_mib() -> Result<f64> {
-    let status = std::fs::read_to_string("/proc/self/status").context("the process' status cannot be read")?;
+    let status = std::fs::read_to_string("/proc/self/status").context("failed to read /proc/self/status")?;
     let line = status
         .lines()
         .find_map(|line| line.strip_prefix("VmHWM:"))
